@@ -80,3 +80,4 @@ def test_a_search_finds_the_rate_that_learns(inputs, pool, tmp_path):
     config = inputs.config(replicas=1, eval_steps=4, load_best_model_at_end=True, **KEYS)
     trials = [Trial(rate, config.epsilon) for rate in (1e-7, 3e-3, 1e-6)]
     assert halve(trials, 4, Search(config, tmp_path, pool, Console(quiet=True)).run)[0].trial == trials[1]
+    assert not list(tmp_path.rglob("snapshot.json"))

@@ -121,7 +121,7 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
         why = "the adapter has whole rows of its embeddings"
     elif not recorded:
         why = "the run has recorded no digest yet"
-    elif ledger.floor and not step:
+    elif ledger.floor and step < max(1, min(recorded)):
         why = "no digest of a compacted run proves its first weights"
     else:
         proof = max((number for number in recorded if number <= step), default=min(recorded))

@@ -81,7 +81,12 @@ def verify(
         )
     if paces.last is not None:
         console.print("each step's progress fits its size, and no change of size has skipped or repeated examples")
-    console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")
+    if ledger.floor:
+        console.print(f"verified from the snapshot of step {ledger.floor_step} on; earlier steps cannot be replayed")
+    elif recorded:
+        console.print("verified")
+    else:
+        console.print("the ledger is whole; no digest was recorded to compare the weights with")
 
 
 def _check_paces(paces: PaceCheck, commits: Sequence[Commit], where: str) -> None:

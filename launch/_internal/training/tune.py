@@ -11,6 +11,7 @@ import math
 import shlex
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any, NamedTuple
@@ -30,7 +31,7 @@ from zoray._core.models.source import pin_revision
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
-from zoray._core.system.files import local_or
+from zoray._core.system.files import local_or, remove
 from zoray.errors import ConfigError, RunError, ZorayError
 
 _FACTORS = (0.03, 0.1, 0.3, 1.0, 3.0, 10.0)
@@ -235,8 +236,8 @@ class Search:
 
     def _train(self, name: str, steps: int, keys: dict[str, Any]) -> RunFolder:
         """Train a trial up to a step, unless that was done before."""
-        fixed = {"output_dir": str(self._study), "run_name": name, "report_to": "none", "eval_steps": None}
-        schedule = {"max_steps": steps, "lr_scheduler_type": "constant"}
+        fixed = {"output_dir": str(self._study), "run_name": name, "report_to": "none"}
+        schedule = {"max_steps": steps, "lr_scheduler_type": "constant", "eval_steps": None, "save_steps": None}
         config = RunConfig.model_validate(
             {**self._config.model_dump(exclude=_NOT_IN_TRIALS), **fixed, **schedule, **keys}
         )
@@ -265,6 +266,8 @@ class Search:
         if ended.state not in ("done", "numerics"):
             advice = "the same command continues the search"
             raise RunError(ended.text or ended.state, where=str(folder.path), advice=advice)
+        with suppress(OSError):  # every run ends with a snapshot, which may be a whole model, and there are many trials
+            remove(f"{folder.snapshots_of(config)}/step-{steps}")
         return folder
 
     def _require_same_run(self, before: RunConfig, config: RunConfig) -> None:
