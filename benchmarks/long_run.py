@@ -125,9 +125,8 @@ def main() -> None:
         Row(f"time of a resume, {sizes}", str(resumes), f"≤ {TARGET}", resumes.median <= TARGET),
         Row(f"the tables after {steps:,} steps", f"{tables / 2**20:,.1f} MiB", "", None),
     ]
-    write_section(
-        "long_run", "A long run, compacted as it goes", "python -m benchmarks.long_run FOLDER", rows, options=False
-    )
+    command = "python -m benchmarks.long_run FOLDER"
+    write_section("long_run", "A long run, compacted as it goes", command, rows, options=False)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
 from zoray.errors import ConfigError, RunError
 
 MODEL = Path(__file__).parents[1] / "model"
-HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the}}\nmax_steps: 400\n"
+HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the, max_length: 64}}\nmax_steps: 400\n"
 ADAMW = "optimizer: adamw\n"
 SCHEDULE = ADAMW + "batch_size: {0: 16, 200: 64}\n"
 LATER = ((200, 64),)

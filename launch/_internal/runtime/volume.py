@@ -66,9 +66,9 @@ def volume_notes(config: RunConfig, shapes: Shapes) -> list[str]:
 
 
 def _snapshots(config: RunConfig) -> int:
-    """Return the most snapshots at a time: those that are kept, and the best or one that is being written."""
+    """Return the most snapshots at a time: those that are kept, one that is being written, and the best."""
     written = config.max_steps // (config.save_steps or 1)
-    return min(written, kept_by_replica(config) or written) + 1
+    return min(written, kept_by_replica(config) or written) + 1 + bool(config.eval_steps)
 
 
 def _token_bytes(config: RunConfig) -> int:
