@@ -33,8 +33,12 @@ _log = logging.getLogger(__name__)
 _TASK_TIMEOUT = 120.0
 """Seconds to wait for a task, whose process may have to import the libraries first."""
 
+_TASK_BYTES = 512 << 20
+"""Memory of a task's process that has imported the libraries itself."""
+
 _MOST_ELSEWHERE = 4
-"""Most tasks on another machine. Its free memory is not known, and its replica may be loading the model."""
+_SHARE_ELSEWHERE = 1 / 8
+"""Most tasks on another machine, and their share of its memory. Its replica may be loading the model."""
 
 
 class _Recipe(NamedTuple):
@@ -66,6 +70,7 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
     def take_oldest() -> bytes:
         piece, node, call = pending.popleft()
         if node in failed:
+            ray.cancel(call, force=True)
             return job(piece)
         try:
             draft: bytes = ray.get(call, timeout=_TASK_TIMEOUT)
@@ -101,13 +106,16 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
 def _slots() -> list[str]:
     """Return a machine for each task that may run at a time, first this one."""
     from zoray._core.data.parallel import MAX_WORKERS, usable_cpus
+    from zoray._core.system.devices import free_host_bytes
 
     here = ray.get_runtime_context().get_node_id()
     draining = draining_nodes()
-    slots = [here] * usable_cpus()
+    slots = [here] * min(usable_cpus(), free_host_bytes() // _TASK_BYTES)
     for node in ray.nodes():  # type: ignore[no-untyped-call]
         if node["Alive"] and node["NodeID"] != here and node["NodeID"] not in draining:
-            slots += [node["NodeID"]] * min(_MOST_ELSEWHERE, int(node["Resources"].get("CPU", 0)))
+            resources = node["Resources"]  # a head that takes no replicas has no CPU
+            room = resources.get("memory", 0) * _SHARE_ELSEWHERE / _TASK_BYTES
+            slots += [node["NodeID"]] * int(min(_MOST_ELSEWHERE, resources.get("CPU", 0), room))
     return slots[:MAX_WORKERS]
 
 
