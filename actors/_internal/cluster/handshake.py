@@ -108,7 +108,7 @@ class Handshake:
         config = replica.config.with_dtype(self.dtype)
         replica.run = self._journal.folder.address
         loading = self._load_files(replica, config)
-        await replica.reach(Stage.LOADING, loading, on_progress=partial(self._say_progress, replica.name))
+        await replica.reach(Stage.LOADING, loading, on_progress=partial(self._say_progress, replica))
         return config
 
     async def _load_files(self, replica: Link, config: RunConfig) -> None:
@@ -119,13 +119,14 @@ class Handshake:
             raise missing_files_error(config, missing, socket.gethostname())
         await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
 
-    def _say_progress(self, name: str, line: str) -> None:
+    def _say_progress(self, replica: Link, line: str) -> None:
         """Log a line once. Replicas that wait for the tokens repeat those of the one that makes them."""
         if not self.ledger.done():  # a run that still prepares its data is not stalled
             self._journal.exporter.note_preparation()
-        if line not in self._recent_lines:
+        # A private run's log tells no durations, and only data that take some seconds have a line.
+        if line not in self._recent_lines and not replica.config.privacy:
             self._recent_lines.append(line)
-            self._journal.say(f"replica {name}: {line}")
+            self._journal.say(f"replica {replica.name}: {line}")
 
     async def _compare(self, replica: Link, config: RunConfig) -> None:
         """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""

@@ -269,7 +269,7 @@ def redacted_unless_terminal(config: RunConfig) -> AbstractContextManager[None]:
 def _without_figures(record: logging.LogRecord) -> bool:
     """Keep a line of progress on this machine. That there is one still renews the replica's timeouts."""
     _keep_here(record.getMessage())
-    record.msg = "preparing the data"
+    record.msg = "loading the model or the data"
     record.args = ()
     return True
 
