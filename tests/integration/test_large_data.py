@@ -1,14 +1,20 @@
 """Large data on a real Ray: tasks tokenize them, Ctrl-C loses none of that, and a failed task costs only time."""
 
 import json
+import shutil
 import signal
 import subprocess
 import time
+from contextlib import ExitStack
 
 import pytest
 
 from actors._internal.cluster import tokenizing
+from launch._internal.results.copy import copy
+from launch._internal.results.evaluate import evaluation
 from tests.commands import ZORAY
+from tests.integration.conftest import after
+from tests.integration.test_guests import guest, without_own_replica
 from zoray._core.config.load import dump
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
@@ -37,6 +43,39 @@ def test_a_start_that_is_interrupted_while_it_tokenizes_is_resumed(inputs, tmp_p
     with folder.store.open_ledger() as ledger:
         assert ledger.next_step == 1
         assert ledger.header["identity"]["data"] == load_task(config, load_tokenizer(config)).digest
+
+
+@pytest.mark.usefixtures("shared_ray")
+def test_neither_a_guest_nor_a_copy_nor_an_evaluation_tokenizes_again(inputs, launch, pool, s3, tmp_path):
+    """Each has the data under another path, so no cache serves it. Who tokenizes leaves an index in its cache."""
+
+    def indexes():
+        caches = [*tmp_path.parent.glob("cache[0-9]*"), tmp_path / "cache"]
+        texts = [path.read_text() for cache in caches for path in cache.glob("tokenized/*/index.json")]
+        return [text for text in texts if sum(part["examples"] for part in json.loads(text)["parts"]) > 5000]
+
+    data = tmp_path / "rows.jsonl"
+    data.write_text((json.dumps({"text": "a fine film " * 40}) + "\n") * 2200)
+    (tmp_path / "desk").mkdir()
+    elsewhere = f"task.train={shutil.copy(data, tmp_path / 'desk')}"
+    before = len(indexes())
+    with ExitStack() as guests:
+
+        async def comes(coordinator):
+            guests.enter_context(guest(coordinator.folder, pool, "desk", overrides=[elsewhere]))
+            await without_own_replica(coordinator)
+
+        task = {**inputs.base["task"], "train": str(data)}
+        config = inputs.config(task=task, replicas=1, max_steps=4, lr_scheduler_type="constant")
+        ran = launch(config, at=after({1: comes}))
+    assert ran.finish.reason == "done" and len(indexes()) == before + 1, ran.log
+    evaluation(ran.folder.address, None, "runs", [elsewhere])
+    copied = RunFolder(s3.uri("runs", "copied"))
+    copy(ran.folder.address, copied.address, "runs")
+    subprocess.run([*ZORAY, "resume", copied.address, "max_steps=5"], cwd=tmp_path, check=True)
+    with copied.store.open_ledger() as ledger:
+        assert ledger.next_step == 5 and copied.config().task.train.startswith("s3://")
+    assert len(indexes()) == before + 1
 
 
 @pytest.mark.usefixtures("local_ray")

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from launch._internal.results.copy import copy
 from tests.unit.test_chats import MODEL, TOKENIZER
 from zoray._core.data import examples, parallel
 from zoray._core.data.base import Task
@@ -24,6 +25,7 @@ from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
 from zoray._core.data.progress import progress
 from zoray._core.data.tokens import token_ids
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import ENVIRONMENT, render
 from zoray.errors import DataError
@@ -44,16 +46,18 @@ class Machines:
         self.run.mkdir()
         (self.run / "config.yaml").touch()
         self.pieces = 0
+        self.data = folder / "rows.jsonl"
+        self.meanwhile: Callable[[], object] = list
         self._patch = patch
         self._numbers = itertools.count()
         self.rows = [{"question": f"{n}?", "text": "a b " * (n % 5) + f"{n}?", "label": n % 2} for n in range(40)]
         self.write()
 
     def write(self) -> None:
-        (self.folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in self.rows))
+        self.data.write_text("".join(json.dumps(row) + "\n" for row in self.rows))
 
     def config(self, task: dict[str, Any], **keys: Any) -> RunConfig:
-        task = {**task, "train": str(self.folder / "rows.jsonl")}
+        task = {**task, "train": str(self.data)}
         return RunConfig.model_validate({"model": str(MODEL), "max_steps": 1, "task": task, **keys})
 
     def open(
@@ -64,6 +68,7 @@ class Machines:
                 if self.pieces == stop:
                     raise KeyboardInterrupt
                 self.pieces += 1
+                self.meanwhile()
                 yield job(piece)
 
         self.pieces = 0
@@ -117,15 +122,18 @@ def test_an_interrupted_preparation_goes_on_and_serves_all_machines(
 
 def test_the_digest_is_that_of_whole_columns(machines: Machines) -> None:
     rows = [{"tokens": list(range(n)), "cut": [n % 2]} for n in range(30)]
+    rows[2]["early"] = [2]
+    rows[20]["late"] = []
+    rows[21]["late"] = [2, 1]
     expected = hashlib.sha256()
-    for name in ("tokens", "cut"):
-        expected.update(array("i", [value for row in rows for value in row[name]]))
-        expected.update(array("q", itertools.accumulate((len(row[name]) for row in rows), initial=0)))
+    for name in ("tokens", "cut", "early", "late"):
+        lists = [row[name] for row in rows if name in row]
+        expected.update(array("i", itertools.chain(*lists)))
+        expected.update(array("q", itertools.accumulate(map(len, lists), initial=0)))
     opened = examples.open_examples("key", lambda: rows)
     assert opened.digest == expected.hexdigest() and opened.cut == 15
     assert opened.sizes("tokens", np.array([29, 0, 7, 29])).tolist() == [29, 0, 7, 29]
-    with pytest.raises(DataError, match="cut"):
-        examples.open_examples("other", lambda: [*rows, {"tokens": [1]}])
+    assert [row.tolist() for row in opened.lists("late", [0, 21, 29])] == [[], [2, 1], []]
 
 
 def test_the_first_bad_row_is_reported_however_far_the_reader_is(machines: Machines) -> None:
@@ -149,9 +157,75 @@ def test_a_bucket_keeps_drafts_and_parts(machines: Machines, s3: Any) -> None:
 
 def test_changed_files_are_tokenized_again(machines: Machines) -> None:
     before = machines.open().digest
-    machines.rows[30]["text"] += "!"
+    machines.rows[30]["text"] = "31?"  # the file keeps its size
     machines.write()
     assert machines.open().digest != before
+
+
+@pytest.mark.parametrize("task", [PAIRS, CLASSES])
+def test_a_copy_of_the_data_finds_the_tokens(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, task: dict[str, Any]
+) -> None:
+    digest = machines.open(task).digest
+    machines.data = machines.folder / "upload" / "rows.jsonl"
+    machines.data.parent.mkdir()
+    machines.write()
+    monkeypatch.setattr("zoray._core.data.source._numbered_rows", None)  # no row is read
+    assert machines.open(task).digest == digest
+    monkeypatch.setattr("zoray._core.data.parts.contents._read_digest", None)  # nor, by the next machine, a file
+    assert machines.open(task, writes=False).digest == digest
+
+
+@pytest.mark.slow
+def test_a_run_takes_its_tokens_along_into_a_bucket(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, s3: Any
+) -> None:
+    folder = RunFolder.create(machines.config(PAIRS, output_dir=str(machines.folder)), "first")
+    folder.store.create_ledger({"mathematics": {}}).close()
+    machines.address = folder.address
+    whole = facts(machines.open())
+    copied = RunFolder(s3.uri("runs", "copied"))
+    copy(folder.address, copied.address, "runs")
+    machines.data.unlink()
+    monkeypatch.setattr("zoray._core.data.source._numbered_rows", None)  # no row is read
+    as_guest = Preparation(RunTokens(copied.address, may_write=False))
+    assert facts(load_task(copied.config(), TOKENIZER, preparation=as_guest)) == whole
+
+
+def test_a_file_that_changes_while_it_is_read_leaves_no_tokens(machines: Machines) -> None:
+    machines.rows[30]["text"] += "!"
+    machines.meanwhile = machines.write
+    machines.open()
+    assert not machines.stored("*.json")
+
+
+def test_drafts_of_other_code_are_not_mixed_in(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(KeyboardInterrupt):
+        machines.open(stop=4)
+    encode = Task.encode
+    monkeypatch.setattr(Task, "encode", lambda *given: ({**example, "cut": [1]} for example in encode(*given)))
+    assert machines.open().digest == machines.open(shares=False).digest
+
+
+@pytest.mark.parametrize("folder", ["drafts", "parts"])
+def test_tokens_that_do_not_fit_leave_the_disk_to_the_ledger(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
+    def free_bytes(_: str) -> int:
+        return 0 if sum(map(Path.is_file, machines.stored(f"{folder}/**/*"))) > 1 else 1 << 40
+
+    monkeypatch.setattr("zoray._core.system.files.free_bytes", free_bytes)
+    task = machines.open(CHOICES)
+    assert not machines.stored("*.json") and not machines.stored("[dpt]*/*")
+    assert facts(task) == facts(machines.open(CHOICES, shares=False))
+
+
+def test_a_link_in_a_run_is_not_followed(machines: Machines) -> None:
+    (machines.run / "tokens" / "turns").mkdir(parents=True)
+    (machines.run / "tokens" / "turns" / "file").symlink_to(machines.data)
+    (machines.run / "tokens" / "folder").symlink_to(machines.folder)
+    run = RunTokens(machines.address)
+    assert run.read("turns/file") is None and run.read("folder/rows.jsonl") is None
 
 
 def test_a_damaged_draft_or_a_missing_part_is_made_again(machines: Machines) -> None:
@@ -241,6 +315,19 @@ def test_a_machine_takes_over_from_one_that_was_killed(machines: Machines, monke
     run.write("turns/key/progress", b"1 half way")
     with run.turn("key", lambda: None) as found:
         assert found is None
+
+
+def test_a_machine_that_prepares_in_silence_shows_that_it_is_alive(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(with_run, "_HEARTBEAT_SECONDS", 0.001)
+    monkeypatch.setattr(with_run, "_HEARTBEATS", 10**9)
+    run = RunTokens(machines.address)
+    with run.turn("key", lambda: None):
+        first = run.read("turns/key/progress")
+        while run.read("turns/key/progress") == first:
+            pass
+    assert not machines.stored("turns/*")
 
 
 # ---- the shuffle ----

@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, Self
@@ -25,6 +27,7 @@ from zoray._core.data.examples import Examples, fingerprint, first_epoch, fixed_
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Job, encode_all
 from zoray._core.data.parts.cache import Cache
+from zoray._core.data.parts.contents import Shared, key_of
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.progress import with_progress
@@ -41,7 +44,7 @@ from zoray._core.models.source import padding_id
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.files import cache_root
-from zoray._core.user_code.functions import import_function, source_digests
+from zoray._core.user_code.functions import import_function, source_digests, source_of
 from zoray.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
@@ -263,8 +266,11 @@ class Task(ABC, Generic[_Section]):
         warnings: list[str] = []
         preparation = current_preparation()
         keys = self._cache_keys() | {"rows": count, "seed": seed if count else None, **split.cache_keys}
-        key = fingerprint(files, self.tokenizer, keys)
-        cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, preparation.run_for(files))
+        recipe = fingerprint([], self.tokenizer, keys)
+        key = key_of(files, recipe)
+        run = preparation.run_for(files)
+        shared = Shared(run, files, recipe, partial(split.files, path)) if run else None
+        cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, shared)
 
         def make() -> Iterator[Example]:
             groups = files_by_form(self.settings, files)
@@ -301,6 +307,7 @@ class Task(ABC, Generic[_Section]):
         keys["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
         for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
             keys["kind"] = source  # an edit of the user's task makes its cached tokens stale
+            keys["code"] = _module_digests(type(self), type(self.encoder))
         return keys
 
     def _job(self, of_form: Self, form: int, split: Split) -> Job:
@@ -315,6 +322,16 @@ class Task(ABC, Generic[_Section]):
         task.encoder = encoder_of_form(self._config, form, self.tokenizer)
         task.settings = task.encoder.task
         return task
+
+
+def _module_digests(*classes: type) -> list[str]:
+    """Return the SHA-256 (hex) of each module outside of Zoray that defines one of these classes, or a base of one."""
+    digests = set()
+    for name in {base.__module__ for own in classes for base in own.__mro__}:
+        if name.partition(".")[0] not in {"zoray", "__main__", *sys.stdlib_module_names}:
+            with suppress(KeyError, OSError, TypeError):  # a class from a pickle has no source
+                digests.add(hashlib.sha256(source_of(sys.modules[name]).encode()).hexdigest())
+    return sorted(digests)
 
 
 def _append_once(warnings: list[str], text: str) -> None:

@@ -21,7 +21,6 @@ import torch
 
 from zoray._core.data.parts.cache import TRANSFERS, Cache
 from zoray._core.data.parts.index import INTEGER, Index, Integers, checked_part, read_file, write_file
-from zoray._core.data.parts.with_run import identities
 from zoray._core.data.shuffle import ROUNDS, shuffled
 from zoray._core.data.tokens import Example
 from zoray._core.lookup.versions import versioned
@@ -243,7 +242,7 @@ def fingerprint(files: Iterable[File], tokenizer: PreTrainedTokenizerBase, setti
     state = tokenizer.get_vocab() if backend is None else backend.to_str()
     template = getattr(tokenizer, "chat_template", None)
     names = [type(tokenizer).__name__, tokenizer.special_tokens_map, template]
-    described = json.dumps([_CACHE_VERSION, identities(files), names, state, dict(settings)])
+    described = json.dumps([_CACHE_VERSION, list(files), names, state, dict(settings)])
     return hashlib.sha256(described.encode()).hexdigest()[:32]
 
 

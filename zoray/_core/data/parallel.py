@@ -166,18 +166,24 @@ def _examples_by_piece(
 ) -> Iterator[tuple[str, _Label, list[Example]]]:
     """Yield for each piece what was done with it, its label and its examples."""
     pieces = reader.pieces()
-    if first := next(pieces, None):
-        yield "tokenizing", reader.labels.popleft(), [example for chunk in first for example in job.encode(iter(chunk))]
+    first = next(pieces, None)
+    if first is None:
+        return
+    examples = [example for chunk in first for example in job.encode(iter(chunk))]
     del first
+    # No key covers all that a user's code may import. If its first examples have changed, the drafts are stale.
+    sample = encode_draft(examples)[:8].hex() if cache else ""
+    yield "tokenizing", reader.labels.popleft(), examples
+    del examples
     for piece in pieces:
-        examples = cache.read_draft(reader.labels[0].draft) if cache else None
-        if examples is not None:
-            yield "reading what is tokenized of", reader.labels.popleft(), examples
+        drafted = cache.read_draft(f"{reader.labels[0].draft}-{sample}") if cache else None
+        if drafted is not None:
+            yield "reading what is tokenized of", reader.labels.popleft(), drafted
             continue
         for draft in spread(job, chain([piece], pieces)):
             label = reader.labels.popleft()
             if cache:
-                cache.write_draft(label.draft, draft)
+                cache.write_draft(f"{label.draft}-{sample}", draft)
             yield "tokenizing", label, decode_draft(draft)
 
 

@@ -40,6 +40,17 @@ def with_progress(items: Iterable[_T], doing: str, unit: str = "rows") -> Iterat
 
 
 @contextmanager
+def printing_progress(is_hidden: bool) -> Iterator[None]:
+    """Print the block's lines to standard error, in a command that reads data. Those of hidden data are not printed."""
+    handler = logging.NullHandler() if is_hidden else logging.StreamHandler()
+    progress.addHandler(handler)
+    try:
+        yield
+    finally:
+        progress.removeHandler(handler)
+
+
+@contextmanager
 def noting_progress(write: Callable[[bytes], object]) -> Iterator[None]:
     """Write each line of the block as a note, for the processes that wait for this one. No two notes are equal."""
     handler = _Notes(write)

@@ -166,14 +166,15 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     is_stored = is_stub(module) or isinstance(module.__loader__, RestoringLoader)
     modules = {module} if is_stored else {module, inspect.getmodule(function) or module}
     try:
-        source = "".join(sorted(map(_source_of, modules)))
+        source = "".join(sorted(map(source_of, modules)))
     except (OSError, TypeError) as error:
         what = f"{name} has no source, which replicas compare: {error}."
         raise ConfigError(what, where=where, advice="define it in a .py file") from error
     return function, f"{name}{SOURCE}{hashlib.sha256(source.encode()).hexdigest()[:16]}"
 
 
-def _source_of(module: ModuleType) -> str:
+def source_of(module: ModuleType) -> str:
+    """Return the source of a module that replicas compare, or raise what `inspect.getsource` does."""
     if isinstance(module.__loader__, RestoringLoader):  # its `__file__` may be the original
         return module.__loader__.get_source(module.__name__) or ""
     source = inspect.getsource(module)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 from collections.abc import Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,10 @@ from pydantic import TypeAdapter
 from zoray._core.data.class_labels.label_sets import as_flags, split_labels
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
-from zoray._core.data.parts.with_run import identities
+from zoray._core.data.parts.contents import Shared, key_of
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.progress import with_progress
-from zoray._core.data.source import read_rows
+from zoray._core.data.source import find_files, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import ClassificationTask
@@ -50,24 +49,32 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
         DataError: The files cannot be read or have too many labels, or the cache cannot be written.
     """
     forms = [(form.columns, form.label_separator) for form in task.forms]
-    key = hashlib.sha256(json.dumps([_CACHE_VERSION, identities(files), forms, rules]).encode()).hexdigest()[:32]
-    name = f"{key}.json"
-    cached = stores.cache_root() / f"labels-{os.getuid()}" / name
-    run = current_preparation().run_for(files)
-    labels = _parsed(cached.read_bytes()) if cached.exists() else None
-    if labels is not None:
-        if run and run.may_write and _parsed(run.read(name)) is None:
-            run.write(name, cached.read_bytes())
-        return labels
-    # A run's counts are not cached: other runs would trust them.
-    with run.turn(key, lambda: _parsed(run.read(name))) if run else nullcontext() as labels:
+    recipe = [_CACHE_VERSION, forms, rules]
+    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{key_of(files, recipe)}.json"
+
+    def own() -> list[LabelCount]:
+        labels = _parsed(cached.read_bytes()) if cached.exists() else None
         if labels is None:
             labels = _count(files, task, rules)
-            text = json.dumps([asdict(label) for label in labels])
-            _write_cache(cached, text)
-            if run:
-                run.write(name, text.encode())
+            _write_cache(cached, _as_json(labels))
         return labels
+
+    run = current_preparation().run_for(files)
+    if run is None or (cached.exists() and not run.may_write):
+        return own()
+    shared = Shared(run, files, recipe, lambda: find_files(task.train, rules=rules))
+    name = f"{shared.key}.json"
+    # A run's counts are not cached: other runs would trust them.
+    with run.turn(shared.key, lambda: _parsed(shared.run.read(name))) as labels:
+        if labels is None:
+            labels = own()
+            if shared.may_be_stored():
+                run.write(name, _as_json(labels).encode())
+        return labels
+
+
+def _as_json(labels: list[LabelCount]) -> str:
+    return json.dumps([asdict(label) for label in labels])
 
 
 def _parsed(content: bytes | None) -> list[LabelCount] | None:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
+from zoray._core.data.parts.contents import Shared
 from zoray._core.data.parts.drafts import decode_draft
 from zoray._core.data.parts.index import Index, Part, read_file, write_file, write_parts
-from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.progress import noting_progress, repeat_note, with_progress
 from zoray._core.data.tokens import Example
 from zoray._core.system.files import is_uri
@@ -32,13 +32,14 @@ class Cache:
     Args:
         folder: Their folder on this machine, whose name is the key.
         mode: Permissions of that folder and of its parent.
-        run: The tokens of the run, unless these examples stay on this machine.
+        shared: Their place in the run, unless they stay on this machine.
     """
 
-    def __init__(self, folder: Path, mode: int = 0o777, run: RunTokens | None = None) -> None:
+    def __init__(self, folder: Path, mode: int = 0o777, shared: Shared | None = None) -> None:
         self.folder = folder
         self.mode = mode
-        self.run = run
+        self.run = shared.run if shared else None
+        self._shared = shared
         self.index_path = folder / "index.json"
         self._key = folder.name
         self._drafts = folder / "drafts"
@@ -54,11 +55,12 @@ class Cache:
             folder.mkdir(mode=self.mode, parents=True, exist_ok=True)
         with self._locked():
             index = self._find_here()
+            shared = self._shared
             if index is None:
-                with self.run.turn(self._key, self._find_with_run) if self.run else nullcontext() as found:
+                with shared.run.turn(shared.key, self._find_with_run) if shared else nullcontext() as found:
                     return found or self._make(make(), warnings)
-            if self.run and self.run.may_write and self._find_with_run() is None:
-                with self.run.turn(self._key, self._find_with_run) as found:
+            if shared and shared.run.may_write:
+                with shared.run.turn(shared.key, self._find_with_run) as found:
                     if found is None:
                         self._store(index)
             return index
@@ -97,8 +99,8 @@ class Cache:
         return None
 
     def _find_with_run(self) -> Index | None:
-        assert self.run is not None
-        index = Index.parse(self.run.read(f"{self._key}.json"))
+        assert self._shared is not None
+        index = Index.parse(self._shared.run.read(f"{self._shared.key}.json"))
         return index if index and not self._lacking(index) else None
 
     def _lacking(self, index: Index) -> list[Part]:
@@ -109,17 +111,23 @@ class Cache:
 
     def _store(self, index: Index) -> None:
         """Give the run the parts that it lacks, and then the index."""
-        run = self.run
-        if run is None or not run.may_write:
+        if self._shared is None or not self._shared.may_be_stored():
             return
+        run = self._shared.run
+        lacking = self._lacking(index)
+        if not run.has_room(sum(part.size for part in lacking)):
+            run.remove(f"drafts/{self._key}")
 
         def upload(part: Part) -> None:
-            run.write(f"parts/{part.name}", (self.folder / part.name).read_bytes())
+            if run.may_write:
+                run.write(f"parts/{part.name}", (self.folder / part.name).read_bytes())
 
         with ThreadPoolExecutor(TRANSFERS if is_uri(run.address) else 1) as threads:
-            list(with_progress(threads.map(upload, self._lacking(index)), "storing the tokens", "parts"))
-        run.write(f"{self._key}.json", index.encode())
+            list(with_progress(threads.map(upload, lacking), "storing the tokens", "parts"))
+        run.write(f"{self._shared.key}.json", index.encode())
         run.remove(f"drafts/{self._key}")
+        for part in lacking if run.is_full else ():  # without the others they only take the ledger's room
+            run.remove(f"parts/{part.name}")
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

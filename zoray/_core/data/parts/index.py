@@ -25,7 +25,6 @@ from zoray._core.data.parts.with_run import MAX_BYTES
 from zoray._core.data.progress import with_progress
 from zoray._core.data.prompting import VARIABLES, VariableCounts
 from zoray._core.data.tokens import Example, sized_chunks
-from zoray.errors import DataError
 
 INTEGER = np.dtype("<i4")
 
@@ -35,6 +34,9 @@ _PART_INTEGERS = 1 << 18
 Integers = npt.NDArray[np.int32]
 _Count = Annotated[int, Field(ge=0, lt=MAX_BYTES)]
 _Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+
+_Present = dict[tuple[int, int], npt.NDArray[np.intp]]
+"""For the numbers of a part and of a column, the examples that have the column, unless all do."""
 
 
 class Part(BaseModel):
@@ -114,28 +116,31 @@ def checked_part(content: bytes | None, part: Part, index: Index, tokens: range)
 def write_parts(folder: Path, examples: Iterable[Example], warnings: Sequence[str], mode: int) -> Index:
     """Write examples into a folder, and return their index. `warnings` may grow until the examples end.
 
-    Raises:
-        DataError: The examples do not all have the same columns.
+    An example that lacks a column gets an empty list there.
     """
     columns: list[str] = []
     parts: list[Part] = []
     variables = VariableCounts()
     tokens: Integers = np.zeros(0, INTEGER)
     cut = 0
+    present: _Present = {}
     for batch in sized_chunks(examples, _count_integers, _PART_INTEGERS):
         names = dict.fromkeys(chain.from_iterable(batch))
         if VARIABLES in names:
             del names[VARIABLES]
             for example in batch:
                 variables.add(example.get(VARIABLES, ()))
-        columns = columns or list(names)
+        for name in names:
+            if name not in columns:
+                present |= {(number, len(columns)): np.zeros(0, np.intp) for number in range(len(parts))}
+                columns.append(name)
         content: list[bytes] = []
         counts = []
-        for name in dict.fromkeys([*columns, *names]):
+        for column, name in enumerate(columns):
             rows = [example[name] for example in batch if name in example]
-            if len(rows) < len(batch) or name not in columns:
-                what = f"Only some examples have the column {name!r}."
-                raise DataError(what, where="task.kind", advice="Let `encode` give the others an empty list.")
+            if len(rows) < len(batch):
+                present[len(parts), column] = np.flatnonzero([name in example for example in batch])
+                rows = [example.get(name, ()) for example in batch]
             values = flattened(rows)
             content += [np.cumsum([0, *map(len, rows)]).astype(INTEGER).tobytes(), values.tobytes()]
             counts.append(len(values))
@@ -143,11 +148,10 @@ def write_parts(folder: Path, examples: Iterable[Example], warnings: Sequence[st
                 tokens = np.union1d(tokens, values[~np.isin(values, tokens)])
             elif name == "cut":
                 cut += int(values.sum())
-        joined = b"".join(content)
-        parts.append(Part(name=hashlib.sha256(joined).hexdigest(), examples=len(batch), values=counts))
-        write_file(folder / parts[-1].name, joined, mode)
+        parts.append(_write_part(folder, b"".join(content), len(batch), counts, mode))
+    parts = [_widened(folder, part, len(columns), mode) for part in parts]
     digest = hashlib.sha256()
-    for block in with_progress(_digested(folder, parts, len(columns)), "hashing the tokens", "blocks"):
+    for block in with_progress(_digested(folder, parts, len(columns), present), "hashing the tokens", "blocks"):
         digest.update(block)
     return Index(
         digest=digest.hexdigest(),
@@ -183,11 +187,26 @@ def read_file(path: Path) -> bytes | None:
     return None
 
 
+def _write_part(folder: Path, content: bytes, examples: int, values: list[int], mode: int) -> Part:
+    part = Part(name=hashlib.sha256(content).hexdigest(), examples=examples, values=values)
+    write_file(folder / part.name, content, mode)
+    return part
+
+
+def _widened(folder: Path, part: Part, columns: int, mode: int) -> Part:
+    """Return a part that also has the columns which only later examples have brought."""
+    missing = columns - len(part.values)
+    if not missing:
+        return part
+    content = (folder / part.name).read_bytes() + bytes(INTEGER.itemsize * missing * (part.examples + 1))
+    return _write_part(folder, content, part.examples, [*part.values, *[0] * missing], mode)
+
+
 def _count_integers(example: Example) -> int:
     return sum(map(len, example.values()), len(example))
 
 
-def _digested(folder: Path, parts: list[Part], columns: int) -> Iterator[bytes]:
+def _digested(folder: Path, parts: list[Part], columns: int, present: _Present) -> Iterator[bytes]:
     """Yield what ledgers have the digest of: of each column all values, and then all offsets as int64."""
 
     def read(part: Part, start: int, count: int) -> Integers:
@@ -198,6 +217,7 @@ def _digested(folder: Path, parts: list[Part], columns: int) -> Iterator[bytes]:
             yield read(part, part.values_at(column), part.values[column]).tobytes()
         yield bytes(8)
         before = 0
-        for part in parts:
-            yield (read(part, part.offsets_at(column) + 1, part.examples).astype("<i8") + before).tobytes()
+        for number, part in enumerate(parts):
+            ends = read(part, part.offsets_at(column) + 1, part.examples).astype("<i8") + before
+            yield (ends[present[number, column]] if (number, column) in present else ends).tobytes()
             before += part.values[column]

@@ -1,8 +1,9 @@
 """The folder `tokens/` of a run, in which its machines share what one of them has made of the data.
 
-KEY.json          an index, or the counts of labels. The key stands for the files, the tokenizer and the task
+KEY.json          an index, or the counts of labels. The key stands for the data, the tokenizer and the task
+files/KEY         the SHA-256 of the data files that have certain paths, sizes and times
 parts/SHA256      the parts of all indexes
-drafts/KEY/       what an unfinished preparation has tokenized
+drafts/KEY/       what an unfinished preparation has tokenized of such files
 turns/KEY/        who prepares, and its latest line of progress
 
 All of it follows from the data. So it does no harm if two machines write the same, or if the folder is deleted.
@@ -10,13 +11,14 @@ All of it follows from the data. So it does no harm if two machines write the sa
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import logging
 import os
-import re
 import secrets
+import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
@@ -24,7 +26,6 @@ from zoray._core.data.progress import noting_progress, repeat_note
 from zoray._core.store import open_store
 from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.system import files as stores
-from zoray._core.system.files import File
 from zoray.errors import reason
 
 _log = logging.getLogger(__name__)
@@ -32,13 +33,18 @@ _log = logging.getLogger(__name__)
 MAX_BYTES = 1 << 29
 """Limit on the size of a part, of a draft and of an index."""
 
-_TURN_TIMEOUT = 180.0
-"""Seconds without progress after which another machine takes over a preparation."""
+_RESERVED_BYTES = 1 << 30
+"""Space on the run's disk that tokens leave to the ledger and the snapshots."""
+
+_TURN_TIMEOUT = 30.0
+"""Seconds without a new note after which another machine takes over a preparation."""
+
+_HEARTBEAT_SECONDS = 7.0
+_HEARTBEATS = 25
+"""Most notes in a row that only say that their writer is alive. It may hang."""
 
 _POLL_SECONDS = 1.0
 _NOTE_BYTES = 1024
-
-_HUB_FILE = re.compile(r".*/(datasets--[^/]+/blobs/[0-9a-f]{40,64})")
 
 _T = TypeVar("_T")
 
@@ -48,12 +54,14 @@ class RunTokens:
 
     Attributes:
         may_write: Whether this process stores what it makes. It ends with the first write that fails.
+        is_full: Whether that failed for lack of room.
     """
 
     def __init__(self, run: str, may_write: bool = True) -> None:
         self.run = run
         self.address = f"{run}/tokens"
         self.may_write = may_write
+        self.is_full = False
 
     def is_in_reach(self) -> bool:
         """Return whether this machine sees the run."""
@@ -70,6 +78,11 @@ class RunTokens:
     def fetch(self, name: str, limit: int) -> bytes:
         """Return at most `limit` bytes of a file, or raise `OSError`."""
         path = f"{self.address}/{name}"
+        if not stores.is_uri(path):
+            # A link could name any file of a guest, and a pipe would never end.
+            inside = os.path.join(os.path.realpath(self.address), name)
+            if os.path.realpath(path) != inside or not os.path.isfile(path):
+                raise OSError(f"{path} is missing, or no regular file")
         try:
             with stores.open_file(path) as file:
                 # A local file's `read` allocates as much as it is asked for.
@@ -91,14 +104,20 @@ class RunTokens:
             return
         folder, _, file = f"{self.address}/{name}".rpartition("/")
         try:
+            if not self.has_room(len(content)):
+                raise OSError(errno.ENOSPC, f"less than {_RESERVED_BYTES >> 30} GiB would stay free")
             with stores.new_files(folder) as staging:
                 (staging / file).write_bytes(content)
         except OSError as error:
             self._give_up(error)
 
+    def has_room(self, size: int) -> bool:
+        """Return whether so many more bytes leave room for the run itself."""
+        return stores.free_bytes(self.run) >= size + _RESERVED_BYTES
+
     def remove(self, name: str) -> None:
         """Delete a file or a folder, if this process may."""
-        if self.may_write:
+        if self.may_write or self.is_full:
             with suppress(OSError):
                 stores.remove(f"{self.address}/{name}")
 
@@ -119,13 +138,39 @@ class RunTokens:
         if found is not None:
             yield found
             return
-        note = f"turns/{key}/progress"
-        self.write(note, secrets.token_hex(8).encode())
         try:
-            with noting_progress(lambda line: self.write(note, line)):
+            with self._noting(f"turns/{key}/progress"):
                 yield None
         finally:
             self.remove(f"turns/{key}")
+
+    @contextmanager
+    def _noting(self, note: str) -> Iterator[None]:
+        """Write the block's lines of progress into a note, and between them that this process is alive."""
+        ended = threading.Event()
+        silences = 0
+
+        def write_line(line: bytes) -> None:
+            nonlocal silences
+            silences = 0
+            self.write(note, line)
+
+        def beat() -> None:
+            nonlocal silences
+            while self.may_write and not ended.wait(_HEARTBEAT_SECONDS):
+                if 0 < silences <= _HEARTBEATS:
+                    self.write(note, secrets.token_hex(8).encode())
+                silences += 1
+
+        write_line(secrets.token_hex(8).encode())
+        heart = threading.Thread(target=beat, daemon=True, name="tokens")
+        heart.start()
+        try:
+            with noting_progress(write_line):
+                yield
+        finally:
+            ended.set()
+            heart.join()
 
     def _wait(self, key: str, find: Callable[[], _T | None]) -> _T | None:
         seen: bytes | None = None
@@ -156,12 +201,8 @@ class RunTokens:
 
     def _give_up(self, error: Exception) -> None:
         self.may_write = False
+        codes = {getattr(cause, "errno", None) for cause in (error, error.__cause__)}
+        self.is_full = not codes.isdisjoint({errno.ENOSPC, errno.EDQUOT})
+        if self.is_full:
+            self.remove("drafts")
         _log.warning("tokens cannot be stored in %s, so each machine makes its own: %s", self.address, error)
-
-
-def identities(files: Iterable[File]) -> list[tuple[str, int, str]]:
-    """Return what stands for each file in a key. A download from the hub has another path and time on each machine."""
-    return [
-        (file.name, file.size, match[1]) if (match := _HUB_FILE.fullmatch(stores.resolved(file.path))) else file
-        for file in files
-    ]
