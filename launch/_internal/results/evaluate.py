@@ -55,7 +55,7 @@ def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[
     step = step_to_load(folder, config, ledger.next_step, step)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
-    task = open_task(unlimited, ledger, load_tokenizer(config.model_keys))
+    task = open_task(unlimited, ledger, load_tokenizer(config.model_keys), folder.address)
     for warning in task.warnings:
         plain_console(stderr=True).print(f"warning: {warning}")
     if not task.eval_batches:
@@ -92,7 +92,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
         raise ConfigError(what, where=folder.store.locate("config.yaml"), advice=advice)
     replica = base_replica(folder, config, ledger)
     tokenizer = load_tokenizer(config.model_keys)
-    task = open_task(config, ledger, tokenizer)
+    task = open_task(config, ledger, tokenizer, folder.address)
     for warning in task.warnings:
         plain_console(stderr=True).print(f"warning: {warning}")
     replica.objective = task.objective

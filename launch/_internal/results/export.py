@@ -69,7 +69,7 @@ def _export(
         _require_new(to)
         stored.require_model(config)
         tokenizer = load_tokenizer(config.model_keys)
-        prompt = _prompt_of(config, ledger, tokenizer)
+        prompt = _prompt_of(folder, config, ledger, tokenizer)
         goal = ledger.next_step if step is None else step
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
@@ -175,12 +175,13 @@ def _report(comparison: Comparison | None, merged: bool) -> None:
         plain_console(stderr=True).print(warning)
 
 
-def _prompt_of(config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
+def _prompt_of(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
     """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
     if not isinstance(config.task, LabelWordsTask):
         return None
     if stored.has_examples(config):
-        stored.open_task(config, ledger, tokenizer)  # checks that the data, and so the examples, are still the run's
+        # This checks that the data, and so the examples, are still the run's.
+        stored.open_task(config, ledger, tokenizer, folder.address)
     return prompt_with_examples(config, tokenizer)
 
 

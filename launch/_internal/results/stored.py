@@ -15,6 +15,9 @@ from launch._internal.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
 from zoray._core.data.load import load_task
+from zoray._core.data.parts.with_run import RunTokens
+from zoray._core.data.preparation import Preparation
+from zoray._core.data.progress import printing_progress
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
@@ -133,16 +136,17 @@ def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
     return torch.cuda.mem_get_info()[0] > 2**31 + needed
 
 
-def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
-    """Open the run's task.
+def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") -> Task:
+    """Open the run's task, with the tokens that are stored at its address `run`.
 
     Raises:
         DataError: The data are not where the run had them.
         LedgerError: The training data have changed, and prompts or classes are made of them.
     """
+    preparation = Preparation(RunTokens(run, may_write=False) if run else None)
     try:
-        with redacted_unless_terminal(config):
-            task = load_task(with_held_out_forms(config), tokenizer, for_training=False)
+        with redacted_unless_terminal(config), printing_progress(config.hides_data):
+            task = load_task(with_held_out_forms(config), tokenizer, for_training=False, preparation=preparation)
     except DataError as error:
         section = policy_of(config).data_section()
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}

@@ -15,6 +15,7 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import row_chunks
+from zoray._core.data.progress import printing_progress, with_progress
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import load_tokenizer
@@ -29,6 +30,8 @@ _CHARACTERS_PER_TOKEN = 4
 
 _MAX_CHARACTERS_PER_TOKEN = 8
 
+_COUNTING = "counting the examples for max_steps"
+
 _SAMPLE_ROWS = 1024
 _SAMPLE_CHARACTERS = 2_000_000
 """Most chats, and most characters of documents, that are tokenized. Larger data are sampled at random."""
@@ -36,11 +39,12 @@ _SAMPLE_CHARACTERS = 2_000_000
 
 def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool]:
     """Return the number of examples, or any number beyond `enough`, and whether it is an estimate."""
-    counts = [
-        _by_tokens(config.model_copy(update={"task": form}), of_form, enough)
-        or _by_rows(form, of_form, enough, config.data_rules)
-        for form, of_form in files_by_form(config.task, files)
-    ]
+    with printing_progress(config.hides_data):
+        counts = [
+            _by_tokens(config.model_copy(update={"task": form}), of_form, enough)
+            or _by_rows(form, of_form, enough, config.data_rules)
+            for form, of_form in files_by_form(config.task, files)
+        ]
     return sum(count for count, _ in counts), any(is_estimate for _, is_estimate in counts)
 
 
@@ -48,7 +52,8 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
     examples = 0.0
     is_estimate = False
     keep_empty = keeps_empty_rows(task, rules)
-    for cells, _ in read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty):
+    rows = read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty)
+    for cells, _ in with_progress(rows, _COUNTING):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
             is_estimate = True
@@ -92,7 +97,7 @@ def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple
     draw = random.Random(0).random
     sample: list[tuple[float, int, int, Row]] = []  # a heap by a random rank, with each row's position and size
     total = sampled = 0
-    for row in encoder.read(files, lambda warning: None):
+    for row in with_progress(encoder.read(files, lambda warning: None), _COUNTING):
         is_document = _is_document(task, row[0])
         size = len(_text(task, row[0])) + 1 if is_document else 1
         heapq.heappush(sample, (draw(), total, size, row))
