@@ -97,6 +97,7 @@ class _CrossEntropies(torch.autograd.Function):
             others = others * shrinking + terms.sum(1, keepdim=True)
             if rows is not None:
                 rows = torch.addcmul(linear(terms.to(x.dtype), weight.t()), rows, shrinking)
+            del weight, logits, terms  # or they stay while those of the next slice are made
         margins = at_targets.double() - largest
         total = others + margins.exp()
         if rows is not None:

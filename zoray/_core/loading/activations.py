@@ -60,12 +60,12 @@ def first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
     return 3 * rows * min(width, task.max_length) * _widths(shapes).vocabulary * 4
 
 
-def head_slices_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of two slices of a 16-bit head in float32, in which the logits of short answers are computed."""
+def head_slice_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of a slice of a 16-bit head in float32, in which the logits of short answers are computed."""
     if config.task.architecture == "classifier" or BYTES_PER_NUMBER[config.dtype] == 4:
         return 0
     widths = _widths(shapes)
-    return min(widths.vocabulary, 2 * _WIDEST_SLICE) * widths.hidden * 4
+    return min(widths.vocabulary, _WIDEST_SLICE) * widths.hidden * 4
 
 
 def _widths(shapes: Shapes) -> _Widths:
