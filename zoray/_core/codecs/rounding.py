@@ -121,10 +121,10 @@ class Rounding:
         import torch
 
         grid = GRIDS[self.bits]
-        borders = blocks.new_tensor(SCALE_BORDERS)
+        borders = torch.from_numpy(SCALE_BORDERS).to(blocks)
         codes = torch.searchsorted(borders, row_sums(blocks * blocks).reshape(-1)).to(torch.uint8)
         integers = blocks * _look_up(FIXED_POINT / SCALES, codes)[:, None]
-        slopes = integers.round_() @ blocks.new_tensor(rotation.matrix)
+        slopes = integers.round_() @ torch.from_numpy(rotation.matrix).to(blocks)
         slopes *= 1 / (FIXED_POINT * rotation.length * grid.spacing)
         slopes += len(grid.levels) // 2
         packed = slopes.clamp_(0, len(grid.levels) - 1).to(torch.uint8)
