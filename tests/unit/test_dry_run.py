@@ -14,7 +14,7 @@ import yaml
 from typer.testing import CliRunner
 
 from launch._internal.runtime import cluster
-from launch._internal.runtime.preflight import check_inputs, check_joining
+from launch._internal.runtime.preflight import check_inputs, check_joining, check_machine
 from launch._internal.runtime.traffic import LEAST_STORE
 from launch._internal.runtime.volume import SUPPLIED_VOLUME, Storage
 from launch.cli import app
@@ -186,3 +186,21 @@ def test_a_run_that_would_fill_its_volume_is_told_to_compact(write: Write, monke
     shapes = dry_run(load(path))
     every, few = (Storage.of(load(path, ["save_steps=100", *more]), shapes) for more in ([], ["save_total_limit=3"]))
     assert few.snapshots == 4 * 10 * shapes.trained and every.snapshots > 250 * few.snapshots and few.tokens
+
+
+def test_remote_code_runs_only_where_it_is_asked_to_size_a_run(write: Write, tmp_path: Path) -> None:
+    settings = {**LLAMA, "auto_map": {"AutoModelForCausalLM": "marks.Model"}}
+    path = write(settings, **RANK, trust_remote_code=True, metrics_port=0)
+    mark = tmp_path / "has-run"
+    (tmp_path / "model" / "marks.py").write_text(f"open({str(mark)!r}, 'w').close()\nraise OSError('needs a GPU')\n")
+    for check in (check_machine, check_inputs, check_joining, cluster.local_store_bytes):
+        check(load(path))
+    assert "remote code" in zoray("render", path, "--memory=1Gi").stderr and not mark.exists()
+    assert "needs a GPU" in zoray("render", path).stderr
+
+
+def test_a_model_that_only_the_replicas_can_make_is_left_to_them(write: Write) -> None:
+    path = write({**LLAMA, "attn_implementation": "flash_attention_2"}, gpus_per_replica=1)
+    with pytest.raises(ModelError):
+        dry_run(load(path))
+    check_inputs(load(path))

@@ -17,6 +17,7 @@ from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.loading.load import load_model
+from zoray._core.models.checkpoint import meta_model
 from zoray._core.models.source import Snapshot, find_snapshot, pin_revision
 from zoray._core.replica import base_digest
 from zoray.errors import LedgerError, ModelError
@@ -119,3 +120,23 @@ def test_vllm_gets_what_the_run_says(
     assert arguments[2:4] == ["serve", NAME]
     assert {f"--revision={NEW}", "--trust-remote-code"} <= set(arguments)
     assert [word for word in arguments if "parallel" in word or "gpu" in word] == expected
+
+
+@pytest.mark.slow
+def test_an_adapter_is_verified_and_exported_without_a_download(repository: Path, tmp_path: Path) -> None:
+    run = build_run(tmp_path, base=NAME, revision=OLD, trainable={"lora": {"r": 1}}, max_steps=1)
+    (repository / "snapshots" / OLD / "model.safetensors").unlink()
+    verify("tiny", run.output_dir)
+    export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
+    assert json.loads((tmp_path / "out" / "adapter_config.json").read_text())["base_model_name_or_path"] == NAME
+
+
+@pytest.mark.slow
+def test_a_model_without_weights_has_the_remote_code_of_its_commit(repository: Path) -> None:
+    for commit in (OLD, NEW):
+        folder = repository / "snapshots" / commit
+        code = f"from transformers import GPT2LMHeadModel\nclass Own(GPT2LMHeadModel):\n    commit = {commit!r}\n"
+        (folder / "own.py").write_text(code)
+        settings = json.loads((folder / "config.json").read_text()) | {"auto_map": {"AutoModelForCausalLM": "own.Own"}}
+        (folder / "config.json").write_text(json.dumps(settings))
+    assert meta_model(config(NAME, revision=NEW, trust_remote_code=True).model_keys).commit == NEW

@@ -84,7 +84,7 @@ def render_run(
             if is_uri(local.output_dir) and ("eval" if held_out else "train") in policy.bucket_data:
                 raise  # the objects name these very files
             print(f"warning: the job will fail unless the cluster has other data there. {error}", file=sys.stderr)
-    shapes = checked_shapes(local)
+    shapes = checked_shapes(local, has_memory=bool(pods.memory))
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened

@@ -7,12 +7,11 @@ import sys
 
 from launch._internal.kubernetes.templates import Object, container
 from launch._internal.runtime.traffic import LEAST_STORE, Traffic
-from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.dry_run import dry_run, why_no_dry_run
 from zoray._core.loading.memory_plan import needs
-from zoray._core.loading.shapes import Shapes, shapes_of
+from zoray._core.loading.shapes import Shapes
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
-from zoray.errors import ModelError
 
 GPU = "nvidia.com/gpu"
 UNKNOWN_MEMORY = "8Gi"
@@ -51,20 +50,18 @@ def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
     return pods * _sharing(config, pods_per_replica) // pods_per_replica
 
 
-def checked_shapes(config: RunConfig) -> Shapes | None:
+def checked_shapes(config: RunConfig, has_memory: bool) -> Shapes | None:
     """Return the shapes of a dry run, or None after a note if only the pods may be able to read the model.
+
+    Args:
+        has_memory: Whether `--memory` is given. Then a model's remote code does not run on this machine.
 
     Raises:
         ConfigError, ModelError: The run would be refused.
     """
-    try:
-        for keys in filter(None, (config.model_keys, config.teacher_keys)):
-            shapes_of(keys)
-    except ModelError as error:
-        if "task.kind" in (error.where or ""):  # it was read
-            raise
+    if why := why_no_dry_run(config, may_run_remote_code=not has_memory):
         text = "the run is not checked against the model, nor sized by it, because it cannot be read here"
-        print(f"note: {text}: {error.what}", file=sys.stderr)
+        print(f"note: {text}: {why}", file=sys.stderr)
         return None
     return dry_run(config)
 

@@ -14,7 +14,7 @@ import psutil
 from launch._internal.policy import policy_of
 from launch._internal.runtime.traffic import check_guest
 from launch._internal.runtime.volume import Storage
-from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.dry_run import dry_run, why_no_dry_run
 from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
 from zoray._core.run.folder import RunFolder
@@ -36,7 +36,7 @@ from zoray.errors import ConfigError, ModelError, ResourceError, RunError
 def check_inputs(config: RunConfig) -> None:
     """Look for the model and the data, read the first rows, and import the user's functions.
 
-    A model that takes long to download or to load also gets a dry run.
+    A model that takes long to download or to load also gets a dry run, if this machine can make one.
 
     Raises:
         ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
@@ -57,7 +57,10 @@ def check_inputs(config: RunConfig) -> None:
         _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
-    _check_disk(config, small_shapes(config.model_keys) or dry_run(config))
+    if shapes := small_shapes(config.model_keys):
+        _check_disk(config, shapes)
+    elif not why_no_dry_run(config):
+        _check_disk(config, dry_run(config))
 
 
 def _try_imports(task: RewardTask) -> None:
@@ -121,6 +124,8 @@ def check_machine(config: RunConfig) -> None:
         shapes = quick_shapes(config.model_keys)  # of a model on the hub, this fetches no weights
     except ModelError:
         return  # loading it says what is wrong
+    if not shapes:
+        return
     if config.gpus_per_replica:
         _check_memory_beside_gpus(config, shapes)
     else:

@@ -8,14 +8,33 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.loading.shapes import ModelShapes, described
-from zoray._core.models.source import about_teacher, find
+from zoray._core.loading.shapes import ModelShapes, described, shapes_of
+from zoray._core.models.source import about_teacher, find, has_remote_code
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     from torch import nn
+
+
+def why_no_dry_run(config: RunConfig, may_run_remote_code: bool = False) -> str | None:
+    """Return why a dry run on this machine would not tell what a replica does: its machine may have what is missing.
+
+    Raises:
+        ModelError, ConfigError: The model can be read, and does not suit the run.
+    """
+    try:
+        for keys in filter(None, (config.model_keys, config.teacher_keys)):
+            if not may_run_remote_code and has_remote_code(keys):
+                return f"{keys.model} has remote code."
+            shapes_of(keys)
+    except ModelError as error:
+        if "task.kind" in (error.where or ""):
+            raise
+        return error.what
+    return None
 
 
 def dry_run(config: RunConfig) -> ModelShapes:
@@ -46,9 +65,9 @@ def dry_run(config: RunConfig) -> ModelShapes:
     if config.trainable_rule.is_linear_probe:
         head_of(model)
     trainable = make_trainable(config)
-    if not type(trainable).__module__.startswith("zoray."):
-        return shapes  # a user's own may read the weights
     recipe = make_recipe(config)
+    if not all(type(part).__module__.startswith("zoray._core.") for part in (trainable, recipe.estimator)):
+        return shapes  # a user's own may read the weights
     with torch.device("meta"), quiet():
         model = trainable.select(model, [])
         recipe.estimator.narrow(model, [])

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
-from zoray._core.loading.activations import first_logits_bytes, head_slices_bytes, pass_bytes, scoring_bytes
+from zoray._core.loading.activations import first_logits_bytes, head_slice_bytes, pass_bytes, scoring_bytes
 from zoray._core.loading.shapes import (
     BYTES_PER_NUMBER,
     ModelShapes,
@@ -154,7 +154,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         activations = max(activations, scoring)
     if dequantized := _dequantized_bytes(keys, shapes, width, on_gpu):
         computing["dequantized weights"] = dequantized
-    computing["activations"] = max(activations, logits, head_slices_bytes(config, shapes))
+    computing["activations"] = max(activations, logits, head_slice_bytes(config, shapes))
     if isinstance(config.trainable, TrainableLora):
         computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
@@ -269,6 +269,8 @@ def commit_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
 
 def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
     """Return about how large all commits of the run are, at most. `shapes` are as for `commit_bytes`."""
+    if shapes is None and not make_recipe(config).codec.commit_bytes(0):
+        shapes = shapes_of(config.model_keys)
 
     @cache
     def of_batch(size: int) -> int:

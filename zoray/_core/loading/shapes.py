@@ -7,11 +7,11 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from math import ceil, prod
+from math import ceil, inf, prod
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zoray._core.models.source import cached_commit, find
+from zoray._core.models.source import cached_commit, find, has_remote_code
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
@@ -157,19 +157,26 @@ def _stored_packing(scheme: Mapping[str, Any]) -> Packing | None:
 
 
 def quick_shapes(config: ModelKeys) -> Shapes:
-    """Return the shapes as `shapes_of` does, or those in the files if that would delay the start of a small model."""
-    return small_shapes(config) or shapes_of(config)
+    """Return the shapes as `shapes_of` does, or those in the files if that would delay the start of a small model.
+
+    It runs no remote code. Such a model has the shapes in its files, or none if this machine lacks them.
+    """
+    return small_shapes(config) or (_shapes_in_files(config) if has_remote_code(config) else shapes_of(config))
 
 
 def small_shapes(config: ModelKeys) -> Shapes:
     """Return the shapes in the files of a small model on this machine, or empty for another. It needs no torch."""
+    return _shapes_in_files(config, _SMALL_WEIGHTS)
+
+
+def _shapes_in_files(config: ModelKeys, most_weights: float = inf) -> Shapes:
     folder = Path(config.model).expanduser()
     if commit := cached_commit(config.model, config.revision):
         from huggingface_hub import try_to_load_from_cache
 
         folder = Path(str(try_to_load_from_cache(config.model, "config.json", revision=commit))).parent
     shapes = stored_shapes(folder)
-    if sum(map(prod, shapes.values())) > _SMALL_WEIGHTS:
+    if sum(map(prod, shapes.values())) > most_weights:
         return {}
     return {name: shape for name, shape in shapes.items() if not config.layers or _depth(name) < config.layers}
 

@@ -233,8 +233,21 @@ def meta_model(config: ModelKeys) -> nn.Module:
         settings = _settings(config, source, {})
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
-        model: nn.Module = auto.from_config(settings, trust_remote_code=config.trust_remote_code)
+        remote_class = (getattr(settings, "auto_map", None) or {}).get(auto.__name__)
+        if config.trust_remote_code and remote_class and "revision" in source:
+            model: nn.Module = _class_at_commit(remote_class, source)._from_config(settings)
+        else:
+            model = auto.from_config(settings, trust_remote_code=config.trust_remote_code)
     return model
+
+
+def _class_at_commit(name: str, source: Mapping[str, Any]) -> Any:
+    """Return a hub model's own class. `from_config` would run the code of `main`, and keep it for `from_pretrained`."""
+    from transformers.dynamic_module_utils import get_class_from_dynamic_module
+    from transformers.models.auto import auto_factory
+
+    library: Any = auto_factory
+    return library.add_generation_mixin_to_remote_model(get_class_from_dynamic_module(name, **source))
 
 
 def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:

@@ -120,6 +120,11 @@ def read_config(config: SourceKeys) -> dict[str, Any]:
         raise ModelError(what, where="model", advice="Copy or download the model again.") from error
 
 
+def has_remote_code(config: SourceKeys) -> bool:
+    """Return whether making the model, also without its weights, would run code that comes with it."""
+    return config.trust_remote_code and "auto_map" in read_config(config)
+
+
 def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
     """Load the tokenizer that comes with the model.
 
