@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -13,14 +14,17 @@ import torch
 from safetensors.torch import load_file
 
 from launch._internal.results import stored
+from launch._internal.results.compact import compact
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from tests.conftest import make_model, make_tokenizer
 from tests.unit.families import make_family
 from tests.unit.run_builder import BuiltRun, build_run
+from tests.unit.test_private_learning import private_keys
+from zoray._core.models import experts, mapped
 from zoray._core.models.checkpoint import read_checkpoint
 from zoray._core.run.export import Export
-from zoray.errors import ModelError, NumericsError, ResourceError
+from zoray.errors import ModelError, NumericsError, ResourceError, RunError
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 ADAMW: dict[str, Any] = {"optimizer": "adamw", "trainable": LORA, "max_steps": 2, "batch_size": 2}
@@ -62,6 +66,7 @@ def test_an_adapter_needs_no_base_weights(
     export("tiny", str(tmp_path / "alone"), None, True, run.output_dir, bare)
     said = capsys.readouterr().out
     assert said.count(f"{run.digests[2]:016x}") == 2 and said.count("--check-base") == 2
+    assert "verified" not in said.splitlines(), "the verdict itself must say what was left out"
     export("tiny", str(tmp_path / "checked"), None, True, run.output_dir, check_base=True)
     assert "--check-base" not in capsys.readouterr().out
     assert adapter_of(tmp_path / "alone") == adapter_of(tmp_path / "checked")
@@ -180,3 +185,45 @@ def test_a_full_disk_while_the_model_loads(lora: BuiltRun, tmp_path: Path, monke
     with pytest.raises(ResourceError, match="No space left"):
         export("tiny", str(tmp_path / "out"), None, False, lora.output_dir)
     assert list((tmp_path / "out").iterdir()) == []
+
+
+def test_a_killed_export_would_leave_no_weights_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    seen: list[Path] = []
+    bytes_of = mapped.bytes_of
+    monkeypatch.setattr(mapped, "bytes_of", lambda values: seen.extend(tmp_path.iterdir()) or bytes_of(values))
+    monkeypatch.delenv("HF_DEACTIVATE_ASYNC_LOAD", raising=False)
+    with mapped.weights_in_files(tmp_path):
+        layer = torch.nn.Linear(3, 3)
+    assert seen == [] and not layer.weight.untyped_storage().resizable()
+    assert "HF_DEACTIVATE_ASYNC_LOAD" not in os.environ
+
+
+@pytest.mark.slow
+def test_a_private_adapter_has_the_new_layers_that_it_did_not_train(tmp_path: Path) -> None:
+    """The checkpoint lacks the pooler. It is frozen, so no digest of the run covers it."""
+    base = str(make_model("bert", tmp_path, head="masked_lm"))
+    run = build_run(tmp_path, base=base, **private_keys(tmp_path, trainable="lora", max_steps=1))
+    export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
+    assert any("pooler" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
+
+
+@pytest.mark.slow
+def test_a_step_between_the_snapshots_of_a_compacted_run_is_out_of_reach(tmp_path: Path) -> None:
+    run = build_run(tmp_path, "llama", snapshots=(1,), **ADAMW | {"max_steps": 8})
+    (run.folder.path / "metrics/digests.jsonl").unlink()
+    for step in (1, 8):
+        run.folder.append("digests", {"step": step, "digest": f"{run.digests[step]:016x}"})
+    compact("tiny", None, True, run.output_dir)
+    with pytest.raises(RunError, match="Step 2 is out of reach"):
+        export("tiny", str(tmp_path / "out"), 2, True, run.output_dir)
+
+
+@pytest.mark.slow
+def test_a_streamed_model_is_never_quantized_whole_onto_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = build_run(tmp_path, "llama", quantization={"bits": 4}, **ADAMW)
+    devices = []
+    arguments = experts.quantization_arguments
+    monkeypatch.setattr(experts, "quantization_arguments", lambda *given: devices.append(given[1]) or arguments(*given))
+    places = ["memory={kind: streamed}", "gpus_per_replica=1"]
+    export("tiny", str(tmp_path / "out"), None, True, run.output_dir, places, check_base=True)
+    assert devices == ["cpu", "cpu"]

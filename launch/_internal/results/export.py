@@ -125,6 +125,8 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
         why = "no digest of a compacted run proves its first weights"
     else:
         proof = max((number for number in recorded if number <= step), default=min(recorded))
+        if step < ledger.floor_step:
+            proof = step  # no commit leads there from an earlier one
         if proof <= step:
             stored.advance(replica, folder, config, ledger, proof)
         else:

@@ -41,10 +41,6 @@ def verify(
         console.print(f"all hashes of {end - ledger.first_step} commits are right; replaying them")
         replica = None if check_base else replica_without_base(folder, config, ledger)
         replica = replica or base_replica(folder, config, ledger)
-        if not replica.has_base:
-            console.print(
-                "not checked: the base model's weights, which an adapter's replay does not need (--check-base)"
-            )
         identity.check_base(ledger.header, replica, str(ledger.path))
         may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
         paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
@@ -67,10 +63,11 @@ def verify(
                 console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
                 wrong_steps.append(str(step))
     if wrong_steps:
+        advice = "a replica had other weights than the ledger gives, or the record was changed"
         raise NumericsError(
             f"Replay gives other weights than the replicas had at step {', '.join(wrong_steps)}.",
             where=folder.address,
-            advice="a replica had other weights than the ledger gives, or the record was changed",
+            advice=advice if replica.has_base else f"try --check-base; if that fails too, {advice}",
         )
     last_recorded = max(recorded, default=0)
     if last_recorded > end:
@@ -81,7 +78,8 @@ def verify(
         )
     if paces.last is not None:
         console.print("each step's progress fits its size, and no change of size has skipped or repeated examples")
-    console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")
+    outcome = "verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with"
+    console.print(outcome if replica.has_base else f"{outcome}; the base model's weights were not read (--check-base)")
 
 
 def _check_paces(paces: PaceCheck, commits: Sequence[Commit], where: str) -> None:

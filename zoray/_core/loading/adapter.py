@@ -41,7 +41,8 @@ def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -
     trainable = make_trainable(config)
     if not trainable.starts_from_seed or config.dtype == "auto":
         return None
-    if keys.task.architecture == "classifier" and not has_new_head(keys):
+    # A private run freezes the head's hidden layers. No digest then tells whether they are new or the checkpoint's.
+    if keys.task.architecture == "classifier" and (config.privacy or not has_new_head(keys)):
         return None
     recipe = make_recipe(config)
     with torch.random.fork_rng(devices=[]), quiet():

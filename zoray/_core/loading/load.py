@@ -65,10 +65,14 @@ def load_model(
         ModelError: The model is missing, damaged, or not of the kind the task needs.
         ConfigError: `trainable` matches nothing.
     """
-    config = _with_own_dtype(config)
-    if config.quantization and config.memory.kind != "resident":
-        config = config.model_copy(update={"gpus_per_replica": 0})  # a GPU would quantize, and keep, the whole model
+    config = without_store(_with_own_dtype(config))
     return _load(config, {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
+
+
+def without_store(config: RunConfig) -> RunConfig:
+    """Return the configuration for loading the model whole. A GPU that quantizes it would have to hold all of it."""
+    is_too_large = config.quantization and config.memory.kind != "resident"
+    return config.model_copy(update={"gpus_per_replica": 0}) if is_too_large else config
 
 
 def load_placed(

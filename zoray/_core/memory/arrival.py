@@ -19,14 +19,31 @@ _progress.setLevel(logging.INFO)
 _NOTE_SECONDS = 60.0
 """Seconds between two notes of progress."""
 
+_NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"
+"""Without this variable, transformers reads ahead in threads, faster than weights are moved."""
+
 
 @contextmanager
-def on_arrival(hook: Callable[[nn.Module, str, nn.Parameter], nn.Parameter | None]) -> Iterator[None]:
-    """Call a function with each parameter that a module gets during the block. It may return one to take its place."""
-    # Otherwise transformers reads ahead in threads, faster than weights are moved.
-    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    with register_module_parameter_registration_hook(hook):  # type: ignore[arg-type]
+def on_arrival(
+    hook: Callable[[nn.Module, str, nn.Parameter], nn.Parameter | None], is_first: bool = False
+) -> Iterator[None]:
+    """Call a function with each parameter that a module gets during the block. It may return one to take its place.
+
+    Args:
+        is_first: Whether it acts before the functions of outer blocks, and not after them.
+    """
+    before = os.environ.get(_NO_THREADS)
+    handle: Any = register_module_parameter_registration_hook(hook)  # type: ignore[arg-type]
+    handle.hooks_dict_ref().move_to_end(handle.id, last=not is_first)
+    os.environ[_NO_THREADS] = "1"
+    try:
         yield
+    finally:
+        handle.remove()
+        if before is None:
+            os.environ.pop(_NO_THREADS, None)
+        else:
+            os.environ[_NO_THREADS] = before
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -10,10 +9,10 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from zoray._core.forward.experts import Format, pack_experts
 from zoray._core.lookup.versions import versioned
+from zoray._core.memory.arrival import on_arrival, reserving_nothing
 from zoray._core.models.bnb import four_bit_type, quantization_arguments
 from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.target_names import default_of_peft, fused_experts, matches
@@ -47,7 +46,8 @@ def quantizing(config: ModelKeys, make_meta_model: Callable[[], Any]) -> Iterato
     else:
         if has_only_experts_quantized(model):
             del arguments["quantization_config"]
-        with _packing(_kind(config)):
+        # Experts are packed before they move to their place, and a GPU must not reserve memory for unpacked ones.
+        with reserving_nothing(), on_arrival(partial(_pack, _kind(config)), is_first=True):
             yield arguments, []
 
 
@@ -70,24 +70,6 @@ def _adapts_experts(config: ModelKeys, model: nn.Module) -> bool:
     if not isinstance(config.trainable, TrainableLora):
         return False
     return bool(matches(config.trainable.lora.target_modules or default_of_peft(model), fused_experts(model)))
-
-
-@contextmanager
-def _packing(kind: str) -> Iterator[None]:
-    """Pack each tensor of experts during the block, as soon as `from_pretrained` has read it."""
-    from transformers import modeling_utils
-
-    library: Any = modeling_utils
-    reserve = library.caching_allocator_warmup
-    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # or it may read ahead in threads
-    handle: Any = register_module_parameter_registration_hook(partial(_pack, kind))  # type: ignore[arg-type]
-    handle.hooks_dict_ref().move_to_end(handle.id, last=False)  # before the hooks that move weights to their place
-    library.caching_allocator_warmup = lambda *_, **__: None  # it would reserve a GPU's memory for unpacked experts
-    try:
-        yield
-    finally:
-        library.caching_allocator_warmup = reserve
-        handle.remove()
 
 
 def _pack(kind: str, module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:

@@ -1,12 +1,12 @@
 """Keeps a model's weights in files while it is exported, so that only the tensor at hand takes private memory.
 
-Each tensor has a file of its own, without a name. So its space is free as soon as the tensor is replaced or dropped.
+Each tensor has a file of its own, without a name. So its space is free as soon as the tensor is replaced or dropped,
+or the process is killed.
 """
 
 from __future__ import annotations
 
 import ctypes
-import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,11 +16,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.module import (
-    register_module_module_registration_hook,
-    register_module_parameter_registration_hook,
-)
+from torch.nn.modules.module import register_module_module_registration_hook
 
+from zoray._core.memory.arrival import on_arrival
 from zoray._core.memory.disk import is_on_disk
 from zoray.errors import ResourceError
 
@@ -37,10 +35,8 @@ def weights_in_files(folder: Path, read_only: bool = False) -> Iterator[None]:
     Raises:
         ResourceError: The disk is full.
     """
-    # Otherwise transformers reads ahead in threads, faster than a disk is written.
-    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     with (
-        register_module_parameter_registration_hook(partial(_move, folder, read_only)),
+        on_arrival(partial(_move, folder, read_only)),
         register_module_module_registration_hook(_trim_heap),  # `peft` replaces each layer that it has merged
     ):
         yield
@@ -80,13 +76,14 @@ def _trim_heap(*_: object) -> None:
 def _in_file(values: torch.Tensor, folder: Path) -> torch.Tensor:
     """Return a copy that is mapped from a new file. A full disk would kill a process that wrote to the mapping."""
     try:
-        with tempfile.NamedTemporaryFile(dir=folder, prefix=".weights-") as file:
+        with tempfile.TemporaryFile(dir=folder) as file:
             file.write(bytes_of(values))
             file.flush()
-            return torch.from_file(file.name, shared=True, size=values.numel(), dtype=values.dtype).view(values.shape)
+            path = f"/dev/fd/{file.fileno()}"  # unlike `mmap`, torch keeps no descriptor open
+            return torch.from_file(path, shared=True, size=values.numel(), dtype=values.dtype).view(values.shape)
     except (OSError, RuntimeError) as error:
         what = f"The model's weights cannot be kept there while it is exported: {error}."
-        advice = "use a disk that has room for the whole model; `--adapter` needs none"
+        advice = "export to a disk with room for the whole model (for a bucket, set ZORAY_CACHE), or add --adapter"
         raise ResourceError(what, where=str(folder), advice=advice) from error
 
 

@@ -15,6 +15,7 @@ from torch import nn
 
 from zoray._core.forward.experts import dequantize_experts
 from zoray._core.loading.adapter import move_trained
+from zoray._core.loading.load import without_store
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
 from zoray._core.models.bnb import eight_bit_layers, four_bit_type, quantized_layers, unrounded_activations
 from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
@@ -78,7 +79,7 @@ class Export:
         has_base: bool = True,
     ) -> None:
         self.notes: list[str] = []
-        self._keys = config.model_keys
+        self._keys = without_store(config).model_keys
         self._adapter = adapter
         self._labels = labels
         self._trainable = make_trainable(config)
