@@ -86,6 +86,8 @@ class Display:
 
     def _print_line(self, status: RunStatus) -> None:
         text = line(status.progress)
+        if any(logged.text.endswith(f": {text}") for logged in self._recent):
+            return  # a replica's progress, which the log has shown
         news = text
         if text.startswith("step "):
             active = status.count("active")
