@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from zoray._core.memory.arrival import on_arrival
+from zoray._core.system.devices import trim_heap
 from zoray.errors import ConfigError, ResourceError
 
 _OPEN_MAX = 10240
@@ -70,6 +71,7 @@ def _move_to_disk(file: int, module: nn.Module, name: str, parameter: nn.Paramet
         raise ResourceError(what, where="memory.nvme_path", advice=advice) from error
     mapping = mmap.mmap(file, values.nbytes, offset=start)  # it outlives the closing of the file
     parameter.data = torch.frombuffer(mapping, dtype=values.dtype).view(values.shape).copy_(values)
+    trim_heap()
 
 
 def _reserve(file: int, start: int, size: int) -> None:

@@ -6,7 +6,6 @@ or the process is killed.
 
 from __future__ import annotations
 
-import ctypes
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,9 +19,8 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from zoray._core.memory.arrival import on_arrival
 from zoray._core.memory.disk import is_on_disk
+from zoray._core.system.devices import trim_heap
 from zoray.errors import ResourceError
-
-_LIBC = ctypes.CDLL(None)
 
 
 @contextmanager
@@ -37,7 +35,7 @@ def weights_in_files(folder: Path, read_only: bool = False) -> Iterator[None]:
     """
     with (
         on_arrival(partial(_move, folder, read_only)),
-        register_module_module_registration_hook(_trim_heap),  # `peft` replaces each layer that it has merged
+        register_module_module_registration_hook(trim_heap),  # `peft` replaces each layer that it has merged
     ):
         yield
 
@@ -64,13 +62,7 @@ def _move(folder: Path, read_only: bool, module: nn.Module, name: str, parameter
         parameter.CB = parameter.data
     if getattr(parameter, "quant_state", None) is not None:
         parameter.quant_state.absmax = _in_file(parameter.quant_state.absmax, folder)
-    _trim_heap()
-
-
-def _trim_heap(*_: object) -> None:
-    """Return freed memory to the system. glibc would keep the temporaries of every layer, and not use them again."""
-    if hasattr(_LIBC, "malloc_trim"):
-        _LIBC.malloc_trim(0)
+    trim_heap()
 
 
 def _in_file(values: torch.Tensor, folder: Path) -> torch.Tensor:

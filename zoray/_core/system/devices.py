@@ -165,6 +165,12 @@ def keep_freed_memory() -> None:
         library.mallopt(_TRIM_THRESHOLD, -1)
 
 
+def trim_heap(*_: object) -> None:
+    """Return freed memory to the system. glibc would keep the temporaries of every layer, and not use them again."""
+    with suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def upload(numbers: Sequence[object], device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:
     """Return a few numbers as a tensor on a device, by default of int64, without waiting for the device."""
     import torch
