@@ -98,7 +98,7 @@ def render_run(
     max_replicas = config.replicas if cluster.queue else cluster.max_replicas or default_max_replicas(config)
     limit = None if cluster.plain else max_replicas
     traffic = known_traffic(local, shapes, limit)
-    _fill_pods(job, config, pods.memory or worker_memory(local, shapes, traffic, per_replica), per_replica, spot)
+    _fill_pods(job, config, pods.memory or worker_memory(local, per_replica, shapes, traffic), per_replica, spot)
     size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])

@@ -9,7 +9,7 @@ from launch._internal.kubernetes.templates import Object, container
 from launch._internal.runtime.traffic import LEAST_STORE, Traffic
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
 from zoray._core.loading.memory_plan import needs
-from zoray._core.loading.shapes import Shapes
+from zoray._core.loading.shapes import Shapes, shapes_of
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 
@@ -72,8 +72,16 @@ def known_traffic(config: RunConfig, shapes: Shapes | None, replicas: int | None
     return Traffic.of(config, shapes, replicas) if is_known else Traffic(0, 0)
 
 
-def worker_memory(config: RunConfig, shapes: Shapes | None, traffic: Traffic, pods_per_replica: int = 1) -> str:
-    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
+def worker_memory(
+    config: RunConfig, pods_per_replica: int = 1, shapes: Shapes | None = None, traffic: Traffic | None = None
+) -> str:
+    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes.
+
+    Without `traffic`, it reads the model's shapes itself.
+    """
+    if traffic is None:
+        shapes = None if why_no_dry_run(config, may_run_remote_code=True) else shapes_of(config.model_keys)
+        traffic = known_traffic(config, shapes, None)
     replicas = _sharing(config, pods_per_replica) / pods_per_replica
     if shapes is None:
         memory = UNKNOWN_MEMORY
