@@ -56,6 +56,7 @@ def write_rows(folder: Path, rows: int, files: int, pairs: bool) -> None:
 def measure(folder: Path, cache: str, step: int, *words: str) -> Measured:
     """Run a command with a new cache, and time it up to the commit of a step."""
     os.environ["ZORAY_CACHE"] = str(folder / cache)
+    os.environ.pop("ZORAY_FORK_SERVER", None)  # the forks of another server would not be counted
     began = time.time()
     command = commands.start(folder, *words)
     peak = 0
