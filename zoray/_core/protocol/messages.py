@@ -40,6 +40,10 @@ class Item(NamedTuple):
     step: int
     part: int = 0
 
+    def needed_step(self, delay: int) -> int:
+        """Return the step that a replica must have reached to run the item, in a run with this delay."""
+        return max(0, self.step - delay) if self.kind is Kind.PASS else self.step
+
     def __str__(self) -> str:
         part = {Kind.PASS: f" {self.part}", Kind.EVAL: f" batch {self.part}"}.get(self.kind, "")
         return f"{self.kind.name.lower()}{part} of step {self.step}"

@@ -77,6 +77,7 @@ class Settings:
         attend: Function that fits an open step's work to the owners that are present. Default: all work stays.
         pacing: What decides the size of each step. Without it, all steps have the committer's passes.
         saves_results: Whether the last step has a snapshot, and so has each evaluated one, which may be the best.
+        delay: Number of steps after the one in progress whose passes may run already.
     """
 
     max_steps: int
@@ -100,6 +101,7 @@ class Settings:
     eval_unit: str = "batches"
     pacing: Pacing | None = None
     saves_results: bool = False
+    delay: int = 0
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""

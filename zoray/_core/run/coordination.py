@@ -34,5 +34,6 @@ def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> S
         tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
         pacing=Pacing.of(config),
         saves_results=True,
+        delay=config.delay,
     )
     return with_sites(settings, committer, config, header)

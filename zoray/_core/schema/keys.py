@@ -39,6 +39,7 @@ ONLY_IF_SET = (
     "site_timeout",
     "grow",
     "max_batch_size",
+    "delay",
     "teacher",
     "teacher_revision",
 )
@@ -279,6 +280,12 @@ class TopLevelKeys(Section):
         "For `grow` and `zoray scale --grow`: the batch grows to at most this many examples, at each site. With `spsa` "
         "they are `directions` × `per_direction_batch_size`. It does not limit a schedule.",
         ge=1,
+    )
+    delay: Literal[0, 1, 2] = key(
+        0,
+        "For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait "
+        "for stragglers and the network. The result still does not depend on the machines (docs/scaling.md).",
+        fixed=True,
     )
     bytes_per_step: int = key(
         64_000,
