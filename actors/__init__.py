@@ -14,7 +14,8 @@ Down, from the command to the model:
 Up, from the gradient to the disk:
 
 5. The reply (`zoray._core.protocol.wire`) becomes an event in the coordinator's loop.
-6. With the step's last reply, the `Committer` (`zoray._core.step`) makes the commit, in a thread.
+6. With the step's last reply, the `Committer` (`zoray._core.step`) makes the commit, in a thread. Large passes stay in
+   Ray's object store (`cluster/objects.py`), and summers add them (`zoray._core.transport.split_sum`).
 7. The coordinator appends it to the ledger (`zoray._core.ledger.log`), and `reporting/journal.py` reports the step.
 
 To follow a replica from its start to its first pass, read `zoray._core.transport.records` and `cluster/handshake.py`.

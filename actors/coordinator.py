@@ -57,10 +57,14 @@ from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
+from zoray._core.transport.split_sum import SplitSum
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 _GC_THRESHOLD = 100_000
 """Allocations between two garbage collections. At Python's 700 they slow a coordinator of many replicas."""
+
+_KEPT_READS = 3
+"""Runs of commits that stay in memory. With a delay, replicas lack different ones at the same time."""
 
 
 class Coordinator:
@@ -74,6 +78,8 @@ class Coordinator:
     Attributes:
         grow: What the batch follows now. `scale` changes it, and leaves `config` as it is.
     """
+
+    _summers: SplitSum | None = None  # the fleet's, once the ledger says that the sum can be split
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
         self.config = config
@@ -139,6 +145,8 @@ class Coordinator:
                     self.events.put_nowait(event)  # behind the end of the write, so that its step is reported
                     continue
                 self.state, actions = transition(self.state, event, clock())  # decide
+                if self._summers is not None:
+                    self.fleet.follow_step(len(self.state.settings.committer.passes))
                 for action in actions:
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
@@ -160,6 +168,8 @@ class Coordinator:
                 self.term.check()
                 await self._in_store(self.ledger.append, commit)
                 self.events.put_nowait(messages.CommitDurable(commit.step))
+                if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
+                    self._summers.spread(await self._commits(commit.step, commit.step + 1))
             case messages.Report(record):
                 await self.report(record)
             case messages.Rewind(step):
@@ -195,7 +205,9 @@ class Coordinator:
             return b""
         place = (first, stop, self.ledger.head)
         if place not in self._last_read:
-            self._last_read = {place: await self._in_store(self.ledger.records, first, stop)}
+            others = [(other, data) for other, data in self._last_read.items() if other[2] == self.ledger.head]
+            self._last_read = dict(others[1 - _KEPT_READS :])
+            self._last_read[place] = await self._in_store(self.ledger.records, first, stop)
         return self._last_read[place]
 
     def _compute(self, request: messages.Compute) -> None:
@@ -396,7 +408,9 @@ class Coordinator:
 
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
-        of_run = protocol_settings(self.config.model_copy(update={"grow": self.grow}), eval_batches, ledger.header)
+        config = self.config.model_copy(update={"grow": self.grow})
+        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers)
+        self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
         state = initial_state(

@@ -82,12 +82,66 @@ class PassSketches:
     scales: bytes = field(repr=False)
     slopes: bytes = field(repr=False)
 
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """Return the bytes of the scales and of the slopes."""
+        return len(self.scales), len(self.slopes)
+
+    @property
+    def has_slopes(self) -> bool:
+        return self.sizes[1] > 0
+
+
+class Held(NamedTuple):
+    """A message in slices on some machine: the blocks at which it is cut, and the transport's name for its place."""
+
+    borders: tuple[int, ...]
+    place: object
+
+
+@dataclass(frozen=True, eq=False)
+class SplitSketches(PassSketches):
+    """Stands for sketches whose bytes only summers read (`codecs.slices`). It has no `scales` and no `slopes`.
+
+    Attributes:
+        square, sample: The squared norm, and a message of a few blocks, for the share of signal.
+    """
+
+    scales: bytes = field(init=False, repr=False)
+    slopes: bytes = field(init=False, repr=False)
+    held_sizes: tuple[int, int]
+    square: float
+    sample: PassSketches
+    held: Held
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+    def __hash__(self) -> int:
+        return id(self)
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        return self.held_sizes
+
+
+class PassesLost(Exception):
+    """A computation lacks the bytes of some messages: they are `lost` with their replica, or `malformed`."""
+
+    def __init__(self, lost: Sequence[PassSketches], malformed: Sequence[PassSketches] = ()) -> None:
+        super().__init__(f"{len(lost)} passes are lost, and {len(malformed)} malformed")
+        self.lost = lost
+        self.malformed = malformed
+
 
 class Decoder(Protocol):
     """Reads the `PassSketches` of one codec."""
 
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         """Return the numbers that the bytes stand for, flat."""
+
+    def distance(self, one: PassSketches, other: PassSketches) -> float:
+        """Return the norm of the difference between two gradients, as a share of the larger of their norms."""
 
     def rounded_error(self, error: float) -> float:
         """Return what the rounding makes of a relative difference between two gradients."""

@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.experimental import internal_kv
 
+from actors._internal.cluster.objects import SplitReply, split_reply
 from actors._internal.cluster.server import ReplicaServer
 from actors._internal.cluster.tokenizing import as_ray_tasks
 from actors._internal.worker.stand_in import UNFORKED_VARIABLE
+from zoray._core.codecs.slices import Cut
+from zoray._core.protocol.wire import decode_request
 
 if TYPE_CHECKING:
     from zoray._core.data.parallel import Spread
@@ -35,6 +38,11 @@ class ClaimedReplicaActor(ReplicaServer):
             logging.getLogger("zoray").warning(text, os.uname().nodename, why)
         if orphan_timeout is not None:
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
+
+    def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes) -> SplitReply:
+        """Serve work whose commits come from the object store. With a `cut`, its gradient stays there."""
+        item, _ = decode_request(request)
+        return split_reply(item, self.serve(epoch, b"".join([request, *commits])), cut)
 
     def _redact_output(self) -> None:
         self._redaction.redact_output()

@@ -15,6 +15,8 @@ from typing import Any
 from actors._internal.cluster.handshake import Handshake
 from actors._internal.cluster.tasks import Tasks
 from actors._internal.reporting.journal import Journal
+from zoray._core.codecs.columns import Columns
+from zoray._core.codecs.jobs import OneSummer, Summers
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.pace import Extent
@@ -30,6 +32,8 @@ from zoray._core.store.lock import Term
 from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
 from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
+from zoray._core.transport.split_sum import SplitSum
+from zoray._core.transport.summer_shares import summing_machines
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
@@ -57,6 +61,7 @@ class Fleet:
         members: What is known of the replicas and their machines.
         workforce: The processes that a growing batch follows.
         handshake: What brings replicas in, and keeps what they have agreed on.
+        summers: Those that share the sum, if it can be split.
         on_change: Function that is called when `members` has changed, before anything is done about it.
     """
 
@@ -71,6 +76,9 @@ class Fleet:
         self.handshake.dtype = config.dtype
         self.handshake.comparison = Comparison(sites)
         self.on_change: Callable[[], None] = lambda: None
+        self.summers: SplitSum | None = None
+        self._summed_for: tuple[object, int] = (None, 0)
+        self._counted = 0  # bytes of the summers' replies
         self._config = config
         self._journal = journal
         self._events = events
@@ -175,6 +183,24 @@ class Fleet:
         if name in self._replicas:
             self._run(self._work(self._replicas[name], items, commits, extent))
 
+    def make_summers(self, columns: Columns) -> Summers:
+        """Return those that sum messages of this format. No process is started before `follow_step`."""
+        hosts = self._transport.summer_hosts(self._config)
+        self.summers = None if hosts is None else SplitSum(columns, hosts)
+        return self.summers or OneSummer(columns)
+
+    def follow_step(self, passes: int) -> None:
+        """Fit the summers to the replicas' machines and to a step's number of passes, and log what they have done."""
+        assert self.summers is not None
+        if self._summed_for[0] is not self.members or self._summed_for[1] != passes:
+            self._summed_for = (self.members, passes)
+            self.summers.follow(summing_machines(self.members), passes, self.members.hosts)
+        while self.summers.warnings:
+            self._journal.warn(self.summers.warnings.popleft())
+        received = self.summers.received
+        self._journal.exchanged(received=received - self._counted)
+        self._counted = received
+
     def step_committed(self) -> None:
         """Note that the run makes progress: its replicas can work."""
         self._rebalance(membership.StepCommitted())
@@ -211,6 +237,8 @@ class Fleet:
     async def close(self) -> None:
         """End all replicas, and ask for no more machines; unless another coordinator has taken them over."""
         started = bool(self._tasks)
+        if self.summers is not None:
+            self.summers.close()
         for name in tuple(self._replicas):
             self._replicas.pop(name).end(healthy=True)
         await self._tasks.cancel()
@@ -346,11 +374,11 @@ class Fleet:
         self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None
     ) -> list[Reply | Failed]:
         """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
-        requests = [(item, encode_request(item, commits, extent)) for item in items]
-        self._journal.exchanged(sent=len(requests[0][1]) * len(replica.nodes))
+        self._journal.exchanged(sent=(len(encode_request(items[0], b"", extent)) + len(commits)) * len(replica.nodes))
         while True:
+            cut = self.summers.cut if self.summers else None
             try:
-                outcomes, received = await replica.work(replica.name, requests)
+                outcomes, received = await replica.run_items(items, commits, extent, cut)
                 self._journal.exchanged(received=received)
                 self._note_contact(replica.name, is_reachable=True)
                 return outcomes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -18,10 +19,15 @@ from ray.util.placement_group import (
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors._internal.cluster.claims import take_progress_note
+from actors._internal.cluster.objects import SharedCommits, with_handle
 from actors._internal.cluster.pool import NAMESPACE, ReplicaPool
+from zoray._core.codecs.slices import Cut
+from zoray._core.pacing.pace import Extent
+from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
-from zoray._core.transport.base import Link, RoomTaken
+from zoray._core.transport.base import Link, Outcome, RoomTaken, read_outcome
 from zoray._core.transport.records import End, write_request
 
 _RESERVE_TIMEOUT = 15.0
@@ -36,6 +42,7 @@ class ReplicaProcesses(Link):
 
     Attributes:
         actors: Handle of each process, by rank.
+        commits: What stores large commits once for all replicas of the run.
     """
 
     lost = RayError
@@ -44,6 +51,7 @@ class ReplicaProcesses(Link):
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
         super().__init__(name, nodes, config, term)
         self.actors: list[Any] = []
+        self.commits = SharedCommits()
         self._pool = pool
         self._group: PlacementGroup | None = None
 
@@ -96,6 +104,27 @@ class ReplicaProcesses(Link):
         except ActorUnschedulableError:
             raise RoomTaken from None
         return reply
+
+    async def run_items(
+        self, items: Sequence[Item], commits: bytes, extent: Extent | None, cut: Cut | None = None
+    ) -> tuple[list[Outcome], int]:
+        """Send large commits through the object store, and let the processes leave their gradients there."""
+        references = self.commits.references(commits, self.config.delay)
+        cut = cut if items[0].kind is Kind.PASS else None
+        if cut is None and not references:
+            return await super().run_items(items, commits, extent)
+
+        async def exchange(rank: int, number: int) -> tuple[Outcome, int]:
+            request = encode_request(items[number], b"" if references else commits, extent)
+            call = self.actors[rank].serve_large.remote(self._term.epoch, request, cut, *references)
+            data, summary, place = await call
+            outcome = read_outcome(self.name, items[number], data)
+            if not summary:
+                return outcome, len(data)
+            held = sum(cut.sizes) if cut else 0
+            return with_handle(outcome, cut, summary, place), len(data) + len(summary) + held
+
+        return await self._in_each_process(len(items), exchange)
 
     def post(self, request: bytes) -> list[Any]:
         """Call all actors. Return Ray's references to their replies."""

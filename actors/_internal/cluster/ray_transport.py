@@ -9,8 +9,10 @@ from dataclasses import replace
 from actors._internal.cluster.autoscaler import request_machines
 from actors._internal.cluster.failures import as_zoray_error
 from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room
+from actors._internal.cluster.objects import SharedCommits
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
+from actors._internal.cluster.summers import RaySummers
 from actors._internal.reporting.status import Log, describe_replicas
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
 from zoray._core.schema import RunConfig
@@ -53,6 +55,7 @@ class RayTransport(Transport):
     def __init__(self, pool: ReplicaPool, journal: Log) -> None:
         self.is_local = pool.embedded
         self._pool = pool
+        self._commits = SharedCommits()
         self._journal = journal
         self._began = time.monotonic()
         self._next_request = 0.0
@@ -61,7 +64,12 @@ class RayTransport(Transport):
         self.requested = False
 
     def link(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> ReplicaProcesses:
-        return ReplicaProcesses(name, nodes, config, self._pool, term)
+        link = ReplicaProcesses(name, nodes, config, self._pool, term)
+        link.commits = self._commits
+        return link
+
+    def summer_hosts(self, config: RunConfig) -> RaySummers | None:
+        return None if self.is_local else RaySummers(self._pool, self._commits, config.delay)
 
     def provide(self, config: RunConfig, members: Membership) -> None:
         """Ask the autoscaler for the missing machines, say in the log that replicas wait, and prepare spare ones."""

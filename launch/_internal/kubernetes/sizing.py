@@ -92,6 +92,7 @@ def worker_memory(
         return memory
     need = 1.2 * replicas * config.memory.shards * sum(needs(config, shapes).host.values())
     need += _worker_store(config, traffic, pods_per_replica) - LEAST_STORE
+    need += traffic.summer(_processes(config, pods_per_replica))
     if config.coordinator_node == "worker":
         need += traffic.coordinator
     return f"{math.ceil(need / _MIB) + 1024}Mi"
@@ -111,8 +112,13 @@ def size_stores(head: Object, workers: Object, config: RunConfig, traffic: Traff
 
 
 def _worker_store(config: RunConfig, traffic: Traffic, pods_per_replica: int) -> int:
-    processes = _sharing(config, pods_per_replica) * config.memory.shards // pods_per_replica
-    return max(traffic.store_for(processes), traffic.store if config.coordinator_node == "worker" else 0)
+    own = traffic.store_with_summer(_processes(config, pods_per_replica))
+    return max(own, traffic.store if config.coordinator_node == "worker" else 0)
+
+
+def _processes(config: RunConfig, pods_per_replica: int) -> int:
+    """Return the number of replicas' processes in a worker pod."""
+    return _sharing(config, pods_per_replica) * config.memory.shards // pods_per_replica
 
 
 def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica: int = 1) -> None:

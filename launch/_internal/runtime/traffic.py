@@ -1,16 +1,19 @@
-"""The bytes that a step moves, and what they ask of Ray's object store, of the coordinator and of a guest."""
+"""The bytes that a step moves, and what they ask of Ray's object store, of those that sum, and of a guest."""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from launch._internal.policy import policy_of
+from zoray._core.codecs.slopes import SlopeCodec
 from zoray._core.loading.memory_plan import commit_bytes
 from zoray._core.loading.shapes import Shapes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.transport.mail import check_answer_size
+from zoray._core.transport.summer_shares import MESSAGES_IN_SUM, SUMMER_MESSAGES, most_summers
 
 LEAST_STORE = 100 << 20
 """Bytes of Ray's object store on a node, unless the messages need more."""
@@ -18,23 +21,32 @@ LEAST_STORE = 100 << 20
 MANY_REPLICAS = 64
 """The replicas that a run is prepared for if nothing limits its batch."""
 
-_MESSAGES_IN_SUM = 16
-"""Size of a running sum, in messages."""
+_SUMMER_PROCESS = 150 << 20
+"""Bytes of a summer's process before its first job."""
+
+_ROBUST_BYTES = 12 << 20
+"""Temporary arrays of a robust mean in eight threads, for each pass."""
 
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Each process is sent a copy of the last commit, and each pass replies with about as many bytes.
+    """Each process is sent the last commit, and each pass replies with about as many bytes.
+
+    The coordinator's machine has room for all passes even if summers share them, since it stands in for those.
 
     Attributes:
         message: Bytes of a commit.
         messages: Passes of the largest step, or the processes of all replicas if those are more.
         has_running_sum: Whether the coordinator adds passes as they arrive.
+        rounds: Passes of a step that each process keeps for the summers, or 0 if the sum is never split.
+        delay: The run's. So many later steps may have passes that wait.
     """
 
     message: int
     messages: int
     has_running_sum: bool = False
+    rounds: int = 0
+    delay: int = 0
 
     @classmethod
     def of(cls, config: RunConfig, shapes: Shapes | None = None, replicas: int | None = None) -> Traffic:
@@ -45,7 +57,12 @@ class Traffic:
         """
         replicas = replicas or max(config.replicas, MANY_REPLICAS if config.grow else 0)
         messages = policy_of(config).replica_groups() * max(most_passes(config) or 0, replicas * config.memory.shards)
-        return cls(commit_bytes(config, shapes), messages, make_recipe(config).codec.adds_early)
+        message = commit_bytes(config, shapes)
+        codec = make_recipe(config).codec
+        is_split = isinstance(codec, SlopeCodec) and most_summers(message, messages) > 0
+        rounds = math.ceil(len(config.passes) / (config.replicas * config.memory.shards))
+        is_split &= not config.sites  # their machines have no summers
+        return cls(message, messages, codec.adds_early, min(rounds, SUMMER_MESSAGES) * is_split, config.delay)
 
     @property
     def step(self) -> int:
@@ -60,11 +77,22 @@ class Traffic:
     @property
     def coordinator(self) -> int:
         """Return the bytes that the coordinator holds besides its libraries and the object store."""
-        return self.step + self.has_running_sum * _MESSAGES_IN_SUM * self.message
+        return self.step + self.has_running_sum * MESSAGES_IN_SUM * self.message
 
     def store_for(self, processes: int) -> int:
         """Return the bytes of another node's object store: two commits and two replies for each of its processes."""
         return max(LEAST_STORE, 4 * processes * self.message)
+
+    def store_with_summer(self, processes: int) -> int:
+        """Return the same on a cluster: the commits, the passes of all open steps, and a step's slices for the sum."""
+        return max(self.store_for(processes), (2 + self.delay) * (1 + self.rounds * processes) * self.message)
+
+    def summer(self, processes: int) -> int:
+        """Return the most bytes that the summer of a machine with so many processes holds, or 0 if it has none."""
+        if not self.rounds:
+            return 0
+        held = min(SUMMER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message
+        return _SUMMER_PROCESS + held + (0 if self.has_running_sum else self.messages * _ROBUST_BYTES)
 
 
 def check_guest(config: RunConfig, shapes: Shapes | None = None) -> None:

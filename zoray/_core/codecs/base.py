@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
@@ -94,6 +94,10 @@ class Codec(ABC, Generic[_Measured, Combined]):
         The coordinator calls it in the thread that calls `combine`, as passes arrive. It skips calls while that thread
         is busy, and a later call may lack messages of an earlier one.
         """
+
+    def summed_by(self, summers: Callable[[Any], Any]) -> Self:
+        """Return the codec with the `Summers` that a function makes for its `Columns`, if its sum can be split."""
+        return self
 
     def signal_share(self, combined: Combined) -> float:
         """Return the share of signal in the squared norm of a pass's gradient, or NaN if a step does not tell it."""
@@ -191,6 +195,17 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         """Return the numbers that a rounded gradient stands for, flat."""
 
+    def distance(self, one: PassSketches, other: PassSketches) -> float:
+        """Return the relative distance of two gradients. It is infinite unless the same numbers are finite."""
+        first = self.decoded(one)
+        second = self.decoded(other)
+        finite = np.isfinite(first)
+        if not np.array_equal(finite, np.isfinite(second)):
+            return math.inf
+        first = first[finite]
+        second = second[finite]
+        return relative_distance(*(float(np.linalg.norm(values)) for values in (first, second, first - second)))
+
     def rounded_error(self, error: float) -> float:
         """Return what the rounding makes of a relative difference between two gradients."""
         return error
@@ -226,10 +241,10 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         if not is_size(result.gradient_rms or 0.0):
             return f"a gradient with the RMS {result.gradient_rms}"
         if not sketches.targets:
-            return "a gradient without targets" if sketches.scales or sketches.slopes else None
+            return "a gradient without targets" if any(sketches.sizes) else None
         if not math.isfinite(result.loss):
             return f"targets with the loss {result.loss}"
-        return self.loss.defect(result) or (self.size_defect(sketches) if sketches.scales or sketches.slopes else None)
+        return self.loss.defect(result) or (self.size_defect(sketches) if any(sketches.sizes) else None)
 
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> StepGradient[Values]:
         """Return the mean over all targets, or a robust mean of the passes."""
@@ -300,7 +315,7 @@ def usable_passes(results: Sequence[PassResult], shares: Sequence[float]) -> lis
 
 def with_gradient(passes: Sequence[Weighted]) -> list[Weighted]:
     """Return the passes whose gradient is not zero."""
-    return [weighted for weighted in passes if weighted.sketches.slopes]
+    return [weighted for weighted in passes if weighted.sketches.has_slopes]
 
 
 def _targets(passes: Sequence[Weighted]) -> list[int]:
@@ -320,9 +335,15 @@ def is_size(value: float) -> bool:
 
 def wrong_sizes(sketches: PassSketches, scales: int, slopes: int) -> str | None:
     """Describe how a rounded gradient differs from these numbers of bytes, or return None."""
-    if len(sketches.slopes) != slopes:
-        return f"{len(sketches.slopes)} bytes of slopes instead of {slopes}"
-    return f"{len(sketches.scales)} bytes of scales instead of {scales}" if len(sketches.scales) != scales else None
+    scale_bytes, slope_bytes = sketches.sizes
+    if slope_bytes != slopes:
+        return f"{slope_bytes} bytes of slopes instead of {slopes}"
+    return f"{scale_bytes} bytes of scales instead of {scales}" if scale_bytes != scales else None
+
+
+def relative_distance(one: float, other: float, difference: float) -> float:
+    """Return the norm of a difference as a share of the larger of the two norms."""
+    return difference / max(one, other) if difference else 0.0
 
 
 def is_robust_mean(how: Aggregation, passes: int) -> bool:

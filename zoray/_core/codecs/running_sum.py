@@ -15,10 +15,10 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.codecs.base import Weighted
 from zoray._core.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Sums, in_threads, map_chunks
 from zoray._core.codecs.rounding import GRIDS, Floats, Rotation
 from zoray._core.ledger.commits import SLOPE_BLOCK
+from zoray._core.records import PassSketches
 
 _T = TypeVar("_T")
 
@@ -26,12 +26,18 @@ _WEIGHT_BITS = 11
 """A block's largest weight is at least 2^11 times its power of two, if the integers have room for that."""
 
 
-class _Term(NamedTuple):
-    """A pass, with its weight in each block and its squared norm."""
+class Term(NamedTuple):
+    """A pass's message, or some blocks of it, and the number of targets that it counts for."""
 
-    weighted: Weighted
+    sketches: PassSketches
+    targets: int
+
+
+class _Added(NamedTuple):
+    """A pass, with its weight in each block."""
+
+    term: Term
     weights: Floats
-    square: float
 
 
 class RunningSum:
@@ -41,37 +47,38 @@ class RunningSum:
     """
 
     def __init__(self, columns: Columns) -> None:
-        self._columns = columns
+        self.columns = columns
         self._sums: dict[int, Sums] = {}  # by the first block of the chunk
-        self._terms: list[_Term] = []
+        self._terms: list[_Added] = []
         self._largest = np.zeros(columns.blocks, np.float32)
         self._powers = np.ones(columns.blocks, np.float32)
         self._is_valid = False
 
-    def add(self, passes: Sequence[Weighted]) -> None:
+    def add(self, passes: Sequence[Term]) -> None:
         """Make this the sum of these passes. If one that it has is not among them, it begins again."""
         self._update(passes, lambda chunk, sums: None)
 
-    def mean(self, passes: Sequence[Weighted], scale: float, rotation: Rotation) -> tuple[list[Encoded], list[float]]:
-        """Return the chunks of `scale` times the mean over the passes' targets, and each pass's squared norm."""
-        factor = np.float32(scale / sum(weighted.targets for weighted in passes))
+    def mean(self, passes: Sequence[Term], scale: float, rotation: Rotation) -> list[Encoded]:
+        """Return the chunks of `scale` times the mean over the passes' targets, and forget the passes."""
+        factor = np.float32(scale / sum(term.targets for term in passes))
 
         def encode(chunk: slice, sums: Sums) -> Encoded:
-            return self._columns.encode(sums.astype(np.float32), rotation, self._powers[chunk] * factor)
+            return self.columns.encode(sums.astype(np.float32), rotation, self._powers[chunk] * factor)
 
         chunks = self._update(passes, encode)
-        squares = {_key(term.weighted): term.square for term in self._terms}
-        return chunks, [squares[_key(weighted)] for weighted in passes]
+        self._terms = []
+        self._is_valid = False
+        return chunks
 
-    def _update(self, passes: Sequence[Weighted], read: Callable[[slice, Sums], _T]) -> list[_T]:
+    def _update(self, passes: Sequence[Term], read: Callable[[slice, Sums], _T]) -> list[_T]:
         """Add the new passes, and return what a function makes of each chunk's sums while they are in the cache."""
-        old = [term.weighted for term in self._terms]
+        old = [added.term for added in self._terms]
         goes_on = self._is_valid and not _without(old, passes)
         self._is_valid = False  # an error may leave some chunks behind
         if not goes_on:
             old = []
             self._begin()
-        new = in_threads(self._term, _without(passes, old))
+        new = in_threads(self._weighed, _without(passes, old))
         self._make_room(new)
 
         def update(chunk: slice) -> _T:
@@ -80,7 +87,7 @@ class RunningSum:
                 self._add_terms(sums, new, chunk)
             return read(chunk, sums)
 
-        values = map_chunks(update, self._columns.blocks)
+        values = map_chunks(update, self.columns.blocks)
         self._terms += new
         self._is_valid = True
         return values
@@ -93,21 +100,20 @@ class RunningSum:
                 self._sums[chunk.start] = np.empty((SLOPE_BLOCK, chunk.stop - chunk.start), np.int32)
             self._sums[chunk.start].fill(0)
 
-        map_chunks(clear, self._columns.blocks)
+        map_chunks(clear, self.columns.blocks)
         self._terms = []
         self._largest.fill(0)
 
-    def _term(self, weighted: Weighted) -> _Term:
-        weights = self._columns.units(weighted.sketches) * np.float32(float(weighted.targets))
-        return _Term(weighted, weights, self._columns.squared_norm(weighted.sketches))
+    def _weighed(self, term: Term) -> _Added:
+        return _Added(term, self.columns.units(term.sketches) * np.float32(float(term.targets)))
 
-    def _make_room(self, new: Sequence[_Term]) -> None:
+    def _make_room(self, new: Sequence[_Added]) -> None:
         """Choose each block's power of two for the old and new passes. Where it changes, add the old ones again."""
         is_in_use = self._largest > 0
-        for term in new:
-            np.maximum(self._largest, term.weights, out=self._largest)
+        for added in new:
+            np.maximum(self._largest, added.weights, out=self._largest)
         term_bits = min(TERM_BITS, 31 - (len(self._terms) + len(new)).bit_length())
-        room = term_bits - GRIDS[self._columns.bits].levels[-1].bit_length()
+        room = term_bits - GRIDS[self.columns.bits].levels[-1].bit_length()
         step = max(1, room - _WEIGHT_BITS)
         _, exponents = np.frexp(self._largest)
         powers = np.ldexp(np.float32(1), -(-exponents // step) * step - room)
@@ -128,22 +134,22 @@ class RunningSum:
             if first < stop:
                 sums[:, stale[first:stop] - start] = again[:, first:stop]
 
-    def _add_terms(self, sums: Sums, terms: Sequence[_Term], blocks: Blocks) -> None:
-        multiples = np.rint(np.array([term.weights[blocks] for term in terms]) / self._powers[blocks])
-        self._columns.add_weighted(sums, [term.weighted.sketches for term in terms], multiples, blocks)
+    def _add_terms(self, sums: Sums, terms: Sequence[_Added], blocks: Blocks) -> None:
+        multiples = np.rint(np.array([added.weights[blocks] for added in terms]) / self._powers[blocks])
+        self.columns.add_weighted(sums, [added.term.sketches for added in terms], multiples, blocks)
 
 
-def _key(weighted: Weighted) -> tuple[int, int]:
+def _key(term: Term) -> tuple[int, int]:
     """Return what tells passes apart. Messages are large, so they are compared by identity."""
-    return id(weighted.sketches), weighted.weight
+    return id(term.sketches), term.targets
 
 
-def _without(passes: Sequence[Weighted], others: Sequence[Weighted]) -> list[Weighted]:
+def _without(passes: Sequence[Term], others: Sequence[Term]) -> list[Term]:
     """Return the passes that are not among the others. One that occurs twice counts twice."""
     left = Counter(map(_key, others))
     kept = []
-    for weighted in passes:
-        left[_key(weighted)] -= 1
-        if left[_key(weighted)] < 0:
-            kept.append(weighted)
+    for term in passes:
+        left[_key(term)] -= 1
+        if left[_key(term)] < 0:
+            kept.append(term)
     return kept

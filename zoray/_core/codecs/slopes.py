@@ -6,34 +6,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 
 from zoray._core.codecs import base
 from zoray._core.codecs.base import GradientCodec, Shapes, Weighted
-from zoray._core.codecs.columns import Columns, Encoded, column_sums, in_threads, map_chunks, times
-from zoray._core.codecs.rounding import GRIDS, LARGEST, Floats, Rotation, Rounding, rotations
-from zoray._core.codecs.running_sum import RunningSum
+from zoray._core.codecs.columns import Columns, in_threads
+from zoray._core.codecs.jobs import FEW_PASSES, Add, Compare, Mean, OneSummer, Summers
+from zoray._core.codecs.rounding import GRIDS, LARGEST, Rounding, rotations
 from zoray._core.codecs.signal import Squares, ordered_sum
+from zoray._core.codecs.slices import sampled
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, float32
 from zoray._core.methods.base import mean
-from zoray._core.records import NOT_FINITE, PassResult, PassSketches
+from zoray._core.records import AWAITED, NOT_FINITE, PassResult, PassSketches, SplitSketches
 
 if TYPE_CHECKING:
     import torch
 
     from zoray._core.replica import Replica
-
-_FEW_PASSES = 4
-"""Most passes that are added after the last has arrived. A running sum takes the memory of 16 messages of two bits."""
-
-_SAMPLED_BLOCKS = 128
-"""Blocks from which a step with several data sets takes its share of signal."""
 
 _LEVEL_CHANGES = 2.8
 """The c with which rounding to b bits turns a relative difference d into a squared one of about c d / 2^b."""
@@ -54,10 +49,12 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
     Attributes:
         bits: Size of a slope: 1, 2, 4 or 8.
         seed: Seed of the rotations.
+        summers: Those that sum and compare messages. By default, this process does.
     """
 
     bits: int
     seed: int
+    summers: Summers | None = None
 
     def plan(self, replica: Replica, unreached: Collection[str]) -> Shapes:
         """Ask for the whole gradient of each parameter."""
@@ -88,20 +85,26 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """Return whether the mean is a plain one. A robust mean needs all passes."""
         return self.aggregation == "mean"
 
+    def summed_by(self, summers: Callable[[Columns], Summers]) -> Self:
+        return replace(self, summers=summers(self._columns))
+
     def add_early(self, results: Sequence[PassResult], shares: Sequence[float] = ()) -> None:
-        if len(results) > _FEW_PASSES:
-            self._sum.add(base.with_gradient(base.usable_passes(results, shares)))
+        if len(results) > FEW_PASSES:
+            passes = base.with_gradient(base.usable_passes(results, shares))
+            messages = [weighted.sketches for weighted in passes]
+            awaited = sum(result is AWAITED for result in results)
+            self._squared_norms(messages)
+            self._summers.run(Add([weighted.targets for weighted in passes], awaited), messages)
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[MeanSlopes, int]:
         """Combine the slopes, which all have the same directions. Project the result on new ones, and round it."""
-        _, rotation = rotations(self.seed, step)
-        outliers = 0
-        if self.adds_early and len(passes) > _FEW_PASSES:
-            chunks, of_passes = self._sum.mean(passes, scale, rotation)
-        else:
-            chunks, of_passes, outliers = self._mean_in_order(passes, scale, rotation)
-        scales, packed, squares = zip(*chunks, strict=True)
+        messages = [weighted.sketches for weighted in passes]
+        job = Mean([weighted.targets for weighted in passes], scale, self.aggregation, self.seed, step)
+        scales, packed, squares, distances = zip(*self._summers.run(job, messages), strict=True)
+        outliers = base.count_outliers(np.concatenate(distances).sum(0, dtype=np.float64)) if job.is_robust else 0
         of_mean = ordered_sum(np.concatenate(squares)) / scale / scale if scale else math.nan
+        of_passes = self._squared_norms(messages)
+        self._known_norms.clear()
         rms = mean([weighted.result.gradient_rms or 0.0 for weighted in passes] or [0.0])
         slopes = RoundedSlopes(self.bits, b"".join(scales), b"".join(packed))
         return MeanSlopes(slopes, rms, Squares(of_mean, of_passes)), outliers
@@ -112,15 +115,18 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
 
     def sample(self, step: int, sketches: PassSketches) -> npt.NDArray[np.float64]:
         """Return evenly spaced blocks, which move on with each step."""
-        stride = math.ceil(self._blocks / _SAMPLED_BLOCKS) | 1  # odd, so that it meets all matrices of the layers
-        blocks = slice(step % min(stride, self._blocks), None, stride)
-        return Columns(self.bits, self._blocks).slopes(sketches, blocks).astype(np.float64).reshape(-1)
+        sample = sampled(step, sketches)
+        return Columns(self.bits, len(sample.scales)).slopes(sample, slice(None)).astype(np.float64).reshape(-1)
 
     def commit_bytes(self, weights: int) -> int:
         return Rounding(self.bits).total_bytes(weights)
 
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         return Columns(self.bits, len(sketches.scales)).slopes(sketches, slice(None)).T.astype(np.float64).reshape(-1)
+
+    def distance(self, one: PassSketches, other: PassSketches) -> float:
+        squares = np.sum(self._summers.run(Compare(), [one, other]), axis=0)
+        return base.relative_distance(*map(math.sqrt, squares))
 
     def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         return self.decoded(sketches)
@@ -133,39 +139,32 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """Return a larger error: a proportional share of the slopes moves to the next level, which is far away."""
         return math.sqrt(error * (error + _LEVEL_CHANGES / 2**self.bits))
 
-    def _mean_in_order(
-        self, passes: Sequence[Weighted], scale: float, rotation: Rotation
-    ) -> tuple[list[Encoded], list[float], int]:
-        """Return the chunks of a mean in float32, each pass's squared norm, and the number of outliers."""
-        columns = Columns(self.bits, self._blocks)
-        targets = sum(weighted.targets for weighted in passes)
-        units = [columns.units(weighted.sketches) for weighted in passes]
-        is_robust = base.is_robust_mean(self.aggregation, len(passes))
+    def _squared_norms(self, messages: Sequence[PassSketches]) -> list[float]:
+        """Return the squared norm of each message. Those of the last call are kept, so that each is taken once."""
+        known = self._known_norms
 
-        def combine(chunk: slice) -> tuple[Encoded, Floats]:
-            """Return a chunk of the mean, and each pass's squared distance from a robust mean."""
-            levels = [columns.levels(weighted.sketches, chunk) for weighted in passes]
-            plain = np.zeros((SLOPE_BLOCK, chunk.stop - chunk.start), np.float32)
-            for weighted, integers, unit in zip(passes, levels, units, strict=True):
-                plain += times(integers, unit[chunk] * np.float32(scale * weighted.targets / targets))
-            if not is_robust:
-                return columns.encode(plain, rotation), np.zeros(0, np.float32)
-            pairs = zip(levels, units, strict=True)
-            values = np.stack([times(integers, unit[chunk] * np.float32(scale)) for integers, unit in pairs])
-            center = base.robust_mean(values, self.aggregation)
-            distances = np.square(values - center).sum((1, 2))
-            of_plain = column_sums(np.square(plain))  # the noise scale is that of the plain mean
-            return columns.encode(center, rotation)._replace(squares=of_plain), distances
+        def norm(sketches: PassSketches) -> float:
+            return sketches.square if isinstance(sketches, SplitSketches) else self._columns.squared_norm(sketches)
 
-        chunks, distances = zip(*map_chunks(combine, self._blocks), strict=True)
-        of_passes = in_threads(columns.squared_norm, [weighted.sketches for weighted in passes])
-        outliers = base.count_outliers(np.sum(distances, axis=0, dtype=np.float64)) if is_robust else 0
-        return list(chunks), of_passes, outliers
+        new = [sketches for sketches in messages if id(sketches) not in known]
+        is_quick = all(isinstance(sketches, SplitSketches) for sketches in new)
+        norms = map(norm, new) if is_quick else in_threads(norm, new)
+        known |= {id(sketches): (sketches, square) for sketches, square in zip(new, norms, strict=True)}
+        for key in known.keys() - set(map(id, messages)):
+            del known[key]
+        return [known[id(sketches)][1] for sketches in messages]
 
     @cached_property
-    def _sum(self) -> RunningSum:
-        """Return the sum of the passes that were added last. It saves work, and changes no result."""
-        return RunningSum(Columns(self.bits, self._blocks))
+    def _known_norms(self) -> dict[int, tuple[PassSketches, float]]:
+        return {}
+
+    @cached_property
+    def _summers(self) -> Summers:
+        return self.summers or OneSummer(self._columns)
+
+    @cached_property
+    def _columns(self) -> Columns:
+        return Columns(self.bits, self._blocks)
 
     @cached_property
     def _blocks(self) -> int:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 
 from zoray._core.evaluation import LOSS, Evaluation
-from zoray._core.protocol.assign import discard_results, release
+from zoray._core.protocol.assign import discard_results, queue_again, release
 from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
 from zoray._core.protocol.guests import has_stand_in
@@ -22,9 +23,9 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_guest,
 )
-from zoray._core.protocol.state import Phase, State, is_save_step, open_step
-from zoray._core.records import AWAITED, PassResult, Step
-from zoray.errors import NumericsError
+from zoray._core.protocol.state import Phase, Result, State, is_save_step, open_step
+from zoray._core.records import AWAITED, PassesLost, PassResult, PassSketches, Step
+from zoray.errors import NumericsError, shorten
 
 MAX_SKIPPED_STEPS = 5
 """Steps in a row without a finite loss that end the run."""
@@ -35,12 +36,51 @@ def add_early(state: State, now: float, actions: list[Action]) -> None:
     committer = state.settings.committer
     if state.settings.offloads and committer.adds_early:
         results = _pass_results(state)
-        # The first input tells this computation from the commit, which may have the same results.
-        state.compute([add_early, *results], partial(committer.add_early, results), now, actions)
+        try:
+            # The first input tells this computation from the commit, which may have the same results.
+            state.compute([add_early, *results], partial(committer.add_early, results), now, actions)
+        except PassesLost as error:
+            drop_lost(state, error, actions)
 
 
 def decide(state: State, now: float, actions: list[Action]) -> None:
     """Make the commit from all results, unless a replica that gave some of them turns out to be wrong."""
+    try:
+        _decide(state, now, actions)
+    except PassesLost as error:
+        drop_lost(state, error, actions)
+
+
+def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
+    """Run the passes again whose bytes a computation could not get, and release the senders of malformed ones.
+
+    A computation reads only results of the open step. A check that has lost a result is made anew.
+    """
+
+    def is_among(result: Result, messages: Sequence[PassSketches]) -> bool:
+        return isinstance(result.payload, PassResult) and any(result.payload.sketches is one for one in messages)
+
+    unusable = [*error.lost, *error.malformed]
+    results = [*state.results.values(), *(vote for votes in state.votes.values() for vote in votes)]
+    for name in sorted({result.replica for result in results if is_among(result, error.malformed)}):
+        if name in state.members:
+            state.count("failed")
+            release(state, name, f"the slices of its pass of step {state.step} are malformed", actions, fault=True)
+    for item, votes in tuple(state.votes.items()):
+        if any(is_among(vote, unusable) for vote in votes):
+            del state.votes[item]
+            state.due |= {vote.replica for vote in votes}
+    dropped = {item: result.replica for item, result in state.results.items() if is_among(result, unusable)}
+    for item in dropped:
+        del state.results[item]
+    queue_again(state, sorted(dropped))
+    state.computing = None
+    if dropped:
+        names = shorten(sorted(set(dropped.values())))
+        actions.append(Warn(f"step {state.step}: passes of {names} run again, because their slices cannot be read"))
+
+
+def _decide(state: State, now: float, actions: list[Action]) -> None:
     if state.comparing and not compare_digests(state, now, actions):
         return
     if not check_passes(state, now, actions):

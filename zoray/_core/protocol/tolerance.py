@@ -43,17 +43,16 @@ class Tolerance:
             return False
         if one.sketches is None or other.sketches is None:
             return one.sketches is other.sketches
-        if one.sketches.targets != other.sketches.targets or len(one.sketches.slopes) != len(other.sketches.slopes):
+        if one.sketches.targets != other.sketches.targets or one.sketches.sizes[1] != other.sketches.sizes[1]:
             return False
-        if self.decoder is None or not one.sketches.slopes:
+        if self.decoder is None or not one.sketches.has_slopes:
             return True
-        share = self.decoder.rounded_error(self._share(one))
-        return _close(self.decoder.decoded(one.sketches), self.decoder.decoded(other.sketches), share, 0.0)
+        return self.decoder.distance(one.sketches, other.sketches) <= self.decoder.rounded_error(self._share(one))
 
     def is_telling(self, result: PassResult) -> bool:
         """Return whether the slopes are large enough that negated or zero ones would not agree with them."""
         if result.sketches is not None:
-            return bool(result.sketches.slopes) and self._share(result) < 0.5
+            return result.sketches.has_slopes and self._share(result) < 0.5
         rounding = self._slope_rounding(result, self._rounding(result))
         return bool(np.linalg.norm(np.nan_to_num(_slopes(result))) > 2 * rounding)
 

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
+
+from zoray._core.codecs.columns import Columns
+from zoray._core.codecs.jobs import OneSummer, Summers
 from zoray._core.ledger.header import Header
 from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.attendance import with_sites
@@ -13,9 +18,16 @@ from zoray._core.step import Committer
 from zoray._core.system.files import timeouts_of
 
 
-def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
-    """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
+def protocol_settings(
+    config: RunConfig, eval_batches: int, header: Header, summers: Callable[[Columns], Summers] = OneSummer
+) -> Settings:
+    """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches.
+
+    Args:
+        summers: Function that makes the summers for messages of some format. It is called if the sum can be split.
+    """
     recipe = make_recipe(config).for_ledger(header)
+    recipe = replace(recipe, codec=recipe.codec.summed_by(summers))
     committer = Committer(recipe)
     bits = 32 if config.dtype == "float32" and config.quantization is None else 16
     settings = Settings(

@@ -18,15 +18,18 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any, ClassVar
 
+from zoray._core.codecs.slices import Cut
 from zoray._core.ledger.header import Header
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_RAY, RoundTrip
 from zoray._core.protocol.membership import Membership, NodesSeen
 from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_owner
-from zoray._core.protocol.wire import decode_reply
+from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport import records
 from zoray._core.transport.records import Request, Result
+from zoray._core.transport.split_sum import SummerHosts
 from zoray.errors import ResourceError, RunError, ZorayError
 
 _log = logging.getLogger(__name__)
@@ -101,6 +104,10 @@ class Transport(ABC):
 
     def withdraw(self, config: RunConfig) -> None:  # noqa: B027
         """Ask for no more machines."""
+
+    def summer_hosts(self, config: RunConfig) -> SummerHosts | None:
+        """Return what runs summers on the machines, or None if the coordinator sums all passes itself."""
+        return None
 
     def take_over(self) -> dict[str, str]:
         """Go on after an earlier coordinator. Return the host name of each machine that it may have used."""
@@ -302,19 +309,33 @@ class Link(ABC):
             ProcessFailed: One of several processes failed, so the replica has to end.
             ZorayError, UnexpectedError: The replica cannot go on.
         """
+
+        async def exchange(rank: int, number: int) -> tuple[Outcome, int]:
+            item, request = requests[number]
+            data = await self.send(rank, request)
+            return read_outcome(name, item, data), len(data)
+
+        return await self._in_each_process(len(requests), exchange)
+
+    async def run_items(
+        self, items: Sequence[Item], commits: bytes, extent: Extent | None, cut: Cut | None = None
+    ) -> tuple[list[Outcome], int]:
+        """Do `work` for some items, after these commits. With a `cut`, gradients may stay behind for the summers."""
+        return await self.work(self.name, [(item, encode_request(item, commits, extent)) for item in items])
+
+    async def _in_each_process(
+        self, items: int, exchange: Callable[[int, int], Awaitable[tuple[Outcome, int]]]
+    ) -> tuple[list[Outcome], int]:
+        """Return what `work` does. `exchange` gets a rank and an item's number, and returns an outcome and its size."""
         width = len(self.nodes)
         received = 0
 
         async def run(rank: int) -> Outcome:
             nonlocal received
-            item, request = requests[min(rank, len(requests) - 1)]
-            data = await self.send(rank, request)
-            if records.is_record(data):
-                raise records.read_error(data)
-            received += len(data)
-            outcome = decode_reply(name, item, data)
+            outcome, size = await exchange(rank, min(rank, items - 1))
+            received += size
             # If a snapshot cannot be written, all processes fail together, and none waits.
-            if isinstance(outcome, Failed) and width > 1 and item.kind is not Kind.SNAPSHOT:
+            if isinstance(outcome, Failed) and width > 1 and outcome.item.kind is not Kind.SNAPSHOT:
                 raise ProcessFailed(outcome)
             return outcome
 
@@ -324,7 +345,7 @@ class Link(ABC):
         if failures := [outcome for outcome in outcomes if isinstance(outcome, Failed)]:
             reasons = dict.fromkeys(failure.reason for failure in failures)
             return [replace(failures[0], reason="; ".join(reasons))], received
-        return outcomes[: len(requests)], received
+        return outcomes[:items], received
 
     def end(self, *, healthy: bool) -> None:
         """Stop joining, and release the processes, unless another coordinator has taken them over."""
@@ -342,6 +363,13 @@ class Link(ABC):
             own = await self.ask(records.ListGpus())
             shared = gpus_to_share(self.nodes, own)
             await asyncio.gather(*(self._ask_one(rank, records.ShareGpus(gpus)) for rank, gpus in enumerate(shared)))
+
+
+def read_outcome(name: str, item: Item, data: bytes) -> Outcome:
+    """Return the outcome in a replica's reply to an item, or raise the error that it has sent instead."""
+    if records.is_record(data):
+        raise records.read_error(data)
+    return decode_reply(name, item, data)
 
 
 def gpus_to_share(nodes: Sequence[str], gpus: Sequence[Sequence[str]]) -> list[list[str]]:

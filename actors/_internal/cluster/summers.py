@@ -1,0 +1,114 @@
+"""Summers on Ray: one actor on a machine, which reserves nothing, and ends with the coordinator that has started it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, wait
+from typing import Any, NamedTuple
+
+import ray
+from ray.exceptions import ActorDiedError, RayError, RayTaskError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from actors._internal.cluster import objects
+from actors._internal.cluster.pool import CALL_OPTIONS, ReplicaPool
+from actors._internal.cluster.remote import remote_class
+from zoray._core.run.identity import code_digest
+from zoray._core.transport.summer import Summer, SumOrder
+from zoray.errors import RunError, reason
+
+
+class SummerActor:
+    """The process of a summer. `code` is the digest of the coordinator's Zoray."""
+
+    def __init__(self, code: str) -> None:
+        self._has_same_code = code == code_digest()
+        self._summer = Summer(objects.fetch)
+        self._pulling: Future[bytes] | None = None
+
+    def run(self, order: SumOrder, blocks: range) -> object:
+        """Return what `Summer.run` does."""
+        if not self._has_same_code:
+            raise RunError("its machine has another version of Zoray")
+        return self._summer.run(order, blocks)
+
+    def pull(self, references: list[Any]) -> None:
+        """Begin to fetch objects to this machine. In a list, they do not hold up this call and those behind it."""
+        for reference in references:
+            self._pulling = reference.future()
+
+
+class _Started(NamedTuple):
+    actor: Any
+    first_reply: Future[None]
+
+
+class RaySummers:
+    """The `SummerHosts` of a Ray cluster. `commits` and `delay` are those of the run."""
+
+    def __init__(self, pool: ReplicaPool, commits: objects.SharedCommits, delay: int) -> None:
+        self._pool = pool
+        self._commits = commits
+        self._delay = delay
+        self._summers: dict[str, _Started] = {}
+        self._is_open = True
+
+    @property
+    def own(self) -> str:
+        return str(ray.get_runtime_context().get_node_id())
+
+    def start(self, machine: str) -> None:
+        options = {
+            "num_cpus": 0,
+            **CALL_OPTIONS,
+            "runtime_env": self._pool.fork_servers.runtime_env(machine),
+            "scheduling_strategy": NodeAffinitySchedulingStrategy(machine, soft=False),
+        }
+        actor = remote_class(SummerActor).options(**options).remote(code_digest())
+        self._summers[machine] = _Started(actor, actor.pull.remote([]).future())
+
+    def has_started(self, machine: str) -> bool:
+        summer = self._summers.get(machine)
+        return summer is None or summer.first_reply.done()
+
+    def end(self, machine: str) -> None:
+        ray.kill(self._summers.pop(machine).actor)
+
+    def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> dict[str, object]:
+        stored = ray.put(order)  # once: each reference in it takes time to pickle
+        summers = dict(self._summers)
+        calls = {name: summers[name].actor.run.remote(stored, shares[name]) for name in shares if name in summers}
+        replies = {name: call.future() for name, call in calls.items()}
+        # Polls are counted, because a clock runs on while this process is frozen.
+        for _ in range(int(seconds / objects.POLL_INTERVAL) + 1):
+            if not self._is_open or not wait(replies.values(), objects.POLL_INTERVAL).not_done:
+                break
+        return {name: _reply(replies.get(name), seconds) for name in shares}
+
+    def hold(self, slices: Sequence[bytes]) -> object:
+        return objects.hold(slices)
+
+    def fetch(self, wanted: Mapping[int, tuple[object, range]], seconds: float) -> dict[int, list[object]]:
+        return objects.fetch(wanted, seconds, lambda: self._is_open)
+
+    def spread(self, record: bytes) -> None:
+        references = self._commits.references(record, self._delay)
+        for summer in tuple(self._summers.values()) if references else ():
+            summer.actor.pull.remote(references)
+
+    def close(self) -> None:
+        self._is_open = False
+
+
+def _reply(future: Future[object] | None, seconds: float) -> object:
+    """Return a summer's reply, or an exception that says why there is none."""
+    if future is None or not future.done():
+        return TimeoutError(f"it has not replied within {seconds:.0f} s")
+    try:
+        return future.result()
+    except RayTaskError as error:
+        return RuntimeError(f"it has failed: {reason(error.cause)}")
+    except ActorDiedError:
+        return RuntimeError("its process has died")
+    except RayError as error:
+        return RuntimeError(f"it cannot be reached ({type(error).__name__})")
