@@ -1,5 +1,6 @@
 """The coordinator's time between the last of 64 passes and their commit, at the size of Llama-8B with LoRA r = 2.
 
+This is the sum with one summer, in the coordinator. `benchmarks.summers` measures it split among machines.
 It runs the wire format, the state machine and its computations without Ray, up to the commit with its pace and hash.
 The baseline is the sum of release 0.3.0, which began after the last pass and measured no noise.
 """

@@ -70,6 +70,7 @@ class Cluster:
 
     def __init__(self, folder: Path, model: Path) -> None:
         self.folder = folder
+        self.model = model
         self.slow = folder / "slow"
         self.whole_nodes = False
         (folder / "slow_objective.py").write_text(SLOW)

@@ -1,0 +1,149 @@
+"""Faults by (replica, step) in a run of AdamW on several raylets, whose passes are large enough for summers.
+
+    runs = Runs(cluster, replicas=2, delay=1)
+    alone = runs.alone()
+    assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 4, "coordinator")) == alone
+
+Ray calls `install` in each worker, and a replica then strikes from within a pass.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+if TYPE_CHECKING:
+    from tests.cluster.conftest import Cluster
+
+_FOLDER = "ZORAY_TEST_FAULTS"
+_HOOK = "__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR"
+
+KEYS = {
+    "task": {"kind": "causal_lm", "train": "train.jsonl", "max_length": 16},
+    "optimizer": "adamw",
+    "trainable": {"lora": {"r": 512}},  # 264 KB a pass
+    "slope_bits": 8,
+    "batch_size": 8,
+    "per_pass_batch_size": 1,
+    "learning_rate": 1e-3,
+    "max_steps": 8,
+}
+
+
+class Fault(NamedTuple):
+    """Strikes in the second pass that a replica runs of a step, this one or a later. Its first is sent by then.
+
+    The victim is killed, or stopped if `freezes`. A summer is that of the replica's machine.
+    """
+
+    replica: str
+    step: int
+    victim: Literal["summer", "replica", "coordinator"]
+    freezes: bool = False
+
+
+class Runs:
+    """Starts a head and a node for each replica. `keys` go into the run file."""
+
+    def __init__(self, cluster: Cluster, replicas: int = 2, **keys: Any) -> None:
+        self._cluster = cluster
+        self._replicas = replicas
+        self._folder = cluster.folder / "faults"
+        self._folder.mkdir()
+        model = json.dumps(str(cluster.model))
+        lines = [f"model: {model}", *(f"{key}: {json.dumps(value)}" for key, value in (KEYS | keys).items())]
+        (cluster.folder / "large.yaml").write_text("\n".join(lines))
+        cluster.env |= {_FOLDER: str(self._folder), _HOOK: f"{__name__}.install"}
+        cluster.start_head(**{"num-cpus": "0"})
+        for _ in range(replicas):
+            cluster.add()
+
+    def alone(self) -> dict[str, bytes]:
+        """Return the ledger of one replica, whose passes the coordinator sums."""
+        return self._train("alone", 1, [])
+
+    def disturbed(self, *faults: Fault) -> dict[str, bytes]:
+        """Return the ledger of a run with summers, in which each of these faults has struck."""
+        ledger = self._train("disturbed", self._replicas, faults)
+        assert len(list(self._folder.glob("struck-*"))) == len(faults), self.log
+        return ledger
+
+    @property
+    def log(self) -> str:
+        """The log of the disturbed run."""
+        return (self._cluster.folder / "runs" / "disturbed" / "log.txt").read_text()
+
+    @property
+    def summers(self) -> list[int]:
+        """The process of each summer that has made a part of a commit."""
+        return [int(path.name.rpartition("-")[2]) for path in self._folder.glob("summed-*")]
+
+    def _train(self, name: str, replicas: int, faults: Any) -> dict[str, bytes]:
+        (self._folder / "plan.json").write_text(json.dumps({"replicas": replicas, "faults": faults}))
+        self._cluster.run("train", "large.yaml", f"run_name={name}", f"replicas={replicas}")
+        return self._cluster.ledger(name)
+
+
+def install() -> None:
+    """Make this worker's replica strike, and its summer leave its process id."""
+    import ray
+
+    from actors._internal.cluster.ray_transport import RayTransport
+    from actors._internal.cluster.summers import SummerActor
+    from actors.replica import ReplicaActor
+    from zoray._core.codecs.jobs import MeanBlocks
+    from zoray._core.protocol.messages import Kind
+    from zoray._core.protocol.wire import decode_request
+
+    folder = Path(os.environ[_FOLDER])
+    plan = json.loads((folder / "plan.json").read_text()) if (folder / "plan.json").exists() else {"replicas": 1}
+    if plan["replicas"] == 1:
+        RayTransport.summer_hosts = lambda *_: None
+        return
+    work = ReplicaActor.work
+    run = SummerActor.run
+    passes = Counter[int]()
+
+    def latest_summer() -> Path:
+        return folder / f"summer-{ray.get_runtime_context().get_node_id()}"
+
+    def noted_run(self: SummerActor, *arguments: Any) -> object:
+        value = run(self, *arguments)
+        if isinstance(value, MeanBlocks):
+            (folder / f"summed-{os.getpid()}").touch()
+            latest_summer().write_text(str(os.getpid()))
+        return value
+
+    def process_of(victim: str) -> int | None:
+        if victim == "coordinator":
+            return json.loads((folder.parent / "runs" / "disturbed" / "state.json").read_text())["pid"]
+        if victim == "replica":
+            return os.getpid()
+        if not latest_summer().exists() or not (pid := latest_summer().read_text()):
+            return None
+        latest_summer().unlink()
+        return int(pid)
+
+    def disturbed_work(self: ReplicaActor, request: bytes) -> bytes:
+        item, _ = decode_request(request)
+        (folder / f"joined-{self.name}").touch()
+        if item.kind is Kind.PASS:
+            while len(list(folder.glob("joined-*"))) < plan["replicas"]:
+                time.sleep(0.05)
+            time.sleep(0.05)  # so that no replica takes all passes of a step
+            passes[item.step] += 1
+            for number, fault in enumerate(map(Fault._make, plan["faults"])):
+                struck = folder / f"struck-{number}"
+                is_due = fault.replica == self.name and item.step >= fault.step and passes[item.step] == 2
+                if is_due and not struck.exists() and (pid := process_of(fault.victim)):
+                    struck.touch()
+                    os.kill(pid, signal.SIGSTOP if fault.freezes else signal.SIGKILL)
+        return work(self, request)
+
+    ReplicaActor.work = disturbed_work
+    SummerActor.run = noted_run
