@@ -153,7 +153,7 @@ class Coordinator:
         assert self.ledger is not None
         match action:
             case messages.Assign(replica, items, first, extent):  # hand out passes, and tell the commits before them
-                self.fleet.assign(replica, items, await self._commits(first, items[0].step), extent)
+                self.fleet.assign(replica, items, await self._commits(first, action.reaches), extent)
             case messages.Compute():  # sum the slopes, or compare them
                 self._compute(action)
             case messages.AppendCommit(commit):  # write

@@ -113,7 +113,8 @@ def paced(problem: GrowingProblem) -> Paced:
         stride = problem.pacing.stride(step, pace)
         extent = Extent(stride.extent.size, examples)
         committer = settings.committer.at(extent)
-        results = [problem.run(weight, Item(Kind.PASS, step, part), extent) for part in range(len(committer.passes))]
+        delayed = run.weights[max(0, step - settings.delay)]
+        results = [problem.run(delayed, Item(Kind.PASS, step, part), extent) for part in range(len(committer.passes))]
         state = last.method_state if last else ()
         known = Step(
             step, settings.learning_rate(progress), settings.weight_decay, run.ledger[-HASH_SIZE:], state, stride

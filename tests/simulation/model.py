@@ -126,9 +126,10 @@ def undisturbed(problem: Problem) -> Undisturbed:
             run.evaluations[step] = Evaluation.total(part for part in batches if isinstance(part, Evaluation))
         if step == settings.max_steps:
             return run
+        delayed = run.weights[max(0, step - settings.delay)]
         commit = decide_commit(
             step,
-            [probe for number in range(passes) for probe in problem.run_pass(weight, step, number)],
+            [probe for number in range(passes) for probe in problem.run_pass(delayed, step, number)],
             directions=settings.committer.recipe.plan.directions,
             learning_rate=settings.learning_rate(step),
             previous=previous,

@@ -152,6 +152,7 @@ class Simulation:
         tick: seconds between two ticks.
         spread: share by which the time of a pass varies.
         before_action: called before a coordinator carries out an action.
+        recent: the weights of the last steps that each snapshot holds too, for a delay.
         compacts, floor: whether coordinators drop old commits, and up to which step they have.
     """
 
@@ -191,6 +192,7 @@ class Simulation:
         self.spread = 0.5
         self.before_action: Callable[[Process, m.Action], object] = lambda process, action: None
         self.snapshots = [(0, START, self.expected.ledger[self.expected.ends[0] - 32 : self.expected.ends[0]])]
+        self.recent = {self.snapshots[0]: {0: START}}
         self.agreed: dict[int, int | None] = {0: digest(START)}
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
@@ -254,13 +256,13 @@ class Simulation:
     def at(self, when: float, call: Callable[[], object]) -> None:
         heapq.heappush(self._events, (when, next(self._order), call))
 
-    def send(self, deliver: Callable[[], object]) -> None:
+    def send(self, deliver: Callable[[], object], way: float = 0.0) -> None:
         """A message that may be lost, come twice, or overtake another."""
         if self.stormy and self.rng.random() < self.faults.message_lost:
             self.happened["messages lost"] += 1
             return
         for _ in range(1 + (self.rng.random() < self.faults.message_doubled)):
-            self.at(self.now + self.rng.uniform(0, self.faults.delay), deliver)
+            self.at(self.now + way + self.rng.uniform(0, self.faults.delay), deliver)
 
     def start_coordinator(self) -> None:
         """Start or resume the run from what is on disk."""
@@ -565,7 +567,7 @@ class Process:
         world.happened.update(asdict(counters))
         if (counters.diverged or counters.wrong_slopes or counters.undecided) and not world.wrong:
             raise InvariantError("a healthy replica was released")
-        causes = {"failed": counters.failed >= 3, "stopped": world.faults.stop_every < NEVER}
+        causes = {"failed": counters.failed >= 3 or world.wrong, "stopped": world.faults.stop_every < NEVER}
         if not causes.get(finish.reason, True):
             raise InvariantError(f"the run ends without a cause: {finish.text}")
         if finish.reason in ("done", "stopped", "failed"):
@@ -581,8 +583,10 @@ class Process:
         first = m.Item(m.Kind.PASS, items[0].step)
         alone = problem.method.estimator == "two_sided_with_curvature" and first in items
         together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
+        if len({item.step for item in items}) > 1:
+            raise InvariantError(f"{name} gets items of several steps: {items}")
         if items[0].kind is m.Kind.PASS:
-            together &= len({len(self.state.settings.committer.passes[item.part]) for item in items}) == 1
+            together &= len({len(self.state.settings_of(item).committer.passes[item.part]) for item in items}) == 1
         if m.replica_guest(name):  # it runs them round by round
             together |= self.replicas[name].width == 1 and len({item.kind for item in items}) == 1
             items = items[: self.replicas[name].width]
@@ -608,6 +612,7 @@ class Replica:
         self.busy = False
         self.joined: Process | None = None
         self.frozen_until = 0.0
+        self.heard_at = 0.0
         self._requests: list[tuple[Process, list[bytes]]] = []
 
     def claim(self, coordinator: Process, proven: bool) -> None:
@@ -633,7 +638,9 @@ class Replica:
             return
         world = self.world
         ledger = self.coordinator.ledger
-        self.step, self.weight, self.head = world.rng.choice(world.usable_snapshots())
+        snapshot = world.rng.choice(world.usable_snapshots())
+        self.step, self.weight, self.head = snapshot
+        self.recent = world.recent[snapshot]
         self._apply(ledger.commits(self.step, max(self.step, ledger.next_step - world.rng.randint(0, 2))))
         self._be_ready(proven=False)
 
@@ -666,14 +673,16 @@ class Replica:
         answers = [(each.item, encode_reply(each)) for each in sent]
         if item.kind is m.Kind.SNAPSHOT and isinstance(outcomes[0], m.Reply):
             self.world.snapshots.append((self.step, self.weight, self.head))
+            self.world.recent[self.world.snapshots[-1]] = self.recent
         spread = 10.0 * self.world.spread
         seconds = self.world.rng.uniform(10.0 - spread, 10.0 + spread) * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
         seconds *= self.speed * math.ceil(len(requests) / self.width)
+        way = 0.0
         if self.guest:
             self.world.happened["assignments of guests"] += 1
             self.world.happened["shares of several rounds"] += len(requests) > self.width
-            seconds += self.world.faults.round_trip * self.world.rng.uniform(0.7, 1.3)
-        self.world.at(self.world.now + seconds, lambda: self._answer(sender, answers))
+            way = self.world.faults.round_trip * self.world.rng.uniform(0.7, 1.3)
+        self.world.at(self.world.now + seconds, lambda: self._answer(sender, answers, extent_of(encoded[0]), way))
 
     def _read_ledger(self, stop: int, head: bytes) -> bytes:
         """Return the commits that a guest lacks, or none if the ledger no longer ends that way."""
@@ -683,11 +692,12 @@ class Replica:
         return stored[start + 32 : end + 32] if 0 <= start < end else b""
 
     def _run(self, item: m.Item, extent: Extent | None) -> m.Reply | m.Failed:
-        if self.step != item.step:
+        needed = item.needed_step(self.world.problem.settings.delay)
+        if not needed <= self.step <= item.step:
             return m.Failed(self.name, item, f"the replica is at step {self.step}")
         if self.world.stormy and self.world.rng.random() < self.world.faults.item_fails:
             return m.Failed(self.name, item, "RuntimeError: it broke")
-        payload = self.world.problem.run(self.weight, item, extent)
+        payload = self.world.problem.run(self.recent[needed], item, extent)
         lies_from = min(self.world.liars.get(who, NEVER) for who in (self.name, *self.nodes))
         if isinstance(payload, m.PassResult) and item.step >= lies_from:
             self.world.wrong = True
@@ -698,16 +708,20 @@ class Replica:
             payload = replace(payload, slopes=payload.slopes[1:])
         return m.Reply(self.name, item, payload)
 
-    def _answer(self, sender: Process, answers: list[tuple[m.Item, bytes]]) -> None:
+    def _answer(self, sender: Process, answers: list[tuple[m.Item, bytes]], extent: Extent | None, way: float) -> None:
+        """Send the replies, which take `way` seconds more than other messages, and go on with the next request."""
         if self.dead:
             return
         if self.world.now < self.frozen_until:
-            self.world.at(self.frozen_until, lambda: self._answer(sender, answers))
+            self.world.at(self.frozen_until, lambda: self._answer(sender, answers, extent, way))
             return
         self.busy = False
+        self.heard_at = max(self.heard_at + 1e-6, self.world.now + way)  # a guest's answers keep their order
+        way = way and self.heard_at - self.world.now
         for item, data in answers:
             event = decode_reply(self.name, item, data)
-            self.world.send(lambda event=event: sender.when_awake(lambda: sender.feed(event)))
+            event = replace(event, extent=extent) if isinstance(event, m.Reply) else event
+            self.world.send(lambda event=event: sender.when_awake(lambda: sender.feed(event)), way)
             if isinstance(event, m.Failed) and self.width > 1 and event.item.step == self.step:
                 sender.crash(self.name, reason=event.reason)
         self._work()
@@ -723,6 +737,8 @@ class Replica:
                 del world.corrupt[self.name]
                 self.weight = -self.weight
                 world.wrong = True
+            kept = range(self.step - world.problem.settings.delay, self.step)
+            self.recent = {step: self.recent[step] for step in kept if step >= 0} | {self.step: self.weight}
             if world.wrong:
                 continue
             if self.weight != expected.weights[self.step]:

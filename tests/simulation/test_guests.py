@@ -26,7 +26,7 @@ def settings(passes, steps, **more):
 
 def step_time(passes, own, guests, *, spread=0.02, round_trip=0.8, steps=40, seed=0, **more):
     """Return the mean time of a step, once all have joined. A pass takes 10 s at speed 1."""
-    faults = Faults(own, guests=tuple(guests), round_trip=round_trip, longest_start=5.0)
+    faults = Faults(own, guests=tuple(guests), round_trip=round_trip, longest_start=5.0, delay=0.0)
     simulation = Simulation(seed, Problem(settings(passes, steps, **more)), faults)
     simulation.speeds = {f"r{number}": 1.0 for number in range(own)} | guests
     simulation.tick = 0.5
@@ -39,7 +39,7 @@ def step_time(passes, own, guests, *, spread=0.02, round_trip=0.8, steps=40, see
     return (times[steps - 1] - times[5]) / (steps - 6), simulation
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 100), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 100), marks=pytest.mark.slow)])
 def test_every_schedule_with_guests_ends_in_the_same_ledger(seeds):
     happened = sum((with_guests(seed).run().happened for seed in seeds), Counter())
     assert {"shares of several rounds", "takeovers", "adopted", "checks", "late", "crashes"} <= set(+happened)

@@ -340,7 +340,7 @@ class Fleet:
             await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
         if name in self._replicas:
             for outcome in outcomes:
-                self._events.put_nowait(outcome)
+                self._events.put_nowait(replace(outcome, extent=extent) if isinstance(outcome, Reply) else outcome)
 
     async def _run_items(
         self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None

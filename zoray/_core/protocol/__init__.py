@@ -11,5 +11,5 @@ One scheduler (`assign`, `shares`) serves replicas in Ray and those of guests, w
 `guests` says how far a run trusts the latter.
 
 Read `messages` and `state` first, then `state_machine`. It leaves to `assign` who runs what, to `digests` and `checks`
-whether a replica is wrong, and to `decide` the commit.
+whether a replica is wrong, and to `decide` the commit. `ahead` adds the passes of the next steps, for `delay`.
 """

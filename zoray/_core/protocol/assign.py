@@ -4,17 +4,20 @@ A replica with a short round trip takes the next waiting items whenever it is id
 plan. One with a long round trip gets its whole share at once, as `shares` plans it. At each tick, the same plan lets
 idle replicas repeat the items that they would finish sooner.
 
+With a delay, the passes of the next steps (`ahead`) come last in the same queue and the same plan. A replica with a
+long round trip then gets its next share while it is still busy, so that the round trip costs it nothing.
+
 A pass without examples or directions of its own is a *joining pass*. It completes what its owner's other passes have
 begun, and so waits for their results.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
+from operator import attrgetter
 from statistics import median_low
 
 from zoray._core.ledger.log import READ_CHUNK
@@ -45,6 +48,8 @@ _EARLIEST_DEADLINE = 1.0
 _WITNESSES = 2
 """Number of proven replicas whose digests a newcomer's is compared with."""
 
+_step_of = attrgetter("step")
+
 
 def catch_up(state: State, now: float, actions: list[Action]) -> None:
     """Bring idle replicas that lack many bytes of commits nearer to the step, one chunk for each reply.
@@ -67,7 +72,7 @@ def catch_up(state: State, now: float, actions: list[Action]) -> None:
         items = (Item(Kind.DIGEST, stop, CATCH_UP),)
         seconds = max(1, stop - first) * deadline(state, Kind.PASS, member.owner)  # a pass includes a commit
         del state.idle[name]
-        state.members[name] = replace(member, items=items, since=now, timeout=seconds, rounds=1, sent=stop)
+        state.members[name] = replace(_running(state, name, items, now), timeout=seconds, sent=stop)
         actions.append(Assign(name, items, first, state.extent))
 
 
@@ -79,13 +84,15 @@ def is_catch_up(item: Item) -> bool:
 def assign_work(state: State, now: float, actions: list[Action]) -> None:
     """Give every idle replica something to do: its digest if digests are compared, else items of the step."""
     if state.comparing:
-        for name in tuple(state.idle):
+        for name in _takers(state):
             if _must_give_digest(state, name):
                 give(state, name, (Item(Kind.DIGEST, state.step, AT_STOP if state.stopping else 0),), now, actions)
+    if state.ahead:
+        state.queue = tuple(sorted(state.queue, key=_step_of))
     # A kept batch goes to its reader, and needs no plan.
     unplanned = [name for name in state.idle if state.members[name].round_trip.is_short or state.settings.keeps_batches]
-    needs_plan = bool(state.queue) and len(unplanned) < len(state.idle)
-    groups = _grouped(state, state.work if needs_plan else ())
+    needs_plan = bool(state.queue) and len(unplanned) < len(_takers(state))
+    groups = _grouped(state, state.work | state.ahead if needs_plan else ())
     for items in groups:
         _share_out(state, items, now, actions)
         _give_trials(state, items, now, actions)
@@ -97,38 +104,62 @@ def assign_work(state: State, now: float, actions: list[Action]) -> None:
 def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
     """Let idle replicas run the items of stragglers too. The first reply counts."""
     if state.idle:
-        running = {item for member in state.members.values() for item in member.items if item.kind is not Kind.SNAPSHOT}
-        for items in _grouped(state, running):
+        running = {item for member in state.members.values() for item in member.assigned}
+        for items in _grouped(state, (item for item in running if item.kind is not Kind.SNAPSHOT)):
             _share_out(state, items, now, actions)
+
+
+def _takers(state: State) -> list[str]:
+    """Return the replicas that can be given an assignment now, the idle ones first."""
+    busy = (name for name in state.members if _takes_while_busy(state, name)) if state.settings.delay else ()
+    return [*state.idle, *busy]
+
+
+def _takes_while_busy(state: State, name: str) -> bool:
+    """Return whether a replica should get its next assignment before it is idle."""
+    member = state.members[name]
+    if not (state.settings.delay and member.items) or member.round_trip.is_short or member.draining or member.misses:
+        return False
+    has_next = any(items[0].kind is not Kind.DIGEST for items in member.waiting)
+    return not has_next and Kind.PASS in state.durations_of(member.owner)
 
 
 def _grouped(state: State, items: Iterable[Item]) -> list[list[Item]]:
     """Return the items that can run now, by kind and owner: first a snapshot, then the evaluation, then passes."""
     groups = defaultdict[tuple[Kind, str], list[Item]](list)
-    for item in sorted(items, key=lambda item: (-item.kind, item.part)):
+    for item in sorted(items, key=lambda item: (-item.kind, item.step, item.part)):
         if is_open(state, item) and not _must_wait(state, item):
-            groups[item.kind, state.settings.owner(item)].append(item)
+            groups[item.kind, state.settings_of(item).owner(item)].append(item)
     return list(groups.values())
 
 
 def _share_out(state: State, items: list[Item], now: float, actions: list[Action]) -> None:
-    """Give idle replicas their shares of a group of items. A snapshot is written once, by any replica that may."""
+    """Give replicas their shares of a group of items. A snapshot is written once, by any replica that may."""
     kind = items[0].kind
-    idle = [name for name in state.idle if _may_take(state, name, items[0])]
-    if not idle:
+    takers = [name for name in _takers(state) if _may_take(state, name, items[0])]
+    if not takers:
         return
     if kind is Kind.SNAPSHOT:
         if items[0] in state.queue:
-            _take(state, idle[0], (items[0],), now, actions)
+            _take(state, takers[0], (items[0],), now, actions)
         return
     names = [name for name in state.members if _may_take(state, name, items[0])]
     late = {name for name in names if is_late(state, state.members[name], now)}
     planned = shares.plan(state, items, names, late, now)
-    for name in filter(planned.__contains__, idle):
-        share = _at_once(state, state.members[name], planned[name])
-        if any(item not in state.queue for item in share):
+    for name in filter(planned.__contains__, takers):
+        for _, of_step in groupby(sorted(planned[name], key=_step_of), _step_of):
+            _give_share(state, name, list(of_step), now, actions)
+
+
+def _give_share(state: State, name: str, share: list[Item], now: float, actions: list[Action]) -> None:
+    """Assign a replica its share of one step, if it takes one. Only an idle replica repeats the items of others."""
+    if name not in state.idle:
+        share = [item for item in share if item in state.queue] if _takes_while_busy(state, name) else []
+    if share:
+        items = _at_once(state, state.members[name], share)
+        if any(item not in state.queue for item in items):
             state.count("late")
-        _take(state, name, share, now, actions)
+        _take(state, name, items, now, actions)
 
 
 def _give_trials(state: State, items: list[Item], now: float, actions: list[Action]) -> None:
@@ -140,7 +171,7 @@ def _give_trials(state: State, items: list[Item], now: float, actions: list[Acti
         member = state.members[name]
         if _may_take(state, name, items[0]) and shares.is_due_for_trial(state, member, kind):
             waiting = tuple(islice(filter(set(state.queue).__contains__, items), member.width))
-            holders = Counter(item for other in state.members.values() for item in other.items)
+            holders = Counter(item for other in state.members.values() for item in other.assigned)
             _take(state, name, _front_items(state, waiting) or (min(items, key=holders.__getitem__),), now, actions)
 
 
@@ -154,10 +185,11 @@ def _at_once(state: State, member: Member, share: list[Item]) -> tuple[Item, ...
 
 def _may_take(state: State, name: str, item: Item) -> bool:
     """Return whether a replica may be given an item. Some items go to the most trusted replicas that can run them."""
-    needs_trust = item.kind is Kind.SNAPSHOT or state.settings.keeps_batches or bool(state.doubted)
-    if needs_trust and has_stand_in(state.members, name, state.settings.owner(item)):
+    settings = state.settings_of(item)
+    needs_trust = item.kind is Kind.SNAPSHOT or settings.keeps_batches or bool(state.doubted)
+    if needs_trust and has_stand_in(state.members, name, settings.owner(item)):
         return False
-    return state.settings.may_run(state.members[name], item)
+    return settings.may_run(state.members[name], item)
 
 
 def _take(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
@@ -173,17 +205,25 @@ def _without(queue: tuple[Item, ...], items: tuple[Item, ...]) -> tuple[Item, ..
 
 
 def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
-    """Assign items to an idle replica, with the commits that it lacks."""
+    """Assign items to a replica, with the commits that it lacks for them. If it is busy, they wait."""
     member = state.members[name]
-    del state.idle[name]
+    state.idle.pop(name, None)
+    step = items[0].step
+    reaches = min(step, max(items[0].needed_step(state.settings.delay), member.held, state.floor))
+    given = replace(member, waiting=(*member.waiting, items)) if member.items else _running(state, name, items, now)
+    state.members[name] = replace(given, sent=max(member.sent, reaches))
+    commits_from = max(0, reaches - 1) if member.round_trip.reads_ledger else min(member.held, reaches)
+    actions.append(Assign(name, items, commits_from, state.extent_of(items[0]), step - reaches))
+
+
+def _running(state: State, name: str, items: tuple[Item, ...], now: float) -> Member:
+    """Return a replica that begins these items now."""
+    member = state.members[name]
     must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
     is_unusual = must_read or _joins(state, items[0])  # the time of other passes says nothing of it
-    rounds = math.ceil(len(items) / member.width)
+    rounds = member.rounds_of(items)
     least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, items[0].kind, rounds))
-    step = items[0].step
-    state.members[name] = replace(member, items=items, since=now, timeout=least, rounds=rounds, sent=step)
-    commits_from = max(0, step - 1) if member.round_trip.reads_ledger else min(member.held, step)
-    actions.append(Assign(name, items, commits_from, state.extent))
+    return replace(member, items=items, since=now, timeout=least, rounds=rounds, has_waited=False)
 
 
 def _own_timeout(state: State, member: Member, kind: Kind, rounds: int) -> float:
@@ -198,26 +238,36 @@ def end_items(state: State, name: str, items: Collection[Item], actions: list[Ac
     """Take these items away from a replica. Those without a result are assigned again."""
     member = state.members[name]
     left = tuple(item for item in member.items if item not in items)
-    state.members[name] = replace(member, items=left)
+    waiting = (tuple(item for item in later if item not in items) for later in member.waiting)
+    member = state.members[name] = replace(member, items=left, waiting=tuple(filter(None, waiting)))
     queue_again(state, items)
-    if not left:
+    if not member.assigned:
         state.idle[name] = None
         if member.draining:
             release(state, name, "it was asked to leave", actions)
 
 
+def end_item(state: State, name: str, item: Item, now: float, actions: list[Action]) -> None:
+    """Note that a replica has replied to an item. If that ends an assignment, it begins the next one."""
+    end_items(state, name, (item,), actions)
+    member = state.members.get(name)
+    if member is not None and member.waiting and not member.items:
+        following = _running(state, name, member.waiting[0], now)
+        state.members[name] = replace(following, waiting=member.waiting[1:], has_waited=True)
+
+
 def queue_again(state: State, items: Collection[Item]) -> None:
     """Put items without a result in front of the queue, unless another replica runs them."""
     if any(is_open(state, item) for item in items):
-        busy = {item for member in state.members.values() for item in member.items} | set(state.queue)
+        busy = {item for member in state.members.values() for item in member.assigned} | set(state.queue)
         state.queue = (*(item for item in items if is_open(state, item) and item not in busy), *state.queue)
 
 
 def discard_results(state: State, names: Collection[str]) -> None:
-    """Let others compute again what these replicas computed in this step."""
-    discarded = [item for item, result in state.results.items() if result.replica in names]
+    """Let others compute again what these replicas computed for steps that are not committed."""
+    discarded = [item for item, result in (state.results | state.early).items() if result.replica in names]
     for item in discarded:
-        del state.results[item]
+        del (state.early if item in state.early else state.results)[item]
     queue_again(state, discarded)
 
 
@@ -225,7 +275,7 @@ def remove(state: State, name: str) -> bool:
     """Forget a replica and assign its items to others. Return whether there was such a replica."""
     member = state.members.pop(name, None)
     state.idle.pop(name, None)
-    queue_again(state, member.items if member else ())
+    queue_again(state, member.assigned if member else ())
     return member is not None
 
 
@@ -259,7 +309,9 @@ def await_rewind(state: State, first: int, actions: list[Action]) -> None:
 
 
 def is_open(state: State, item: Item) -> bool:
-    """Return whether the step has this item and no result of it."""
+    """Return whether this item may run, and has no result."""
+    if item in state.ahead:
+        return item not in state.early
     return item in state.work and item not in state.results
 
 
@@ -309,8 +361,8 @@ def _keeps_batch(state: State, item: Item) -> bool:
 
 
 def _joins(state: State, item: Item) -> bool:
-    """Return whether an item of this step is a joining pass."""
-    return item.kind is Kind.PASS and not state.settings.committer.passes[item.part]
+    """Return whether an item is a joining pass. A run with a delay has none."""
+    return item.kind is Kind.PASS and not state.settings.delay and not state.settings.committer.passes[item.part]
 
 
 def _must_wait(state: State, item: Item) -> bool:
@@ -344,18 +396,22 @@ def _front_items(state: State, front: tuple[Item, ...]) -> tuple[Item, ...]:
     """
 
     def runs_alone(item: Item) -> bool:
-        return item.kind is Kind.SNAPSHOT or (item.kind is Kind.PASS and state.settings.committer.runs_alone(item.part))
+        committer = state.settings_of(item).committer
+        return item.kind is Kind.SNAPSHOT or (item.kind is Kind.PASS and committer.runs_alone(item.part))
+
+    def runs_along(item: Item) -> bool:
+        return item.kind is front[0].kind and item.step == front[0].step and not runs_alone(item)
 
     if len(front) < 2 or runs_alone(front[0]):
         return front[:1]
-    return tuple(takewhile(lambda item: item.kind is front[0].kind and not runs_alone(item), front))
+    return tuple(takewhile(runs_along, front))
 
 
 def _must_give_digest(state: State, name: str) -> bool:
-    """Return whether an idle replica has to give its digest now. Two proven replicas suffice to prove a newcomer."""
-    if name in state.digests:
+    """Return whether a replica has to be asked for its digest. Two proven replicas suffice to prove a newcomer."""
+    if name in state.digests or state.members[name].owes(Kind.DIGEST):
         return False
     if state.comparing_all or not state.members[name].proven:
         return True
-    asked = (member for other, member in state.members.items() if other in state.digests or member.kind is Kind.DIGEST)
+    asked = (member for other, member in state.members.items() if other in state.digests or member.owes(Kind.DIGEST))
     return sum(member.proven for member in asked) < _WITNESSES

@@ -79,7 +79,8 @@ def note_unchecked(state: State) -> None:
     departed = [name for name in state.unchecked if name not in state.members]
     for name in departed[:-_KEPT_DEPARTED]:
         del state.unchecked[name]
-    state.machines = {name: nodes for name, nodes in state.machines.items() if name in state.members}
+    known = state.members.keys() | {result.replica for result in state.early.values()}
+    state.machines = {name: nodes for name, nodes in state.machines.items() if name in known}
     processes = sum(member.width for member in state.members.values())
     state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -57,6 +58,8 @@ class Member:
         sent: Step up to which it has been sent the commits.
         worked: Step at which it has joined, or of its last result. Catching up does not count.
         silent_since: Time of its oldest assignment that has become overdue since its last reply, if one has.
+        waiting: Further assignments, which it runs in this order after `items`. Only a delay leads to any.
+        has_waited: Whether `items` were among those. Their time is then that between two replies.
     """
 
     held: int
@@ -75,11 +78,26 @@ class Member:
     sent: int = 0
     worked: int = 0
     silent_since: float | None = None
+    waiting: tuple[tuple[Item, ...], ...] = ()
+    has_waited: bool = False
 
     @property
     def kind(self) -> Kind | None:
         """Return the kind of the items it runs, or None if it is idle."""
         return self.items[0].kind if self.items else None
+
+    @property
+    def assigned(self) -> tuple[Item, ...]:
+        """Return all items to which it owes a reply."""
+        return sum(self.waiting, self.items)
+
+    def owes(self, kind: Kind) -> bool:
+        """Return whether it has been assigned an item of this kind."""
+        return self.kind is kind or any(items[0].kind is kind for items in self.waiting)
+
+    def rounds_of(self, items: tuple[Item, ...]) -> int:
+        """Return the number of rounds that it takes for an assignment."""
+        return math.ceil(len(items) / self.width)
 
     @property
     def asked_at(self) -> float:

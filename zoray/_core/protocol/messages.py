@@ -1,7 +1,7 @@
 """What goes in and out of the state machine: work items, their results, events and actions.
 
-A work item of step t runs on the weights at step t, and its result depends on nothing else. So any replica may run it,
-also twice or late.
+A work item's result depends only on the commits before its step, or with a delay on fewer (`Item.needed_step`). So any
+replica may run it, also twice or late.
 """
 
 from __future__ import annotations
@@ -105,11 +105,12 @@ class ReplicaLost:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A replica ran `item`."""
+    """A replica ran `item`. `extent` is that of its request, since a delay may ask for one item with several."""
 
     replica: str
     item: Item
     payload: Payload
+    extent: Extent | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,15 +217,24 @@ Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested
 
 @dataclass(frozen=True, slots=True)
 class Assign:
-    """Send `items` to `replica`, with the commits of steps `commits_from` up to the items' step, and its extent.
+    """Send `items` to `replica`, with their step's extent, and the commits of steps `commits_from` up to `reaches`.
 
     A replica with a long round trip may get more items than it has processes.
+
+    Attributes:
+        short_by: Number of steps by which the commits end before the items' step. It is at most the delay.
     """
 
     replica: str
     items: tuple[Item, ...]
     commits_from: int
     extent: Extent | None = None
+    short_by: int = 0
+
+    @property
+    def reaches(self) -> int:
+        """Return the step to which the commits bring the replica."""
+        return self.items[0].step - self.short_by
 
 
 @dataclass(frozen=True, slots=True, eq=False)

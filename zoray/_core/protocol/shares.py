@@ -47,7 +47,7 @@ def plan(
     """Return the share of each replica that has one. Busy replicas have shares too, which they get when they are idle.
 
     Args:
-        items: Open items of one kind, whether they wait or run.
+        items: Open items of one kind, whether they wait or run, earlier steps first.
         names: Replicas that may run them.
         late: Replicas that should have replied by now.
     """
@@ -61,6 +61,10 @@ def plan(
         to_beat = 0.0 if state.settings.keeps_batches and left < math.inf else left / member.round_trip.head_start
         for item in ends.keys() & member.items:
             ends[item] = min(ends[item], to_beat)
+        for waiting in member.waiting:
+            left += member.rounds_of(waiting) * expected_time(state, member, waiting[0].kind)
+            for item in ends.keys() & waiting:
+                ends[item] = min(ends[item], left)
         if left < math.inf and not member.draining:
             seconds = expected_time(state, member, kind)
             slots.append((left + seconds + member.round_trip.margin, order, name, seconds))

@@ -13,6 +13,7 @@ from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
+from zoray._core.protocol.ahead import Guess, look_ahead
 from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.member import Member as Member
@@ -131,6 +132,13 @@ class Settings:
             owners[Kind.PASS] = tuple(name for name in names for _ in range(len(committer.passes) // len(names)))
         return replace(self, committer=committer, owners=owners)
 
+    def sized(self, step: int, last: Pace | None, workers: int, reached: int = 0) -> tuple[Stride, Settings]:
+        """Return a step's stride, and the settings that fit it. `Pacing.stride` describes the arguments."""
+        if self.pacing is None:
+            return Stride(start=step), self
+        stride = self.pacing.stride(step, last, workers, reached)
+        return stride, self.at(stride.extent) if stride.is_recorded and stride.extent.size else self
+
 
 class Phase(Enum):
     """What the coordinator waits for."""
@@ -167,7 +175,8 @@ class State:
         skipped: Number of null commits in a row.
         opened, decided: Time when the step began or its evaluation was done, and time when all results were in.
         update: Commit that is being written.
-        work, queue, results: All items of the step, those that wait to be assigned, and those that are done.
+        work, results: All items of the step, and those that are done.
+        queue: Items that wait to be assigned, of `work` and of `ahead`.
         failures: Replicas on which each item has raised an error.
         members, idle: Live replicas, and an ordered set of those without an item.
         readers: Replica that keeps the batch of an item, by the item's kind and part.
@@ -201,6 +210,8 @@ class State:
         commit_size: Bytes of the largest commit that this coordinator has written, or 1 before the first.
         reached: Largest size among the ledger's last steps, until a commit follows them. See `Pacing.stride`.
         floor: Step up to which the ledger is compacted. No rewind goes below it.
+        fewest_workers: Number of workers that the step was sized for.
+        guesses, ahead, early: With a delay, the next steps, their passes that may run, and the results of those.
     """
 
     settings: Settings
@@ -259,6 +270,10 @@ class State:
     commit_size: int = 1
     reached: int = 0
     floor: int = 0
+    fewest_workers: int = 1
+    guesses: dict[int, Guess] = field(default_factory=dict)
+    ahead: frozenset[Item] = frozenset()
+    early: dict[Item, Result] = field(default_factory=dict)
 
     @property
     def run_settings(self) -> Settings:
@@ -295,6 +310,14 @@ class State:
     def takes_results(self) -> bool:
         """Return whether items of the step are assigned, and their results count."""
         return self.phase in (Phase.PROBING, Phase.CLOSING)
+
+    def settings_of(self, item: Item) -> Settings:
+        """Return the settings of an item's step, which is the one in progress or ahead of it."""
+        return self.guesses[item.step].settings if item.step in self.guesses else self.settings
+
+    def extent_of(self, item: Item) -> Extent | None:
+        """Return the extent of that step."""
+        return self.guesses[item.step].extent if item.step in self.guesses else self.extent
 
     def durations_of(self, owner: str) -> dict[Kind, tuple[float, ...]]:
         """Return the recent times of each kind of item on an owner's replicas."""
@@ -344,6 +367,8 @@ class State:
         """Return the number of results that the step still waits for. Only the end of a run waits for a snapshot."""
         snapshot = Item(Kind.SNAPSHOT, self.step)
         optional = self.phase is not Phase.CLOSING and snapshot in self.work and snapshot not in self.results
+        if optional and self.settings.delay:  # all passes may be done before any replica was free to begin it
+            optional = snapshot not in self.queue
         return len(self.work) - len(self.results) - int(optional)
 
     def progress_of(self, kind: Kind) -> tuple[int, int]:
@@ -427,17 +452,17 @@ def set_out_work(state: State, now: float) -> None:
     state.repeating = {}
     state.computing = None
     state.computed = None
+    if settings.delay:
+        look_ahead(state)
 
 
 def _size_step(state: State, now: float) -> None:
     """Decide the size of `state.step`, and fit the settings to it."""
     settings = state.run_settings
-    if settings.pacing is None:
-        state.stride = Stride(start=state.step)
-        return
-    state.stride = settings.pacing.stride(state.step, state.pace, _fewest_workers(state, now), state.reached)
-    state.unsized_settings = settings
-    state.settings = settings.at(state.extent) if state.extent and state.extent.size else settings
+    if settings.pacing is not None:
+        state.fewest_workers = _fewest_workers(state, now)
+        state.unsized_settings = settings
+    state.stride, state.settings = settings.sized(state.step, state.pace, state.fewest_workers, state.reached)
 
 
 def _fewest_workers(state: State, now: float) -> int:
@@ -453,7 +478,7 @@ def _fewest_workers(state: State, now: float) -> int:
 
 def has_newcomers(state: State) -> bool:
     """Return whether there is a replica whose weights have not been compared with another's since it joined."""
-    unproven = (not member.proven and member.kind is not Kind.DIGEST for member in state.members.values())
+    unproven = (not member.proven and not member.owes(Kind.DIGEST) for member in state.members.values())
     return len(state.members) > 1 and any(unproven)
 
 
@@ -466,7 +491,7 @@ def is_save_step(state: State) -> bool:
 def _snapshot_is_due(state: State) -> bool:
     settings = state.settings
     members = awaited(state.members).values()
-    writing = any(member.kind is Kind.SNAPSHOT for member in members)
+    writing = any(member.owes(Kind.SNAPSHOT) for member in members)
     unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
     if not state.is_complete and (writing or unconfirmed or state.expected):
         return False

@@ -14,6 +14,7 @@ from dataclasses import replace
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages
+from zoray._core.protocol.ahead import put_off
 from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
@@ -88,7 +89,7 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
                 state.count("lost")
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
         case messages.Failed():
-            _failed(state, event, actions)
+            _failed(state, event, now, actions)
         case messages.StopRequested():
             _stop(state, now, actions)
         case messages.RemoveReplica(name) if name in state.members:
@@ -145,15 +146,17 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
                 return
         _note_work(state, name, item, now)
     member = state.members[name]
-    state.members[name] = replace(member, held=max(member.held, item.step), silent_since=None)
-    if item in member.items:
-        assign.end_items(state, name, (item,), actions)
+    held = max(member.held, item.needed_step(state.settings.delay))
+    state.members[name] = replace(member, held=held, silent_since=None)
+    if item in member.assigned:
+        assign.end_item(state, name, item, now, actions)
 
 
 def _note_work(state: State, name: str, item: messages.Item, now: float) -> None:
     """Note that a replica has given a result, and how long that took."""
     member = state.members[name]
-    last = member.items == (item,)
+    # A digest that has waited often comes in one message with the reply before, and would seem to take no time.
+    last = member.items == (item,) and not (member.has_waited and item.kind is Kind.DIGEST)
     seconds = (now - member.since) / member.rounds
     pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
     times = member.times
@@ -171,9 +174,9 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
 
     A plausible result with wrong numbers is a matter for `checks` and `digests`.
     """
-    committer = state.settings.committer
+    committer = state.settings_of(reply.item).committer
     match reply.item.kind, reply.payload:
-        case Kind.PASS, PassResult() if reply.item.step != state.step:
+        case Kind.PASS, PassResult() if not _is_of_a_present_step(state, reply):
             return None  # its step may have had another size, and nothing reads it
         case Kind.PASS, PassResult() as result:
             if reply.item.part not in range(len(committer.passes)):
@@ -190,25 +193,33 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
     return "the result of another kind of item"
 
 
+def _is_of_a_present_step(state: State, reply: messages.Reply) -> bool:
+    """Return whether a reply is of the step in progress or of one ahead of it, with the size that it has now."""
+    item = reply.item
+    if state.settings.delay and item.kind is Kind.PASS:
+        return (item.step == state.step or item.step in state.guesses) and reply.extent == state.extent_of(item)
+    return item.step == state.step
+
+
 def _accept(state: State, event: messages.Reply, now: float) -> None:
-    """Count a result if it is the first one for an item of this step. Others change nothing."""
+    """Count a result if it is the first one for an open item. Others change nothing."""
     name = event.replica
     item = event.item
     payload = event.payload
     if item.step in state.late_digests and isinstance(payload, DigestValue) and item.kind is Kind.DIGEST:
         state.late_digests[item.step] = {**state.late_digests[item.step], name: payload.digest}
-    elif item.step != state.step or not state.takes_results:
+    elif not _is_of_a_present_step(state, event) or not (state.takes_results or item in state.ahead):
         if item.kind is not Kind.SNAPSHOT:  # no step waits for it
             state.count("stale")
     elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
         state.digests[name] = payload.digest
-    elif state.doubted and has_stand_in(state.members, name, state.settings.owner(item)):
+    elif state.doubted and has_stand_in(state.members, name, state.settings_of(item).owner(item)):
         state.count("stale")
     elif not assign.is_open(state, item):
         if not take_vote(state, event):
             state.count("duplicates")
     else:
-        state.results[item] = Result(name, payload)
+        (state.early if item in state.ahead else state.results)[item] = Result(name, payload)
         if item in state.queue:
             state.queue = tuple(other for other in state.queue if other != item)
         if item.kind is Kind.EVAL:
@@ -238,13 +249,18 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
-def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None:
+def _failed(state: State, event: messages.Failed, now: float, actions: list[Action]) -> None:
     name = event.replica
     item = event.item
     member = state.members.get(name)
-    if member is None or item not in member.items:
+    if member is None or item not in member.assigned:
         return
     state.count("failed")
+    if item.step > state.step and may_end_run(name):
+        # The steps before it must still be committed. If it fails again once its step is open, that counts.
+        put_off(state, item.step)
+        assign.end_item(state, name, item, now, actions)
+        return
     why = event.reason.partition("\n")[0]
     advice = f"{event.advice or 'remove the cause'}; then resume: nothing is lost"
     if event.fatal and not may_end_run(name):
@@ -258,7 +274,7 @@ def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None
     if item.kind is Kind.SNAPSHOT and assign.is_open(state, item):
         # A snapshot only shortens replay: the next one will do.
         state.results[item] = Result(name, None)
-    elif item.step == state.step and item not in state.results and may_end_run(name):
+    elif item.step == state.step and _is_wanted(state, item) and may_end_run(name):
         failed = (*state.failures.get(item, ()), name)
         state.failures[item] = failed
         # One bad machine must not end the run.
@@ -273,7 +289,12 @@ def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None
         what = f"it failed {member.misses + 1} times in a row, last in the {item}: {event.reason}"
         assign.release(state, name, what, actions, fault=True)
     else:
-        assign.end_items(state, name, (item,), actions)
+        assign.end_item(state, name, item, now, actions)
+
+
+def _is_wanted(state: State, item: messages.Item) -> bool:
+    """Return whether the step in progress lacks an item's result. A digest is in no step's work."""
+    return item.kind is Kind.DIGEST or assign.is_open(state, item)
 
 
 def _tick(state: State, now: float, actions: list[Action]) -> None:
@@ -292,7 +313,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
             what = f"no reply to {member.misses + 1} assignments, the last one the {member.items[0]}"
             assign.release(state, name, what, actions, fault=True)
         else:
-            assign.end_items(state, name, member.items, actions)
+            assign.end_items(state, name, member.assigned, actions)
     if state.takes_results:
         assign.catch_up(state, now, actions)
         assign.assign_work(state, now, actions)
@@ -332,5 +353,6 @@ def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.reached = event.reached
     state.replay_seconds = 0.0
     state.late_digests = {}
+    state.early = {}
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}
     open_step(state, now)
