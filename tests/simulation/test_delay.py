@@ -104,7 +104,9 @@ def test_no_replica_needs_a_commit_that_is_dropped(chunk, monkeypatch):
 @pytest.mark.parametrize(("own", "guests"), [(3, ()), (0, ("desk", "cloud"))])
 def test_every_snapshot_is_written_though_the_passes_of_its_step_are_done(own, guests):
     problem = Problem(settings(1, 20, save_steps=5))
-    simulation = delayed(Simulation(0, problem, Faults(own, guests=guests, longest_start=5.0)), 2).run()
+    simulation = Simulation(0, problem, Faults(own, guests=guests, longest_start=5.0, delay=0.0))
+    simulation.speeds = dict.fromkeys(("r0", "r1", "r2", *guests), 1.0)
+    delayed(simulation, 2).run()
     assert {step for step, *_ in simulation.usable_snapshots()} == {0, 5, 10, 15, 20}
 
 
