@@ -308,7 +308,7 @@ class ReplicaActor:
                 started = time.perf_counter()
                 step = self.catch_up(commits)
                 applied = time.perf_counter() - started
-                if step != item.step:
+                if not item.needed_step(self.config.delay) <= step <= item.step:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
                 return encode_reply(Reply(self.name, item, self._run_item(item, applied, extent_of(request))))
         except Exception as error:

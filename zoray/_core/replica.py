@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,10 +24,12 @@ from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
 from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
+from zoray._core.memory.history import WeightHistory
 from zoray._core.memory.optimizer_state import OptimizerState
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
 from zoray._core.update.digest import moments_digest, tensor_digest
+from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, RunError
 
 MakeProber = Callable[[nn.Module, Directions, Objective], Any]
@@ -49,9 +52,10 @@ class Replica:
             same order; only a probe's direction and batch may differ. Default: all weights stay on their device.
         engine: Factory of a run's inference server, which runs the model in place of this process. Default: None.
         optimizer: `make_state` of the optimizer whose commits the replica applies. Default: None, for SPSA and `Muon`.
+        delay: The run's key of that name. The replica then also keeps the weights of its last steps. Default: 0.
 
     Attributes:
-        step: Number of commits applied.
+        step: Number of commits applied. Within `predicted`, the step of the pass.
         self_check: How perturbed forwards run, or None before the first probe.
         incomplete_update: Whether an update or a load failed halfway, so that the weights are those of no step.
 
@@ -77,12 +81,16 @@ class Replica:
         memory: Callable[[nn.Module, Directions], WeightStore] = Resident,
         engine: MakeProber | None = None,
         optimizer: Callable[[WeightStore], OptimizerState | None] | None = None,
+        delay: int = 0,
     ) -> None:
         self.model = model.eval()
         self.layout = make_layout(trainable_parameters(model))
         self.directions = Directions(self.layout, run_seed)
         self.memory = memory(model, self.directions)
         self.optimizer = (optimizer(self.memory) if optimizer else None) or OptimizerState()
+        self.delay = delay
+        self._history = WeightHistory(self.memory, delay, self.optimizer.set_delay(delay) if delay else 0.0)
+        self._is_predicted = False
         self.step = 0
         self.incomplete_update = False
         self.objective = objective or Objective()
@@ -95,6 +103,7 @@ class Replica:
         self._evaluator: Prober | None = None
         self._runner: BackwardRunner | None = None
         self._center: tuple[Batch, MeanLoss] | None = None
+        self._last_center: dict[int, tuple[Batch, MeanLoss] | None] = {}  # at predicted weights, by the pass's step
 
     def run_self_check(
         self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
@@ -133,7 +142,7 @@ class Replica:
             return
         with self.memory.forwards(first=True):
             self._prober, self.self_check = self._repeat_self_check(by_row=recorded)
-        self._center = None
+        self._forget_centers()
         if self.self_check.by_row != recorded:
             what = f"The run's directions share a forward, but on this replica {self.self_check.reasons[0]}."
             raise RunError(what, where="self-check", advice="install the versions of the libraries that the run had")
@@ -218,6 +227,38 @@ class Replica:
         with self.memory.forwards():
             return prober.evaluate(batch)
 
+    @contextmanager
+    def predicted(self, step: int) -> Iterator[None]:
+        """Let the model have the weights at which the passes of a step run. Without a delay, it has them already.
+
+        In the block, all is the same on replicas at any step from `step - delay` to `step`.
+
+        Raises:
+            NumericsError: The replica is at another step, or its processes were given different ones.
+        """
+        if not self.delay or self._is_predicted:  # an estimator may run another's pass within its own
+            yield
+            return
+        held = self.step
+        back = self._steps_back(step)
+        committed = self._history.copy()
+        try:
+            self._is_predicted = True
+            self.step = step
+            self.optimizer.steps_back = back
+            self._center = self._last_center.get(step)
+            self._history.write(self._history.prediction(committed, back))
+            yield
+        finally:
+            self.incomplete_update = True
+            self._is_predicted = False
+            self.step = held
+            self.optimizer.steps_back = 0
+            self._last_center = {step: self._center}
+            self._center = None
+            self._history.write(committed)
+            self.incomplete_update = False
+
     def apply(self, commits: Commit | Sequence[Commit]) -> None:
         """Apply a commit, or consecutive ones, in place. Those of steps that the replica has made are skipped.
 
@@ -232,9 +273,14 @@ class Replica:
             raise NumericsError(what, advice="give it every commit, in order")
         self._require_complete()
         self.optimizer.check(missing)
-        self._center = None
+        self._forget_centers()
+        at_once = max(0, len(missing) - len(self._history))
         try:
-            self.optimizer.apply(missing, self.memory)
+            if at_once:
+                self.optimizer.apply(missing[:at_once], self.memory)
+            for commit in missing[at_once:]:
+                self._history.keep()
+                self.optimizer.apply([commit], self.memory)
         except BaseException:
             self.incomplete_update = bool(missing)
             raise
@@ -243,12 +289,17 @@ class Replica:
     @property
     def moments(self) -> Mapping[str, torch.Tensor]:
         """Return the optimizer's moments by name. Only a `SlopeOptimizer`, such as `AdamW`, has any."""
-        return self.optimizer.moments
+        return self.optimizer.moments | self.optimizer.earlier if self.delay else self.optimizer.moments
+
+    def shards(self) -> list[Shard]:
+        """Return this process's weights in a snapshot: the trained ones, and with a delay those of earlier steps."""
+        return [*self.memory.shards(), *self._history.shards()]
 
     def digest(self) -> int:
         """Return a 64-bit digest of the trained weights and the moments. It differs if any bit does."""
         self._require_complete()
-        return self.total_digest(self.memory.digest(), self.moments)
+        earlier = sum(tensor_digest(shard.spec.name, shard.values, shard.start) for shard in self._history.shards())
+        return self.total_digest(self.memory.digest() + earlier, self.moments)
 
     def total_digest(self, of_shards: int, moments: Mapping[str, torch.Tensor]) -> int:
         """Add up the digests of all processes. Their copies of the moments count once, and must all be equal."""
@@ -264,11 +315,30 @@ class Replica:
     def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
         """Replace the weights and the optimizer's moments by those of a snapshot at `step`."""
         self.incomplete_update = True
-        self._center = None
+        self._forget_centers()
         self.memory.load(read)
+        self._history.load(read)
         self.optimizer.load(moments or {})
         self.step = step
         self.incomplete_update = False
+
+    def _steps_back(self, step: int) -> int:
+        """Return the number of the replica's last commits that the passes of a step must not know."""
+        self._require_complete()
+        memory = self.memory
+        # Each process predicts its own part, so the gathered weights would be a mix of the steps.
+        if memory.total(int(memory.total(step) != memory.size * step)):
+            what = "The processes of a sharded replica were given passes of different steps at the same time."
+            raise NumericsError(what, where="delay", advice="give all of them the same step")
+        needed = max(0, step - self.delay)
+        if not needed <= self.step <= step:
+            what = f"The replica is at step {self.step}, and a pass of step {step} needs one from {needed} to {step}."
+            raise NumericsError(what, where="delay", advice="give it the commits up to one of these steps")
+        return self.step - needed
+
+    def _forget_centers(self) -> None:
+        self._center = None
+        self._last_center = {}
 
     def _unperturbed(self, batch: Batch) -> Prober:
         """Return what runs the model at its weights: the prober if there is one, else one that is ready sooner."""

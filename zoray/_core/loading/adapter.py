@@ -52,7 +52,8 @@ def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -
     model = trainable.attach(model, file)
     move_trained(model, _device(model))
     # The default store would give each placeholder memory of its own.
-    return _AdapterReplica(model, config.seed, memory=WeightStore, optimizer=recipe.optimizer.make_state)
+    optimizer = recipe.optimizer.make_state
+    return _AdapterReplica(model, config.seed, memory=WeightStore, optimizer=optimizer, delay=config.delay)
 
 
 def move_trained(model: nn.Module, device: str) -> None:

@@ -36,6 +36,7 @@ from zoray._core.loading.shapes import Shapes as Shapes
 from zoray._core.loading.shapes import shapes_of as shapes_of
 from zoray._core.loading.shapes import stored_shapes as stored_shapes
 from zoray._core.models.source import about_teacher
+from zoray._core.optimizers.adamw import SlopeOptimizer
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
@@ -159,6 +160,11 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
+    if config.delay:
+        earlier, sizes_kept = _earlier_copies(config)
+        # A pass also sets the committed weights aside, and makes the predicted ones.
+        copies = (earlier + 2) / memory.shards + sizes_kept
+        computing["earlier steps, for the delay"] = int(4 * copies * trained_weights(config, shapes))
     if not on_gpu and (memory.nvme_path or config.quantization):
         later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
         # Only a tensor that is converted is copied: the others stay pages of the checkpoint's file.
@@ -180,9 +186,18 @@ def least_host_bytes(host: Mapping[str, int], processes: int) -> int:
 
 
 def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of the trained weights and the optimizer's moments."""
+    """Return the bytes of the trained weights, the optimizer's moments, and what a delay keeps of earlier steps."""
     moments = getattr(make_recipe(config).optimizer, "moments", ())
-    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * len(moments))
+    copies = len(moments) + sum(_earlier_copies(config))
+    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * copies)
+
+
+def _earlier_copies(config: RunConfig) -> tuple[int, int]:
+    """Return how many float32 copies a delay keeps of the trained weights, and of their gradients' usual sizes."""
+    optimizer = make_recipe(config).optimizer
+    if not isinstance(optimizer, SlopeOptimizer):
+        return config.delay, 0
+    return config.delay + bool(optimizer.repeated_share(config.delay)), config.delay
 
 
 def _loading_bytes(shapes: Shapes, width: int) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from zoray._core.ledger.commits import Commit
-from zoray.errors import NumericsError
+from zoray.errors import ConfigError, NumericsError
 
 if TYPE_CHECKING:
     import torch
@@ -19,7 +19,10 @@ class OptimizerState:
 
     Attributes:
         moments: What the optimizer keeps between steps, by name. It is in digests and snapshots.
+        steps_back: Number of commits since the step whose units `normalized` takes. It is 0 without a delay.
     """
+
+    steps_back = 0
 
     def __init__(self) -> None:
         self.moments: dict[str, torch.Tensor] = {}
@@ -28,6 +31,22 @@ class OptimizerState:
     def fingerprint(self) -> str | None:
         """Return a digest (hex) of the optimizer's arithmetic on this machine, if replay depends on it."""
         return None
+
+    def set_delay(self, delay: int) -> float:
+        """Prepare for a run with a delay, at step 0. Return the share of a step that the next `delay` ones repeat.
+
+        Raises:
+            ConfigError: Passes may read its moments, of which it keeps no earlier ones.
+        """
+        if self.moments:
+            what = f"{type(self).__name__} has moments, and does not keep those of the steps that a delay goes back to."
+            raise ConfigError(what, where="delay", advice="Leave delay out, or subclass zoray.SlopeOptimizer.")
+        return 0.0
+
+    @property
+    def earlier(self) -> dict[str, torch.Tensor]:
+        """Return what it keeps of earlier steps because of a delay. Digests and snapshots count it as moments."""
+        return {}
 
     def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return a flat gradient in the units and the shape in which this optimizer wants it rounded."""
@@ -49,5 +68,5 @@ class OptimizerState:
 
     def load(self, moments: Mapping[str, torch.Tensor]) -> None:
         """Replace the moments by those of a snapshot."""
-        for name, values in self.moments.items():
+        for name, values in (self.moments | self.earlier).items():
             values.copy_(moments[name])

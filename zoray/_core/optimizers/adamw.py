@@ -4,7 +4,7 @@ A commit holds the step's gradient, as `SlopeCodec` has rounded it. Every replic
 the step. So the moments are a function of the ledger alone. Nothing local is kept, such as error feedback.
 
 Every process of a sharded replica has all moments, because each runs passes of its own and scales their gradients by
-them.
+them. With a delay, passes and commits are scaled by the moments of the last step that the passes are sure to know.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.slopes import MeanSlopes, SlopeCodec, committed_gradient
 from zoray._core.ledger.commits import HASH_SIZE, SLOPE_BLOCK, Commit, RoundedSlopes, float32, make_commit
 from zoray._core.memory.optimizer_state import OptimizerState
+from zoray._core.methods.base import total
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
 from zoray._core.records import Step, StepGradient
@@ -118,6 +119,10 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     def usual_size(self, moments: dict[str, torch.Tensor]) -> torch.Tensor | None:
         """Return each weight's usual gradient size (above 0), to which rounding noise is relative. Default: None."""
         return None
+
+    def repeated_share(self, steps: int) -> float:
+        """Return the share of a step that momentum repeats in the next `steps`, for a run with `delay`. Default: 0."""
+        return 0.0
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
@@ -234,6 +239,10 @@ class AdamW(SlopeOptimizer):
         floor = exact.block_means(second).mul_(_SHARE_OF_BLOCK).add_(_SMALLEST_SIZE * _SMALLEST_SIZE)
         return exact.sqrt(second + floor)
 
+    def repeated_share(self, steps: int) -> float:
+        """Return beta1 + beta1^2 + ..., with a term for each step."""
+        return total([exact.power(self.beta1, exponent) for exponent in range(1, steps + 1)])
+
 
 def check_commit_size(weights: int, bits: int) -> None:
     """Raise ConfigError if a commit cannot hold slopes of `bits` bits for this number of trained weights."""
@@ -281,6 +290,7 @@ class Moments(OptimizerState):
         # As in transformers' Trainer, biases and norms have no weight decay.
         self._decays = self._mask(lambda spec: len(spec.shape) > 1)
         self._sizes: dict[int, torch.Tensor | float] = {}
+        self._earlier_sizes: list[torch.Tensor] = []  # with a delay; the latest first
         self._in_16_bits = {
             name: self._mask(lambda spec: spec.dtype == name)  # noqa: B023 (called at once)
             for name in {spec.dtype for spec in layout.specs} - {"float32"}
@@ -290,6 +300,14 @@ class Moments(OptimizerState):
     def fingerprint(self) -> str:
         """Return a digest (hex) of what the optimizer computes on this machine."""
         return f"{trial_digest(self._rule, 'cpu'):016x}"
+
+    def set_delay(self, delay: int) -> float:
+        self._earlier_sizes = [self._write_sizes(self._zeros(len(self._decays))) for _ in range(delay)]
+        return self._rule.repeated_share(delay)
+
+    @property
+    def earlier(self) -> dict[str, torch.Tensor]:
+        return {f"usual size@-{back}": sizes for back, sizes in enumerate(self._earlier_sizes, 1)}
 
     def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
         import torch
@@ -302,14 +320,14 @@ class Moments(OptimizerState):
 
         if len(gradient) == len(self._decays) * SLOPE_BLOCK:
             for chunk in self._chunks:
-                yield gradient.view(-1, SLOPE_BLOCK)[chunk].to(self._device) / self._usual_sizes(chunk)
+                yield gradient.view(-1, SLOPE_BLOCK)[chunk].to(self._device) / self._units(chunk, self.steps_back)
             return
         parts = torch.split(gradient, [spec.numel for spec in self._specs])
         buffer = self._zeros(self._chunks[0].stop)
         for window in self._windows(buffer, zip(self._starts.values(), parts, strict=True)):
             buffer.zero_()
             torch._foreach_copy_(window.views, window.parts)
-            yield window.blocks / self._usual_sizes(window.chunk)
+            yield window.blocks / self._units(window.chunk, self.steps_back)
 
     def check(self, commits: Sequence[Commit]) -> None:
         """Accept commits with gradients. Each is checked when it is applied."""
@@ -328,6 +346,8 @@ class Moments(OptimizerState):
         for commit in commits:
             if commit.applied:
                 self._step(windows, commit)
+            else:
+                self._keep_sizes()
 
     def load(self, moments: Mapping[str, torch.Tensor]) -> None:
         super().load(moments)
@@ -343,7 +363,7 @@ class Moments(OptimizerState):
         gradient = torch.empty(len(self._decays), SLOPE_BLOCK, device=self._device)
         parts = committed_gradient(slopes, self._rule.seed, commit.step, gradient.device, self._chunks)
         for chunk, part in zip(self._chunks, parts, strict=True):
-            torch.mul(part, self._usual_sizes(chunk), out=gradient[chunk])
+            torch.mul(part, self._units(chunk, len(self._earlier_sizes)), out=gradient[chunk])
         return gradient
 
     def _step(self, windows: Sequence[_Window], commit: Commit) -> None:
@@ -358,6 +378,7 @@ class Moments(OptimizerState):
             gradient *= float32(math.sqrt(commit.pace.gain))
         if rule.max_grad_norm:
             gradient *= min(1.0, rule.max_grad_norm / (exact.norm(gradient) + 1e-6))
+        self._keep_sizes()
         self._sizes.clear()
         key = rounding_key(rule.seed, commit.step, "")
         for chunk, weights, views, parts in windows:
@@ -385,6 +406,20 @@ class Moments(OptimizerState):
 
     def _moments_of(self, chunk: slice) -> dict[str, torch.Tensor]:
         return self.moments if len(self._chunks) == 1 else {name: whole[chunk] for name, whole in self.moments.items()}
+
+    def _units(self, chunk: slice, back: int) -> torch.Tensor | float:
+        """Return the usual sizes as they were `back` commits ago."""
+        return self._earlier_sizes[back - 1][chunk] if back else self._usual_sizes(chunk)
+
+    def _keep_sizes(self) -> None:
+        """With a delay, keep this step's usual sizes in place of the oldest."""
+        if self._earlier_sizes:
+            self._earlier_sizes.insert(0, self._write_sizes(self._earlier_sizes.pop()))
+
+    def _write_sizes(self, blocks: torch.Tensor) -> torch.Tensor:
+        for chunk in self._chunks:
+            blocks[chunk] = self._usual_sizes(chunk)
+        return blocks
 
     def _usual_sizes(self, chunk: slice) -> torch.Tensor | float:
         if chunk.start in self._sizes:

@@ -131,8 +131,8 @@ def ledger_header(
 
 def check_header(header: Header, identity: Identity, config: RunConfig, where: str) -> None:
     """Refuse to continue a ledger with another model, other data, or a configuration that changes the numbers."""
-    old = {"estimator": "spsa", **header["mathematics"]}
-    new = {"estimator": config.estimator, **fixed_keys(config)}
+    old = {"estimator": "spsa", "delay": 0, **header["mathematics"]}
+    new = {"estimator": config.estimator, "delay": config.delay, **fixed_keys(config)}
     for key in sorted(old.keys() & new.keys()):
         if old[key] != new[key]:
             what = f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes."
@@ -163,7 +163,10 @@ def check_base(header: Header, replica: Replica, where: str) -> None:
 
 
 def check_optimizer(header: Header, replica: Replica, where: str) -> None:
-    """Refuse an optimizer that would make other weights of the ledger's gradients."""
+    """Refuse an optimizer or a delay that would make other weights of the ledger's gradients."""
+    if (delay := header.get("mathematics", {}).get("delay", 0)) != replica.delay:
+        what = f"The run was made with delay = {delay}, not {replica.delay}."
+        raise LedgerError(what, where=f"{where}, delay", advice="put the old value back into the run's config.yaml")
     if replica.optimizer.fingerprint not in (None, header.get("optimizer")):
         what = "The optimizer computes other steps here than it did when the run began."
         advice = "if it is your own, restore its code, and use only operations that zoray.exact allows"

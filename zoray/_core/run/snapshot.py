@@ -65,7 +65,7 @@ class _Part:
 
     def __init__(self, replica: Replica) -> None:
         memory = replica.memory
-        shards = list(memory.shards())
+        shards = replica.shards()
         weights = {shard.spec.name: shard.values.cpu() for shard in shards}
         starts = {shard.spec.name: shard.start for shard in shards}
         self.step = replica.step
@@ -185,7 +185,7 @@ class Uploads:
         self._upload.stage()
 
     def _final_timeout(self) -> float:
-        tensors = [*(shard.values for shard in self._replica.memory.shards()), *self._replica.moments.values()]
+        tensors = [*(shard.values for shard in self._replica.shards()), *self._replica.moments.values()]
         return _AT_END + sum(tensor.nbytes for tensor in tensors) / _SLOWEST_RATE
 
     def _ends_within(self, seconds: float) -> bool:
@@ -365,7 +365,7 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
         def part_digest() -> int:
             return sum(
                 tensor_digest(shard.spec.name, weights(shard.spec, shard.start, shard.stop), shard.start)
-                for shard in memory.shards()
+                for shard in replica.shards()
             )
 
         weights = memory.together(open_weights)

@@ -369,6 +369,21 @@ class RunConfig(TopLevelKeys):
         return self
 
     @model_validator(mode="after")
+    def _steps_can_overlap(self) -> Self:
+        if not self.delay:
+            return self
+        if self.privacy:
+            what = "A private step is charged and noised for the weights that it runs at, so it cannot begin early."
+            raise invalid("delay", what, "Leave delay out.")
+        if self.trainable_rule.is_linear_probe:
+            what = "A linear probe gains nothing from a delay: its passes take milliseconds, where their features are."
+            raise invalid("delay", what, "Leave delay out, or set trainable to lora.")
+        if not self.has_adapter:
+            what = "With a delay, replicas keep several copies of what is trained, and this run trains base weights."
+            raise invalid("delay", what, "Set trainable to lora, or leave delay out.")
+        return self
+
+    @model_validator(mode="after")
     def _tokens_can_be_trained(self) -> Self:
         if self.trainable_tokens and self.engine_rule.has_server:
             what = f"{self.engine_rule.title} cannot train the rows of {self.trainable_tokens}."
