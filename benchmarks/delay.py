@@ -103,8 +103,8 @@ def rows(folder: Path) -> Iterator[Row]:
         sign, task, metric = (1, "E2E", "loss") if run.part == "e2e" else (-1, "the quickstart", "reward")
         delayed, plain = (with_error([sign * result["loss"] for result in side]) for side in zip(*pairs, strict=True))
         gaps = [one["loss"] - other["loss"] for one, other in pairs]
-        # With one seed, only the held-out batches tell an error.
-        samples = gaps if len(pairs) > 1 else [a - b for a, b in zip(*(r["batches"] for r in pairs[0]), strict=True)]
+        of_batches = [one - other for one, other in zip(*(result["batches"] for result in pairs[0]), strict=True)]
+        samples = gaps if len(pairs) > 1 else of_batches  # with one seed, only the held-out batches tell an error
         error = stdev(samples) / math.sqrt(len(samples)) if len(samples) > 1 else math.nan
         seeds = f"{len(pairs)} seeds" if len(pairs) > 1 else "one seed"
         figure = f"{task}, {run.steps} steps in {run.dtype}, {seeds}: held-out {metric} with `delay: {run.delay}`"

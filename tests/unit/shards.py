@@ -43,7 +43,7 @@ from zoray._core.step import Committer, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.compat._hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray.compat._snapshots import save
-from zoray.errors import ModelError
+from zoray.errors import ModelError, NumericsError
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]
 
@@ -201,6 +201,37 @@ def check_policy_gradient(folder: Path) -> None:
             assert sketches == resident.worker.run_pass(0, RANK).sketches and bool(sketches.slopes) == has_gradient
 
 
+def check_delay(folder: Path, **keys: Any) -> None:
+    """Passes at predicted weights and snapshots are a resident replica's. Passes of different steps are refused."""
+    place = folder.parent / f"delay-{RANK}"
+    config = load_config(write_config(place, base=str(folder), delay=2, max_steps=4, **keys))
+    resident = LocalRun(config, device=DEVICE)
+
+    def sharded_replica() -> Replica:
+        with partitioned_loading(getattr(torch, config.dtype)):
+            model = load_model(config)
+        return make_replica(config, model, resident.trainable_file, resident.task.objective, Zero3)
+
+    replica = sharded_replica()
+    sharded = Worker(make_recipe(config), replica, resident.batches)
+    sharded.follow(sharded.prepare())
+    for commit in resident.steps():
+        early = sharded.run_pass(commit.step + 1, 1 if config.estimator == "spsa" else RANK)
+        expected = resident.worker.run_pass(commit.step + 1, 1 if config.estimator == "spsa" else RANK)
+        assert (repr(early), early.sketches) == (repr(expected), expected.sketches)
+        replica.apply(commit)
+        assert replica.digest() == resident.replica.digest()
+    snapshots = str(folder.parent / "snapshots" / f"delay-{config.estimator}")
+    agreed = {4: (f"{save(snapshots, replica):016x}", bytes(32))}
+    for joiner in (sharded_replica(), LocalRun(config, device=DEVICE).replica):
+        assert load_newest(snapshots, joiner, agreed) is not None and joiner.digest() == resident.replica.digest()
+    try:
+        sharded.run_pass(4 + RANK % 2, 0)
+        raise AssertionError("it was accepted")
+    except NumericsError:
+        assert replica.digest() == resident.replica.digest()
+
+
 def check_quantized(folder: Path, bits: int, optimizer: str) -> None:
     """Each process holds a part of the quantized weights from the start, and computes what a resident replica does."""
     keys = {"bits": bits, "optimizer": optimizer, "base": folder, "gpus_per_replica": int(DEVICE == "cuda")}
@@ -302,6 +333,8 @@ def main() -> None:
     check_token_rows(folder / "gpt2")
     check_token_rows(folder / "llama")
     check_policy_gradient(folder / "llama")
+    check_delay(folder / "llama", optimizer="adamw", dtype="bfloat16")
+    check_delay(folder / "gpt2", trainable="lora", directions_per_pass=2)
     check_quantized(folder / "llama", 4, "adamw")
     check_quantized(folder / "gpt2", 4, "spsa")
     check_quantized(folder / "llama", 8, "adamw")

@@ -161,10 +161,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
     if config.delay:
-        earlier, sizes_kept = _earlier_copies(config)
         # A pass also sets the committed weights aside, and makes the predicted ones.
-        copies = (earlier + 2) / memory.shards + sizes_kept
-        computing["earlier steps, for the delay"] = int(4 * copies * trained_weights(config, shapes))
+        computing["earlier steps, for the delay"] = _delay_bytes(config, shapes, memory.shards, spare=2)
     if not on_gpu and (memory.nvme_path or config.quantization):
         later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
         # Only a tensor that is converted is copied: the others stay pages of the checkpoint's file.
@@ -186,18 +184,28 @@ def least_host_bytes(host: Mapping[str, int], processes: int) -> int:
 
 
 def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of the trained weights, the optimizer's moments, and what a delay keeps of earlier steps."""
+    """Return the bytes of all that a replica keeps from step to step."""
+    return _latest_bytes(config, shapes) + _delay_bytes(config, shapes)
+
+
+def _latest_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the trained weights and the optimizer's moments."""
     moments = getattr(make_recipe(config).optimizer, "moments", ())
-    copies = len(moments) + sum(_earlier_copies(config))
-    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * copies)
+    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * len(moments))
 
 
-def _earlier_copies(config: RunConfig) -> tuple[int, int]:
-    """Return how many float32 copies a delay keeps of the trained weights, and of their gradients' usual sizes."""
+def _delay_bytes(config: RunConfig, shapes: Shapes, shards: int = 1, spare: int = 0) -> int:
+    """Return the bytes that one of `shards` processes keeps of earlier steps, with `spare` more copies of weights."""
+    if not config.delay or config.trainable_name == "subspace":  # a few hundred weights, which the shapes do not tell
+        return 0
+    weights = trained_weights(config, shapes)
     optimizer = make_recipe(config).optimizer
-    if not isinstance(optimizer, SlopeOptimizer):
-        return config.delay, 0
-    return config.delay + bool(optimizer.repeated_share(config.delay)), config.delay
+    copies = config.delay + spare
+    usual_sizes = 0
+    if isinstance(optimizer, SlopeOptimizer):
+        copies += bool(optimizer.repeated_share(config.delay))
+        usual_sizes = config.delay
+    return 4 * weights * copies // shards + 4 * weights * usual_sizes
 
 
 def _loading_bytes(shapes: Shapes, width: int) -> int:
