@@ -32,6 +32,7 @@ LORA = {"trainable": "lora"}
 RUNS = {
     "adamw": {"task": TEXT},
     "adamw with checkpointing in bfloat16": {"task": TEXT, "gradient_checkpointing": True, "dtype": "bfloat16"},
+    "adamw with a delay": {"task": TEXT, "delay": 1, "max_steps": 3, "batch_size": 2},
     "dpo": {"task": {}, "loss": "dpo"},
     "policy gradient": {"task": REWARD, "beta": 0.1},
     "private": {"task": TEXT, **PRIVATE, **LORA},

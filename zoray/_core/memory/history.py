@@ -34,7 +34,7 @@ class WeightHistory:
     def copy(self) -> torch.Tensor:
         """Return the store's weights as one tensor. It is on the CPU if any of them is."""
         weights = self._weights()
-        device = "cpu" if any(values.is_cpu for values in weights) else weights[0].device
+        device = torch.device("cpu") if any(values.is_cpu for values in weights) else weights[0].device
         flat = torch.empty(sum(map(len, weights)), dtype=torch.float32, device=device)
         torch._foreach_copy_(_divided(flat, weights), weights)
         return flat
