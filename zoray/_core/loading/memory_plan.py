@@ -36,6 +36,7 @@ from zoray._core.loading.shapes import Shapes as Shapes
 from zoray._core.loading.shapes import shapes_of as shapes_of
 from zoray._core.loading.shapes import stored_shapes as stored_shapes
 from zoray._core.models.source import about_teacher
+from zoray._core.optimizers.adamw import SlopeOptimizer
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
@@ -159,6 +160,9 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
+    if config.delay:
+        # A pass also sets the committed weights aside, and makes the predicted ones.
+        computing["earlier steps, for the delay"] = _delay_bytes(config, shapes, memory.shards, spare=2)
     if not on_gpu and (memory.nvme_path or config.quantization):
         later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
         # Only a tensor that is converted is copied: the others stay pages of the checkpoint's file.
@@ -180,9 +184,28 @@ def least_host_bytes(host: Mapping[str, int], processes: int) -> int:
 
 
 def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of all that a replica keeps from step to step."""
+    return _latest_bytes(config, shapes) + _delay_bytes(config, shapes)
+
+
+def _latest_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the trained weights and the optimizer's moments."""
     moments = getattr(make_recipe(config).optimizer, "moments", ())
     return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * len(moments))
+
+
+def _delay_bytes(config: RunConfig, shapes: Shapes, shards: int = 1, spare: int = 0) -> int:
+    """Return the bytes that one of `shards` processes keeps of earlier steps, with `spare` more copies of weights."""
+    if not config.delay or config.trainable_name == "subspace":  # a few hundred weights, which the shapes do not tell
+        return 0
+    weights = trained_weights(config, shapes)
+    optimizer = make_recipe(config).optimizer
+    copies = config.delay + spare
+    usual_sizes = 0
+    if isinstance(optimizer, SlopeOptimizer):
+        copies += bool(optimizer.repeated_share(config.delay))
+        usual_sizes = config.delay
+    return 4 * weights * copies // shards + 4 * weights * usual_sizes
 
 
 def _loading_bytes(shapes: Shapes, width: int) -> int:
