@@ -60,8 +60,9 @@ class Worker:
         passes = recipe.plan.at(extent).passes
         part %= len(passes)
         work = Work(step, part, passes[part], self.data.of_pass(step, part, extent))  # 1: plan
-        measured = recipe.estimator.measure(self.replica, work, recipe.source)  # 2 and 3: samples, gradient
-        return recipe.codec.encode(self.replica, step, measured)  # 4: codec
+        with self.replica.predicted(step):
+            measured = recipe.estimator.measure(self.replica, work, recipe.source)  # 2 and 3: samples, gradient
+            return recipe.codec.encode(self.replica, step, measured)  # 4: codec
 
     def evaluate(self, batch: Batch) -> Evaluation:
         """Return the sums over a batch of held-out examples."""

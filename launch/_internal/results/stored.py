@@ -203,8 +203,8 @@ def advance(replica: Replica, folder: RunFolder, config: RunConfig, ledger: Ledg
         return
     check_base(ledger.header, replica, str(ledger.path))
     advance(adapter, folder, config, ledger, step)
-    trained = adapter.memory.parameters
-    replica.load(lambda spec, start, stop: trained[spec.name].data.view(-1)[start:stop], adapter.step, adapter.moments)
+    trained = {shard.spec.name: shard.values for shard in adapter.shards()}
+    replica.load(lambda spec, start, stop: trained[spec.name][start:stop], adapter.step, adapter.moments)
 
 
 def _has_gpu() -> bool:

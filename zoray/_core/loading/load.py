@@ -187,7 +187,13 @@ def make_replica(
     engine = make_engine(config)
     optimizer = make_recipe(config).optimizer.make_state
     return Replica(
-        model, config.seed, objective=objective, memory=memory, engine=engine.make_prober, optimizer=optimizer
+        model,
+        config.seed,
+        objective=objective,
+        memory=memory,
+        engine=engine.make_prober,
+        optimizer=optimizer,
+        delay=config.delay,
     )
 
 
