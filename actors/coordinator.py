@@ -146,7 +146,7 @@ class Coordinator:
                     continue
                 self.state, actions = transition(self.state, event, clock())  # decide
                 if self._summers is not None:
-                    self.fleet.follow_step(len(self.state.settings.committer.passes))
+                    self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
                 for action in actions:
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:

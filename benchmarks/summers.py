@@ -164,6 +164,10 @@ def train(address: str, machines: list[int], replicas: int, blocks: int, steps: 
             await asyncio.sleep(0.1)
         placed = Counter(place.node for place in coordinator.fleet.members.replicas.values())
         assert list(placed.values()) == [replicas // MACHINES] * MACHINES, placed
+        fleet = coordinator.fleet
+        while fleet.summers and len(getattr(fleet.summers.cut, "borders", ())) <= MACHINES:  # until all have started
+            fleet.follow_step(0, replicas)
+            await asyncio.sleep(0.1)
         finish = await coordinator.run()
         assert finish.reason == "done", finish
 

@@ -4,7 +4,8 @@
     alone = runs.alone()
     assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 4, "coordinator")) == alone
 
-Ray calls `install` in each worker, and a replica then strikes from within a pass.
+Ray calls `install` in each worker, and a replica then strikes from within a pass. The first pass waits for all
+replicas and summers.
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ def install() -> None:
         return
     work = ReplicaActor.work
     run = SummerActor.run
+    pull = SummerActor.pull
     passes = Counter[int]()
 
     def latest_summer() -> Path:
@@ -118,6 +120,10 @@ def install() -> None:
             (folder / f"summed-{os.getpid()}").touch()
             latest_summer().write_text(str(os.getpid()))
         return value
+
+    def noted_pull(self: SummerActor, references: list[Any]) -> None:
+        (folder / f"started-{os.getpid()}").touch()
+        pull(self, references)
 
     def process_of(victim: str) -> int | None:
         if victim == "coordinator":
@@ -133,7 +139,7 @@ def install() -> None:
         item, _ = decode_request(request)
         (folder / f"joined-{self.name}").touch()
         if item.kind is Kind.PASS:
-            while len(list(folder.glob("joined-*"))) < plan["replicas"]:
+            while any(len(list(folder.glob(marks))) < plan["replicas"] for marks in ("joined-*", "started-*")):
                 time.sleep(0.05)
             time.sleep(0.05)  # so that no replica takes all passes of a step
             passes[item.step] += 1
@@ -147,3 +153,4 @@ def install() -> None:
 
     ReplicaActor.work = disturbed_work
     SummerActor.run = noted_run
+    SummerActor.pull = noted_pull

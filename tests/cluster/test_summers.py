@@ -11,14 +11,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 def test_a_summer_and_a_replica_with_a_pass_that_is_not_summed_yet_are_killed(cluster):
     runs = Runs(cluster, check_share=1.0)
-    assert runs.disturbed(Fault("r0", 1, "summer"), Fault("r1", 5, "replica")) == runs.alone()
+    assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 5, "replica")) == runs.alone()
     assert "summer" in runs.log and len(runs.summers) >= 2
 
 
 @pytest.mark.release
-def test_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_no_summer_stays(cluster):
-    runs = Runs(cluster, max_steps=12)
-    ledger = runs.disturbed(Fault("r0", 1, "summer", freezes=True), Fault("r1", 5, "coordinator"))
+def test_with_a_delay_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_no_summer_stays(cluster):
+    runs = Runs(cluster, max_steps=10, delay=1)
+    faults = [Fault("r0", 3, "summer", freezes=True), Fault("r1", 6, "coordinator"), Fault("r0", 8, "replica")]
+    ledger = runs.disturbed(*faults)
     assert "has not replied" in runs.log and cluster.state("disturbed")["epoch"] == 2
     until(lambda: ended(runs.summers), "the end of the summers")
     assert ledger == runs.alone()

@@ -11,7 +11,7 @@ import itertools
 import random
 from collections import Counter
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 import pytest
@@ -85,6 +85,7 @@ class Problem:
     sites: tuple[str, ...] = ()
     bits: int = 2
     check_share: float = 0.0
+    delay: int = 0
 
     def settings(self, summers=OneSummer):
         recipe = plain_recipe(AdamW(self.bits), self.passes, 0).for_ledger({"sketches": [[BLOCKS, 128, 1.0]]})
@@ -93,7 +94,7 @@ class Problem:
         # With a pace, the share of signal is in the commit.
         pacing = Pacing(recipe.plan, 100, later_sizes=((1, 2 * self.passes),))
         settings = Settings(100, committer, lambda _: 0.01, offloads=True, check_share=self.check_share, pacing=pacing)
-        settings = replace(settings, tolerance=Tolerance(decoder=codec.decoder))
+        settings = replace(settings, tolerance=Tolerance(decoder=codec.decoder), delay=self.delay)
         if not self.sites:
             return settings
         sites = Sites(committer, {site: 1.0 + 1.5 * number for number, site in enumerate(self.sites)})
@@ -187,10 +188,10 @@ class World:
             self.sum.follow(machines, len(self.state.settings.committer.passes))
         for action in actions:
             match action:
-                case m.Assign(name, items):
+                case m.Assign(name, items, _, extent):
                     cut = None if m.replica_guest(name) or self.sum is None else self.sum.cut
                     for item in items:
-                        self.later(self.rng.uniform(1, 3), lambda n=name, i=item, c=cut: self._reply(n, i, c))
+                        self.later(self.rng.uniform(1, 3), partial(self._reply, name, item, cut, extent))
                 case m.Compute():
                     self.later(self.rng.uniform(0, 0.5), lambda request=action: self._compute(request))
                 case m.AppendCommit(commit):
@@ -214,7 +215,7 @@ class World:
             computed = request.run()
             self.later(self.rng.uniform(0, 0.5), lambda: self.feed(computed))
 
-    def _reply(self, name, item, cut):
+    def _reply(self, name, item, cut, extent):
         if name not in self.replicas:
             return
         if item.kind is not m.Kind.PASS:
@@ -229,7 +230,7 @@ class World:
             if self.strikes("malformed"):
                 slices[self.rng.randrange(len(slices))] += b"!"
             sketches = cut.handle(item.step, sketches.targets, cut.summary(item.step, sketches), Place(name, slices))
-        self.feed(m.Reply(name, item, replace(result, sketches=sketches)))
+        self.feed(m.Reply(name, item, replace(result, sketches=sketches), extent))
         if self.strikes("replica_dies"):
             self.later(self.rng.uniform(0, 2), lambda: self.kill(name))
 
@@ -239,7 +240,7 @@ class World:
         assert machine not in self.summers
         self.happened["summers"] += 1
         summer = Summer(lambda wanted, seconds: self.fetch(wanted, seconds, machine))
-        self.summers[machine] = (summer, self.now + self.rng.uniform(0, 4))
+        self.summers[machine] = (summer, self.now + self.rng.uniform(0, 4) * bool(self.updates))
 
     def has_started(self, machine):
         return self.summers[machine][1] <= self.now
@@ -289,6 +290,7 @@ PROBLEMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_the_commit_and_the_share_of_signal_are_the_same_for_any_number_of_summers(problem):
     for machines in (2, 7):
@@ -300,7 +302,7 @@ def test_the_commit_and_the_share_of_signal_are_the_same_for_any_number_of_summe
 
 def play(seed):
     rng = random.Random(seed)
-    problem = replace(rng.choice(PROBLEMS), check_share=rng.choice([0.0, 1.0]))
+    problem = replace(rng.choice(PROBLEMS), check_share=rng.choice([0.0, 1.0]), delay=rng.choice([0, 1]))
     faults = Faults(*(rng.choice([0.0, chance]) for chance in (0.15, 0.05, 0.1, 0.03)))
     world = World(problem, rng.randint(1, 5), seed, faults, guests=rng.choice([0, 0, 2]))
     assert world.run() == alone(problem), seed

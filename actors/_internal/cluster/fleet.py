@@ -77,7 +77,7 @@ class Fleet:
         self.handshake.comparison = Comparison(sites)
         self.on_change: Callable[[], None] = lambda: None
         self.summers: SplitSum | None = None
-        self._summed_for: tuple[object, int] = (None, 0)
+        self._summed_for: tuple[object, int] = (None, -1)
         self._counted = 0  # bytes of the summers' replies
         self._config = config
         self._journal = journal
@@ -189,11 +189,11 @@ class Fleet:
         self.summers = None if hosts is None else SplitSum(columns, hosts)
         return self.summers or OneSummer(columns)
 
-    def follow_step(self, passes: int) -> None:
+    def follow_step(self, step: int, passes: int) -> None:
         """Fit the summers to the replicas' machines and to a step's number of passes, and log what they have done."""
         assert self.summers is not None
-        if self._summed_for[0] is not self.members or self._summed_for[1] != passes:
-            self._summed_for = (self.members, passes)
+        if self._summed_for[0] is not self.members or self._summed_for[1] != step:
+            self._summed_for = (self.members, step)
             self.summers.follow(summing_machines(self.members), passes, self.members.hosts)
         while self.summers.warnings:
             self._journal.warn(self.summers.warnings.popleft())

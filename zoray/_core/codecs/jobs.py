@@ -157,4 +157,4 @@ class Compare:
         return [float(square) for square in np.sum(map_chunks(squares, columns.blocks), axis=0)]
 
     def is_value(self, value: object, columns: Columns) -> bool:
-        return isinstance(value, list) and list(map(type, value)) == [float] * 3
+        return isinstance(value, list) and len(value) == 3 and all(isinstance(square, float) for square in value)

@@ -54,7 +54,7 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
 def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
     """Run the passes again whose bytes a computation could not get, and release the senders of malformed ones.
 
-    A computation reads only results of the open step. A check that has lost a result is made anew.
+    A check that has lost a result is made anew. A replica that has ended has lost its passes of later steps too.
     """
 
     def is_among(result: Result, messages: Sequence[PassSketches]) -> bool:
@@ -71,8 +71,10 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
             del state.votes[item]
             state.due |= {vote.replica for vote in votes}
     dropped = {item: result.replica for item, result in state.results.items() if is_among(result, unusable)}
+    ended = set(dropped.values()) - state.members.keys()
+    dropped |= {item: result.replica for item, result in state.early.items() if result.replica in ended}
     for item in dropped:
-        del state.results[item]
+        del (state.early if item in state.early else state.results)[item]
     queue_again(state, sorted(dropped))
     state.computing = None
     if dropped:

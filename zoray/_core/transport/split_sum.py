@@ -1,7 +1,7 @@
 """The coordinator's side of a sum that is split by blocks: it starts summers, gives them jobs, and replaces them.
 
 Replicas keep the slices of their passes until the commit, so a summer holds nothing that another cannot fetch again.
-If one fails, the others share its blocks until a new one is ready. Without summers, the coordinator has all blocks.
+No step waits for a summer to start: the others share its blocks meanwhile. Without any, the coordinator has them all.
 """
 
 from __future__ import annotations
@@ -25,9 +25,6 @@ from zoray._core.transport.summer_shares import choose, share_blocks
 
 _LEAST_TIMEOUT = 10.0
 """Seconds before which no slice counts as lost. A summer has twice the time of its slices for its reply."""
-
-_START_TIMEOUT = 60.0
-"""Further seconds for a summer whose process still starts."""
 
 _FIRST_RATE = 5e5
 """Bytes a second that a link is taken to carry until a step has been summed."""
@@ -175,8 +172,7 @@ class SplitSum:
         order = self._order(job, entries, shares)
         began = self._clock()
         if shares:
-            starting = 0.0 if all(map(self._hosts.has_started, shares)) else _START_TIMEOUT
-            replies = self._hosts.call(order, shares, 2 * order.seconds + starting)
+            replies = self._hosts.call(order, shares, 2 * order.seconds)
         else:
             replies = {"": self._own.run(order, range(self._columns.blocks))}
         values = []
@@ -242,8 +238,6 @@ class SplitSum:
                 self._hosts.start(machine)
             self._started = set(wanted)
             usable = {machine: size for machine, size in wanted.items() if self._hosts.has_started(machine)}
-            if 2 * sum(usable.values()) < sum(wanted.values()):  # waiting is better than crowding the first few
-                usable = {name: size for name, size in wanted.items() if name in usable or not self._failures[name]}
             self._shares = share_blocks(usable, self._columns.blocks, self._passes)
             self.cut = _cut_for(self._columns, self._shares) if self._shares else None
             return self._shares
