@@ -180,6 +180,7 @@ def train(address: str, machines: list[int], replicas: int, blocks: int, steps: 
         pool = SharedProcesses(replicas, HandshakeReply(identity, header, 1, 1, 0, 1.0, (), "here", ()), blocks)
         asyncio.run(run(Measured(config, str(RunFolder.create(config, Path(folder).name).path), pool=pool)))
     first, last = marks
+    print(f"{replicas} replicas {'with' if has_summers else 'without'} summers are measured", flush=True)
 
     def per_step(before: Counter[Any], after: Counter[Any]) -> Counter[Any]:
         return Counter({key: (after[key] - before[key]) / steps for key in after})
