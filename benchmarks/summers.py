@@ -240,7 +240,8 @@ def measure(rank: int, many: int, few: int, steps: int) -> list[Row]:
     return [
         Row(f"{size}: the coordinator's CPU time for a step", f"{cpu:.2f} s", "≤ 0.3 s", cpu <= 0.3),
         Row(f"the bytes that it receives, in commits of {commit / 1e6:.1f} MB", f"{commits:.2f}", "≤ 3", commits <= 3),
-        Row("both, with one summer in the coordinator; the ledger is the same", without, "reported", None),
+        Row("its wall time, with all processes on this machine", f"{split.seconds:.1f} s", "reported", None),
+        Row("CPU time and bytes with one summer in the coordinator; the ledger is the same", without, "reported", None),
         Row(share, f"{ratio:.2f}; {shares[0] / 1e6:.1f} MB / {shares[1] / 1e6:.1f} MB", "≤ 1.5", ratio <= 1.5),
         Row(
             f"a raylet's summer has the shares of its {many // MACHINES} replicas, and receives",
