@@ -134,7 +134,7 @@ def test_grpo_counts_prompts_and_finds_its_rewards(folder):
         TRL.replace("texts", "prompts") + "reward_funcs: [mine.short]\nnum_generations: 4\nepsilon: 0.2\n"
         "per_device_train_batch_size: 8\ngradient_accumulation_steps: 4\nmax_completion_length: 1024\n"
     )
-    assert (config.batch_size, config.per_pass_batch_size, config.task.samples) == (8, 2, 4)
+    assert (config.batch_size, config.per_pass_batch_size, config.task.samples) == (8, 8, 4)
     assert (config.task.max_new_tokens, config.task.max_length, config.scale_rewards) == (1024, 1536, "group")
     assert (config.task.reward, Path(config.task.functions_dir).resolve()) == ("mine:short", folder)
 

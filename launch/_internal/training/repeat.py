@@ -6,6 +6,8 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
+from pydantic import ValidationError
+
 from actors._internal.supervision.kubernetes_job import how_to_continue
 from launch._internal.policy import policy_of
 from launch._internal.runtime.threads import with_threads_of
@@ -17,6 +19,7 @@ from zoray._core.config.load import RunFile
 from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, with_rules_of
+from zoray._core.schema.pass_size import PASS_SIZE_KEYS
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0
@@ -74,8 +77,10 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
         RunError: It would compute something else.
     """
     begun = folder.config()
+    pass_size = _begun_pass_size(begun, config)
     if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
         config = RunFile(path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
+    config = config.model_copy(update=pass_size)
     config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
@@ -85,6 +90,24 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
             advice=advice + length_advice(folder, key),
         )
     return config
+
+
+def _begun_pass_size(begun: RunConfig, config: RunConfig) -> dict[str, int]:
+    """Return the run's size of a pass, if the file has the default of sampling on GPUs, which follows `replicas`.
+
+    The value tells that, and not the lack of the key: `zoray render` and `zoray submit` write all defaults out.
+    """
+    key = PASS_SIZE_KEYS.get(config.estimator)
+    samples_on_gpus = config.task.generates and (begun.gpus_per_replica or config.gpus_per_replica)
+    if key is None or not samples_on_gpus or begun.estimator != config.estimator:
+        return {}
+    old = getattr(begun, key)
+    new = getattr(config, key)
+    with suppress(ValidationError):  # the default does not fit the file's other keys
+        if old != new == getattr(RunConfig.model_validate({**config.model_dump(), key: None}), key):
+            plain_console(stderr=True).print(f"note: the run keeps its {key} of {old}; a new run would have {new}")
+            return {key: old}
+    return {}
 
 
 def _has_failed_to_start(folder: RunFolder, state_before: Mapping[str, object]) -> bool:

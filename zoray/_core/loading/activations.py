@@ -15,6 +15,9 @@ _FORWARD_COPIES = 6
 _WIDEST_SLICE = 1 << 14
 """Tokens of the vocabulary whose logits `zoray._core.forward.model_loss` computes at a time."""
 
+_DRAWING_BYTES = 24
+"""Bytes for each logit while a token is drawn: its copies in float32, and two in int64."""
+
 
 class _Widths(NamedTuple):
     """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states.
@@ -40,6 +43,12 @@ def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
         reading = config.rows_read * config.task.max_length * token_bytes
         return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
+    task = config.task
+    if task.sampled_tokens and not config.engine_rule.has_server:
+        # Each row reads and keeps its own prompt.
+        rows = points * config.plan.rows * task.rows_per_example
+        reading = rows * (task.max_length - task.sampled_tokens) * token_bytes
+        return rows * task.max_length * _cache_bytes(config, shapes) + max(reading, _drawing_bytes(rows, shapes))
     return points * _tokens_of_batch(config) * token_bytes
 
 
@@ -118,17 +127,29 @@ def _backward_bytes(config: RunConfig, shapes: Shapes) -> int:
 
 
 def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of a pass's KV cache, with those of reading its prompts or else of merged weights."""
+    """Return the bytes of a pass's KV cache, with those of reading its prompts or else of generating."""
     task = config.task
     if not task.sampled_tokens or config.engine_rule.has_server:
         return 0
-    number_bytes = BYTES_PER_NUMBER[config.dtype]
     blocks = by_block(weight_counts(shapes))
-    projections = [min(shape) for name, shape in shapes.items() if name.endswith(("k_proj.weight", "v_proj.weight"))]
-    cached = sum(projections) or 2 * len(blocks) * _widths(shapes).hidden
+    rows = config.plan.rows * task.rows_per_example
     prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
-    completions = config.plan.rows * task.rows_per_example * task.sampled_tokens
-    cache = (prompts + completions) * cached * (number_bytes if config.gpus_per_replica else 4)
+    of_prompts = prompts * _cache_bytes(config, shapes)
+    of_rows = rows * task.sampled_tokens * _cache_bytes(config, shapes)
     can_merge = config.has_adapter and config.memory.kind == "resident" and config.quantization is None
-    merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), number_bytes == 4) else 0
-    return cache + max(merged, prompts * _forward_bytes(config, shapes))
+    merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), BYTES_PER_NUMBER[config.dtype] == 4) else 0
+    of_layer = of_rows // max(1, len(blocks))  # a layer's keys are copied, to float32 or into more room
+    waiting = of_rows if getattr(task, "has_turns", False) else 0  # a copy of each row that waits for its next turn
+    generating = merged + waiting + max(of_layer, _drawing_bytes(rows, shapes))
+    return of_prompts + of_rows + max(generating, prompts * _forward_bytes(config, shapes))
+
+
+def _cache_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of a token's keys and values."""
+    projections = [min(shape) for name, shape in shapes.items() if name.endswith(("k_proj.weight", "v_proj.weight"))]
+    cached = sum(projections) or 2 * len(by_block(weight_counts(shapes))) * _widths(shapes).hidden
+    return cached * (BYTES_PER_NUMBER[config.dtype] if config.gpus_per_replica else 4)
+
+
+def _drawing_bytes(rows: int, shapes: Shapes) -> int:
+    return rows * _widths(shapes).vocabulary * _DRAWING_BYTES

@@ -147,7 +147,10 @@ def batch(value: Any, source: Source) -> Advice:
     if source.optimizer.name is None:
         what = "In SPSA this is the batch of each direction of a step. To train as TRL does, set optimizer to adamw."
         return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
-    write = {"batch_size": math.ceil(in_step / group), "per_pass_batch_size": max(1, rows // group)}
+    examples = math.ceil(in_step / group)
+    # GRPO samples a device's share of a step in one call. A pass does too, and splits only its backward pass.
+    in_pass = math.ceil(examples / (devices or 1)) if source.method.generates else rows
+    write = {"batch_size": examples, "per_pass_batch_size": in_pass}
     if devices:
         return Advice(write, f"{note} together.")
     what = f"{note} together: if the other trainer ran on several GPUs, multiply it by their number."

@@ -1,0 +1,38 @@
+"""The default size of a pass that samples on GPUs.
+
+A token takes a GPU about as long for 64 rows as for 8, and a replica samples one pass after another. So each replica
+gets its share of a step as one pass. The size decides a run's last bits, so config.yaml and the ledger keep it.
+"""
+
+from __future__ import annotations
+
+import math
+
+from zoray._core.lookup.versions import versioned
+from zoray._core.schema.keys import TopLevelKeys
+
+PASS_SIZE_KEYS = {"backprop": "per_pass_batch_size", "spsa": "directions_per_pass"}
+"""The key with the size of a pass, for each estimator."""
+
+_MOST_ROWS = 256
+"""Limit of the completions of a default pass. vLLM runs as many at once by default, and each episode has a process."""
+
+
+@versioned("config.data_rules", rules_4="_pass_size:as_on_cpus")
+def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
+    """Return the key and the size of a pass, if that is larger than the one which the run has from other defaults."""
+    if not (config.gpus_per_replica and config.task.generates and config.estimator in PASS_SIZE_KEYS):
+        return {}
+    # Shards cannot split a pass that does not fit, and a robust mean needs many passes. Private steps have `parts`.
+    if config.memory.kind == "zero3" or config.aggregation != "mean" or config.privacy:
+        return {}
+    is_spsa = config.estimator == "spsa"
+    size = config.directions if is_spsa else config.batch_size
+    if is_spsa and config.memory.max_tokens:  # beyond it, each direction and sign samples alone
+        return {}
+    rows = config.task.rows_per_example * (2 * config.per_direction_batch_size if is_spsa else 1)
+    sharing = max(config.replicas, 2 if config.grow == "noise" else 1)  # noise is measured between passes
+    rounds = math.ceil(size / (sharing * max(1, _MOST_ROWS // rows)))
+    share = math.ceil(size / (sharing * rounds))
+    key = PASS_SIZE_KEYS[config.estimator]
+    return {key: share} if share > getattr(config, key) else {}
