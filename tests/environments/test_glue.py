@@ -112,7 +112,7 @@ def played(folder, tmp_path, name, policy, **keys):
         (tokens,) = generator.token_ids([policy(generator.tokenizer.decode(context.tokens)) + "<|end|>"])
         return generator.completion(tokens, [], generator.end_tokens)
 
-    engine = nullcontext(lambda contexts: {row: turn(context) for row, context in contexts.items()})
+    engine = nullcontext(lambda contexts: [{row: turn(context) for row, context in contexts.items()}])
     player = task.objective.player
     try:
         episodes = player.play(with_samples(task.batch(range(len(ROWS))), SAMPLES, 0, 0), engine, "0")

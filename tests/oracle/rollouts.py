@@ -300,7 +300,7 @@ class Zoray:
         generator = player.generator
         numbers = iter(range(case.max_turns))
 
-        def turns(contexts: Mapping[int, Context]) -> dict[int, Any]:
+        def turns(contexts: Mapping[int, Context]) -> Iterator[dict[int, Any]]:
             number = next(numbers)
             completions = {}
             for row, context in contexts.items():
@@ -312,7 +312,7 @@ class Zoray:
                         chances = log_probabilities(replica.model, torch.tensor([context.tokens + tokens]), temperature)
                     logprobs = chances[0, -len(tokens) :].tolist()
                 completions[row] = generator.completion(tokens, logprobs, generator.end_tokens_of(replica.model))
-            return completions
+            yield completions
 
         yield turns
 

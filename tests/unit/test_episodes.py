@@ -49,7 +49,7 @@ def play(task, *scripts, ids=None, step=0, end="<|end|>"):
         (tokens,) = generator.token_ids([next(remaining[row]) + end])
         return generator.completion(tokens, [-1.0] * len(tokens), generator.end_tokens)
 
-    engine = nullcontext(lambda contexts: {row: turn(row) for row in contexts})
+    engine = nullcontext(lambda contexts: [{row: turn(row) for row in contexts}])
     return task.objective.player.play(batch, engine, f"{step}"), batch
 
 

@@ -17,7 +17,7 @@ def played(task, step, samples=3, rows=(0, 1)):
 
     def turns(contexts):
         tokens = {row: generator.token_ids([f"{row}<|end|>"])[0] for row in contexts}
-        return {row: generator.completion(ids, [], generator.end_tokens) for row, ids in tokens.items()}
+        yield {row: generator.completion(ids, [], generator.end_tokens) for row, ids in tokens.items()}
 
     batch = with_samples(task.batch(rows), samples, 0, step)
     return task.objective.player.play(batch, nullcontext(turns), str(step))

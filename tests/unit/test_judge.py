@@ -42,7 +42,7 @@ def keys_of(judge, **keys):
 def rewards_of(task, texts, batch, size):
     """Return the rewards of a text for each row of a batch."""
     turns = {row: Completion(text, [1], [0.0], False) for row, text in enumerate(texts)}
-    return task.objective.scoring.of_groups(task.objective.player.play(batch, nullcontext(lambda _: turns)), size)
+    return task.objective.scoring.of_groups(task.objective.player.play(batch, nullcontext(lambda _: [turns])), size)
 
 
 def judged(folder, judge, groups, rows=ROWS, **keys):
@@ -175,7 +175,7 @@ def test_spsa_on_vllm_compares_with_an_adapter_of_zeros(tmp_path):
         def completions(self, adapters, rows, *_):
             tensors = [load_file(folder / "adapter_model.safetensors").values() for folder in adapters]
             sizes = [round(1000 * sum(float(tensor.norm()) for tensor in values)) for values in tensors]
-            return [Completion("x" * sizes[adapter], [7], [], False) for adapter, _, _ in rows]
+            yield {row: Completion("x" * sizes[adapter], [7], [], False) for row, (adapter, _, _) in rows.items()}
 
     config, task = opened(tmp_path, ROWS, TASK | keys_of("longer"), trainable=LORA, method="evolution")
     engine = lambda *parts: VllmProber(*parts, Server())  # noqa: E731

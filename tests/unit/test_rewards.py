@@ -308,7 +308,7 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
             sizes = [
                 sum(float(x.norm()) for x in load_file(at / "adapter_model.safetensors").values()) for at in adapters
             ]
-            return [Completion(f"{sizes[adapter]:.6f}", [7], [], False) for adapter, _, _ in rows]
+            yield {row: Completion(f"{sizes[adapter]:.6f}", [7], [], False) for row, (adapter, _, _) in rows.items()}
 
     config, task = opened(tmp_path, ROWS, TASK, trainable={"lora": {"r": 1}}, method="evolution")
     objective, model = task.objective, load_model(config)

@@ -139,7 +139,9 @@ def server_with_generate(server: Any) -> Any:
     def generate(self: Any, adapters: Any, rows: Any) -> tuple[list[str], int]:
         """Return the text of a completion for each row, and the number of generated tokens."""
         with self.loaded(adapters) as names:
-            replies = self._replies(names, rows, {})
+            ended = self._replies(names, dict(enumerate(rows)), {})
+            by_row = {row: reply for some in ended for row, reply in some.items()}
+        replies = [by_row[row] for row in range(len(rows))]
         texts = [reply["choices"][0]["text"].strip() for reply in replies]
         return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
 

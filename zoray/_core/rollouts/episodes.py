@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -125,12 +125,18 @@ class Context(NamedTuple):
     seed: int
 
 
-Turns = Callable[[Mapping[int, Context]], dict[int, Completion]]
-"""Generates a turn for some rows of a batch. A row's context continues the context and the turn that it had last."""
+Turns = Callable[[Mapping[int, Context]], Iterable[Mapping[int, Completion]]]
+"""Generates a turn for some rows of a batch. A row's context continues the context and the turn that it had last.
+
+It yields the turns as they end. It may also yield none, which lets the episodes that have ended theirs go on.
+"""
+
+OnEnd = Callable[[Sequence[Episode], int], None]
+"""Gets the episodes of a batch, and the row of one that is now whole or lost."""
 
 
 class EpisodeBatch:
-    """An episode for each row of a batch. Generate a turn for each of `contexts`, and call `advance`, until all end.
+    """An episode for each row of a batch. `add` a turn for each of `contexts`, and call `advance`, until all end.
 
     Here nothing replies to the model, so each episode ends after its first turn. In a `ToolLoop`, it may go on.
 
@@ -138,28 +144,37 @@ class EpisodeBatch:
         reader: What parses the turns, or None if they are taken as they are.
     """
 
-    def __init__(self, batch: Batch, reader: TurnReader | None = None) -> None:
+    def __init__(self, batch: Batch, reader: TurnReader | None = None, on_end: OnEnd | None = None) -> None:
         self._reader = reader
+        self._on_end = on_end
         rows = zip(prompt_tokens(batch), prompts_and_cells(batch), batch["examples"].tolist(), strict=True)
         self.episodes = [Episode(tokens, question, example, cells) for tokens, (question, cells), example in rows]
         self.seeds: list[int] = batch["draws"].tolist()
         self.contexts = {row: Context(self.episodes[row].prompt, seed) for row, seed in enumerate(self.seeds)}
 
-    def advance(self, turns: Mapping[int, Completion]) -> None:
-        """Add each row's turn to its episode."""
+    def add(self, turns: Mapping[int, Completion]) -> None:
+        """Add some rows' turns to their episodes."""
         for row, turn in turns.items():
             episode = self.episodes[row]
             if self._reader is None:
                 episode.add_turn(turn)
-                continue
-            episode.add_turn(turn, self._reader.parts(turn, self._reader.opened(episode.prompt, episode.question)))
-            if not isinstance(episode.question, str):
-                episode.message = self._reader.message(turn, episode.prompt)
+            else:
+                episode.add_turn(turn, self._reader.parts(turn, self._reader.opened(episode.prompt, episode.question)))
+                if not isinstance(episode.question, str):
+                    episode.message = self._reader.message(turn, episode.prompt)
+            self._report_end(row)
+
+    def advance(self) -> None:
+        """Replace `contexts`, which all have their turns, by those of the next turns."""
         self.contexts = {}
 
     def finish(self) -> list[Episode]:
         """Return the whole episodes."""
         return self.episodes
+
+    def _report_end(self, row: int) -> None:
+        if self._on_end:
+            self._on_end(self.episodes, row)
 
 
 @versioned("rules", rules_2="_rewards:stripped")

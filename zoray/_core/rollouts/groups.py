@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -144,8 +143,14 @@ class Groups(Source[Rollouts]):
         from zoray._core.forward.batch import in_parts
 
         rewarded = _rewarded(replica)
-        repeated = partial(with_samples, samples=self.size, run_seed=replica.directions.run_seed, step=step)
-        parts = in_parts(batch, lambda part: rewarded.player.with_replica(replica, repeated(part), self.temperature))
+
+        def play(prompts: Batch) -> list[Episode]:
+            rows = with_samples(prompts, self.size, replica.directions.run_seed, step)
+            on_end = rewarded.scoring.early(self.size)
+            return rewarded.player.with_replica(replica, rows, self.temperature, on_end=on_end)
+
+        # Another engine has its own memory, and schedules the rows within it.
+        parts = [play(batch)] if rewarded.player.sampler else in_parts(batch, play)
         episodes = [episode for part in parts for episode in part]
         rewards = replica.memory.together(lambda: rewarded.scoring.of_groups(episodes, self.size))
         for first in () if rewarded.scoring.is_dense else range(0, len(episodes), self.size):

@@ -11,6 +11,7 @@ from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
 from zoray._core.lookup.versions import versioned
+from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.user_code.functions import SOURCE
@@ -43,11 +44,30 @@ class Judge(Scorer):
     def identity(self) -> str:
         return f"judge {self.name}{SOURCE}{self._process.identity.partition(SOURCE)[2]}"
 
+    def score_early(self, groups: Sequence[Group], batch: Sequence[Episode]) -> None:
+        _, calls = self._contests(groups)
+        self._process.begin(calls)
+
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Return each episode's wins less its losses, or the reason why none of its comparisons has a verdict.
 
         Equal episodes tie without a call. A contest counts only with the verdicts of both orders.
         """
+        contests, calls = self._contests(groups)
+        verdicts = self._process.verdicts(calls)
+        sums: dict[int, float] = {}
+        failures: dict[int, str] = {}
+        for contest, forward, backward in zip(contests, verdicts[::2], verdicts[1::2], strict=True):
+            for rows, result in zip(contest, _outcome(contest, forward, backward), strict=True):
+                for row in rows:
+                    if isinstance(result, str):
+                        failures[row] = result
+                    else:
+                        sums[row] = sums.get(row, 0.0) + result
+        return [sums[row] if row in sums else failures.get(row, 0.0) for row in range(sum(map(len, groups)))]
+
+    def _contests(self, groups: Sequence[Group]) -> tuple[list[_Contest], list[Call]]:
+        """Return the contests of the groups, and for each of them a call in either order."""
         episodes = [episode for group in groups for episode in group]
         shown = [episode.transcript or episode.answer for episode in episodes]
         thoughts = [episode.thought if self._process.takes_thoughts else "" for episode in episodes]
@@ -65,17 +85,7 @@ class Judge(Scorer):
             completions = [shown[row] for row in firsts]
             return Call(episode.question, episode.cells, completions, [thoughts[row] for row in firsts])
 
-        verdicts = self._process.verdicts([call(order) for contest in contests for order in (contest, contest[::-1])])
-        sums: dict[int, float] = {}
-        failures: dict[int, str] = {}
-        for contest, forward, backward in zip(contests, verdicts[::2], verdicts[1::2], strict=True):
-            for rows, result in zip(contest, _outcome(contest, forward, backward), strict=True):
-                for row in rows:
-                    if isinstance(result, str):
-                        failures[row] = result
-                    else:
-                        sums[row] = sums.get(row, 0.0) + result
-        return [sums[row] if row in sums else failures.get(row, 0.0) for row in range(len(episodes))]
+        return contests, [call(order) for contest in contests for order in (contest, contest[::-1])]
 
 
 @versioned("rules", rules_4="_llm_judge:implementation")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +17,7 @@ from zoray._core.forward.packing import can_pack_length
 from zoray._core.memory.base import WeightStore
 from zoray._core.models.generator import Completion, Generator, draw_tokens
 from zoray._core.replica import Replica
-from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, Turns
+from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, OnEnd, Turns
 from zoray._core.rollouts.reading import TurnReader
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.rollouts.tool_loop import ToolLoop, Tools
@@ -58,6 +58,7 @@ class Player:
         engine: AbstractContextManager[Turns],
         occasion: str | None = None,
         memory: WeightStore | None = None,
+        on_end: OnEnd | None = None,
     ) -> list[Episode]:
         """Return the episodes of a batch, with turns from an engine.
 
@@ -68,11 +69,13 @@ class Player:
         total: Callable[[int], int] = memory.total if memory else int
         together: Callable[[Callable[[], Any]], Any] = memory.together if memory else operator.call
         played: EpisodeBatch = together(
-            lambda: ToolLoop(batch, self.tools, occasion) if self.tools else EpisodeBatch(batch, self.reader)
+            partial(ToolLoop, batch, self.tools, occasion, on_end)
+            if self.tools
+            else partial(EpisodeBatch, batch, self.reader, on_end)
         )
         with engine as turns:
             while total(len(played.contexts)):
-                together(partial(played.advance, turns(played.contexts)))
+                together(partial(_advance, played, _add_all(played, turns(played.contexts))))
         episodes: list[Episode] = together(played.finish)
         return episodes
 
@@ -82,7 +85,9 @@ class Player:
         """Play with `generate` of transformers, which takes any model, also at perturbed weights."""
         return self.play(batch, nullcontext(partial(self._generate, model, batch, temperature)), occasion)
 
-    def with_replica(self, replica: Replica, batch: Batch, temperature: float, base: bool = False) -> list[Episode]:
+    def with_replica(
+        self, replica: Replica, batch: Batch, temperature: float, base: bool = False, on_end: OnEnd | None = None
+    ) -> list[Episode]:
         """Play in the fastest way that a replica has.
 
         Args:
@@ -93,7 +98,7 @@ class Player:
         else:
             engine = self._decoding(replica, batch, temperature)
         # A judge's evaluation plays the same rows with the base model too, which are other episodes.
-        return self.play(batch, engine, f"{replica.step} {temperature} {base}", replica.memory)
+        return self.play(batch, engine, f"{replica.step} {temperature} {base}", replica.memory, on_end)
 
     @contextmanager
     def _decoding(self, replica: Replica, batch: Batch, temperature: float) -> Iterator[Turns]:
@@ -112,8 +117,8 @@ class Player:
 
     def _generate(
         self, model: nn.Module, batch: Batch, temperature: float, contexts: Mapping[int, Context]
-    ) -> dict[int, Completion]:
-        """Generate as `Turns` do, with transformers, which reads each whole context."""
+    ) -> Iterator[dict[int, Completion]]:
+        """Generate as `Turns` do, with transformers, which reads each whole context and returns all turns at once."""
         if self.tools:  # otherwise the batch has the contexts already
             # The processes of a sharded replica all run the model, whether they have rows or not.
             rows = list(contexts.values()) or [Context([0], 0)]
@@ -124,7 +129,25 @@ class Player:
                 "draws": [row.seed for row in rows],
             }
             batch = {name: torch.tensor(values, device=batch["prompt_ids"].device) for name, values in lists.items()}
-        return dict(zip(contexts, self.generator.complete(model, batch, temperature), strict=False))
+        yield dict(zip(contexts, self.generator.complete(model, batch, temperature), strict=False))
+
+
+def _add_all(played: EpisodeBatch, turns: Iterable[Mapping[int, Completion]]) -> Exception | None:
+    """Add the turns as they end. An error of that is returned at the end: a replica's other processes still sample."""
+    fault = None
+    for ended in turns:
+        try:
+            if fault is None:
+                played.add(ended)
+        except Exception as error:
+            fault = error
+    return fault
+
+
+def _advance(played: EpisodeBatch, fault: Exception | None) -> None:
+    if fault:
+        raise fault
+    played.advance()
 
 
 class _Decoder:
@@ -146,12 +169,11 @@ class _Decoder:
         self._may_merge = player.generator.max_new_tokens >= 3 * _UNMERGED_TOKENS
         self._cache: TurnCache | None = None
 
-    def turns(self, contexts: Mapping[int, Context]) -> dict[int, Completion]:
+    def turns(self, contexts: Mapping[int, Context]) -> Iterator[dict[int, Completion]]:
         """Generate as `Turns` do. Each token of an episode is read once."""
         if not contexts:
             self._idle()
-            self._follow(lambda _: {}, {})
-            return {}
+            return ({} for _ in self._follow(lambda _: {}, {}))
         tokens = {row: context.tokens for row, context in contexts.items()}
         seeds = {row: context.seed for row, context in contexts.items()}
         if not self._has_tools:  # no turn follows, so the keys and values of a row that has ended need no copy
@@ -161,7 +183,9 @@ class _Decoder:
             self._cache = TurnCache(self._replica.model, tokens, self._generator.max_new_tokens, self._device)
         return self._decode(self._cache, self._cache.read_contexts(tokens), seeds)
 
-    def _decode(self, cache: RowCache, first_logits: torch.Tensor, seeds: Mapping[int, int]) -> dict[int, Completion]:
+    def _decode(
+        self, cache: RowCache, first_logits: torch.Tensor, seeds: Mapping[int, int]
+    ) -> Iterator[dict[int, Completion]]:
         generator = self._generator
         end_tokens = generator.end_tokens_of(self._replica.model)
         tokens: dict[int, list[int]] = {row: [] for row in seeds}
@@ -177,12 +201,18 @@ class _Decoder:
                 logprobs[row].append(logprob)
             return {row: tokens[row][-1] for row in cache.rows if not generator.has_ended(tokens[row], end_tokens)}
 
-        self._follow(lambda unread: draw(cache.read(unread)), draw(first_logits))
-        return {row: generator.completion(tokens[row], logprobs[row], end_tokens) for row in seeds}
+        before: Collection[int] = seeds.keys()
+        for going_on in self._follow(lambda unread: draw(cache.read(unread)), draw(first_logits)):
+            ended = [row for row in before if row not in going_on]
+            yield {row: generator.completion(tokens[row], logprobs[row], end_tokens) for row in ended}
+            before = going_on
 
-    def _follow(self, step: Callable[[dict[int, int]], dict[int, int]], unread: dict[int, int]) -> None:
-        """Let `step` read each row's last token and draw its next one, until the turn is over."""
+    def _follow(
+        self, step: Callable[[dict[int, int]], dict[int, int]], unread: dict[int, int]
+    ) -> Iterator[Collection[int]]:
+        """Let `step` read each row's last token and draw its next one. After each token, yield the rows that go on."""
         for position in range(1, self._generator.max_new_tokens):
+            yield unread.keys()
             # Processes that gather weights from each other must all go on until the rows of all have ended.
             if not (unread if self._is_whole else self._replica.memory.total(len(unread))):
                 break
@@ -193,6 +223,7 @@ class _Decoder:
                 unread = step(unread)
             else:
                 self._idle()
+        yield ()
 
     def _idle(self) -> None:
         """Take part in a forward of the replica's other processes."""

@@ -9,7 +9,7 @@ from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
 from zoray._core.lookup.versions import versioned
-from zoray._core.rollouts.episodes import as_scored
+from zoray._core.rollouts.episodes import Episode, as_scored
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
@@ -50,6 +50,7 @@ class RewardFunction(Scorer):
         self._function = import_function(implementation_of(name, rules), "task.reward", folder)[0]
         self._rules = rules
         self.process.awaits_batch = is_async(self._function) and _awaits_batch(name, rules)
+        self.process.takes_one = is_async(self._function) and not self.process.awaits_batch
 
     @classmethod
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
@@ -64,10 +65,19 @@ class RewardFunction(Scorer):
         task.warnings += _warnings_of_state(keys)
         return scorers
 
+    def score_early(self, groups: Sequence[Group], batch: Sequence[Episode]) -> None:
+        """Begin with a function that gets each completion alone. Any other is promised all of a pass in one call."""
+        if self.process.takes_one:
+            self.process.begin(self._arguments([episode for group in groups for episode in group], batch))
+
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Call the function with `ARGUMENTS` and the columns of the data, each a list with an element per episode."""
         episodes = [episode for group in groups for episode in group]
-        names = dict.fromkeys(name for episode in episodes for name in episode.cells)
+        return self._call(self._arguments(episodes, episodes))
+
+    def _arguments(self, episodes: Sequence[Episode], batch: Sequence[Episode]) -> Arguments:
+        """Return the arguments for some episodes, with the columns that any of their batch has."""
+        names = dict.fromkeys(name for episode in batch for name in episode.cells)
         columns = {name: [episode.cells.get(name) for episode in episodes] for name in names}
         texts = as_scored(self._rules, [episode.text for episode in episodes])
         arguments: dict[str, Sequence[object]] = {
@@ -80,11 +90,10 @@ class RewardFunction(Scorer):
             arguments["thoughts"] = [episode.thought for episode in episodes]
         if episodes[0].environment is not None:
             arguments["environments"] = [episode.environment for episode in episodes]
-        return self._call(arguments, columns)
+        return {**columns, **arguments} | {name: columns[name] for name in self.from_data & columns.keys()}
 
-    def _call(self, arguments: Arguments, columns: Arguments) -> list[Result]:
+    def _call(self, given: Arguments) -> list[Result]:
         """Return the result for each completion. One that hangs the function, or ends it, costs only itself."""
-        given = {**columns, **arguments} | {name: columns[name] for name in self.from_data & columns.keys()}
         results = self.process(given)
         if self.process.is_alive() or len(results) == 1:
             return results

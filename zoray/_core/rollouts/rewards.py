@@ -85,7 +85,7 @@ class Rewarded(Objective):
             tokens = self.generator.token_ids(as_scored(self.scoring.rules, answers))
         played = EpisodeBatch(batch, self.player.reader)
         pairs = zip(answers, tokens, strict=True)
-        played.advance({row: Completion(text, ids, [], is_cut=False) for row, (text, ids) in enumerate(pairs)})
+        played.add({row: Completion(text, ids, [], is_cut=False) for row, (text, ids) in enumerate(pairs)})
         return replace(self.scoring.losses(played.episodes), outputs=torch.arange(len(answers)))
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:

@@ -44,6 +44,12 @@ class Scorer(ABC):
     def start(self, device: torch.device) -> None:  # noqa: B027 (most scorers load nothing)
         """Load what scoring needs on a replica's device, unless that is done."""
 
+    def score_early(self, groups: Sequence[Group], batch: Sequence[Episode]) -> None:  # noqa: B027 (it is optional)
+        """Begin the work of `score` for whole episodes, while others of their batch are sampled. It must not block.
+
+        It must not change what `score` returns. Only a scorer that `compares` gets whole groups.
+        """
+
     @abstractmethod
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Return for each episode, in order, a number or the reason why it has none. `NO_REWARD` adds nothing."""

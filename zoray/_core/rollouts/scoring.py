@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import pstdev
@@ -13,7 +14,7 @@ import torch
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.loss import RowLosses
 from zoray._core.lookup.versions import versioned
-from zoray._core.rollouts.episodes import Episode, as_scored
+from zoray._core.rollouts.episodes import Episode, OnEnd, as_scored
 from zoray._core.rollouts.scorer import Scorer
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.user_code.rewards import NO_REWARD, Result
@@ -57,6 +58,22 @@ class Scoring:
     def is_dense(self) -> bool:
         """Return whether only tokens get advantages. The dense scorers' numbers are then reported as the reward."""
         return all(scorer.is_dense for scorer in self.scorers)
+
+    def early(self, size: int = 1) -> OnEnd:
+        """Return what lets the scorers begin with each episode of one batch once it is whole, or once its group is."""
+        ended = Counter[int]()
+
+        def on_end(episodes: Sequence[Episode], row: int) -> None:
+            first = row - row % size
+            ended[first] += 1
+            for scorer in self.scorers:
+                if scorer.compares and ended[first] < size:
+                    continue
+                rows = range(first, first + size) if scorer.compares else [row]
+                if any(groups := self._groups(scorer, episodes, [rows])):
+                    scorer.score_early([[episodes[member] for member in group] for group in groups], episodes)
+
+        return on_end
 
     def rewards(self, episodes: Sequence[Episode], size: int = 1) -> list[float]:
         """Return the reward of each episode, or NaN."""
@@ -129,18 +146,21 @@ class Scoring:
 
     def _results(self, scorer: Scorer, episodes: Sequence[Episode], size: int) -> list[Result]:
         """Return a scorer's result for each episode. It sees no lost episode, but those keep their places."""
-        starts = range(0, len(episodes), size)
-        groups = [
-            [row for row in range(len(episodes))[first : first + size] if not episodes[row].failure] for first in starts
-        ]
-        if scorer.compares:
-            groups = [rows for group in groups for rows in _comparable(self.rules, episodes, group)]
+        all_rows = range(len(episodes))
+        groups = self._groups(scorer, episodes, [all_rows[first : first + size] for first in all_rows[::size]])
         results = scorer.score([[episodes[row] for row in rows] for rows in groups]) if any(groups) else []
         if scorer.name in self.columns:
             self.sums.count_rewards(self.columns.index(scorer.name), _numbers_in(results))
         kept = [row for rows in groups for row in rows]
         by_row = dict(zip(kept, results, strict=True))
         return [by_row.get(row, NO_REWARD) for row in range(len(episodes))]
+
+    def _groups(self, scorer: Scorer, episodes: Sequence[Episode], groups: Sequence[Sequence[int]]) -> list[list[int]]:
+        """Return the rows of some groups as a scorer gets them."""
+        kept = [[row for row in group if not episodes[row].failure] for group in groups]
+        if not scorer.compares:
+            return kept
+        return [rows for group in kept for rows in _comparable(self.rules, episodes, group)]
 
     def _noted(self, episodes: Sequence[Episode], results: Sequence[Result]) -> list[float]:
         """Return the results as numbers or NaN, and add the episodes to the statistics and the report."""

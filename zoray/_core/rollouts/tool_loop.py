@@ -1,7 +1,7 @@
 """Episodes of many turns: the model generates, tools or an environment reply, and the model goes on.
 
 The episodes of a batch take their turns together, so that what the model computes at once never depends on how long a
-tool took.
+tool took. An episode's tools begin as soon as its own turn ends, and its reward as soon as it has no further turn.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zoray._core.forward.batch import Batch
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.dialogue import Dialogues
-from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch
+from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, OnEnd
 from zoray._core.rollouts.reading import turn_reader
 from zoray._core.rollouts.resets import Resets
 from zoray._core.user_code.host import Outcome, Request
@@ -84,15 +84,17 @@ class ToolLoop(EpisodeBatch):
             episodes follow from these three. None: ids that no other episodes have.
     """
 
-    def __init__(self, batch: Batch, tools: Tools, occasion: str | None) -> None:
-        super().__init__(batch)
+    def __init__(self, batch: Batch, tools: Tools, occasion: str | None, on_end: OnEnd | None = None) -> None:
+        super().__init__(batch, on_end=on_end)
         self.rules = tools.dialogues.rules
         self._tools = tools
         self._task = tools.settings
         self._processes = tools.processes
         self._dialogues = tools.dialogues(batch)
         self._has_step = self._task.toolbox.has_step
-        self.contexts = {}
+        self._turns: dict[int, Completion] = {}
+        self._requests: dict[int, Request] = {}
+        self._next: dict[int, Context] = {}
         occasion = occasion or uuid4().hex
         arguments = {}
         for row, (seed, episode) in enumerate(zip(self.seeds, self.episodes, strict=True)):
@@ -101,63 +103,102 @@ class ToolLoop(EpisodeBatch):
         groups = batch["groups"].tolist() if "groups" in batch else self.seeds
         for row, observation in self._reset(arguments, groups).items():
             self._begin(row, observation)
+        self.advance()
+        for row, episode in enumerate(self.episodes):
+            if episode.failure:
+                self._report_end(row)
 
-    def advance(self, turns: Mapping[int, Completion]) -> None:
-        """Add each row's turn to its episode, and let tools or the environment reply."""
-        reader = self._tools.reader
-        contexts = self.contexts
-        self.contexts = {}
-        requests: dict[int, Request] = {}
-        replies: dict[int, list[Message]] = {}
+    def add(self, turns: Mapping[int, Completion]) -> None:
+        """Add some rows' turns, and send them to the tools or the environment. Take the replies that have come."""
         for row, turn in turns.items():
-            episode = self.episodes[row]
-            before = contexts[row].tokens
-            opened = reader.opened(before, "" if episode.tokens else episode.question)
-            episode.add_turn(turn, reader.parts(turn, opened))
-            episode.sums.turns += 1
-            try:
-                message = self._dialogues[row].message(reader, turn, before, opened)
-            except ValueError as error:
-                episode.messages.append({"role": "assistant", "content": turn.text})
-                replies[row] = [_tool_message("unknown", error_reply(f"The call is malformed: {error}"))]
-                episode.sums.tool_calls += 1
-                episode.sums.tool_errors += 1
-                continue
-            episode.messages.append(message)
-            if calls := _calls(message):
-                requests[row] = ("call", (calls,))
-                episode.sums.tool_calls += len(calls)
-            elif self._has_step:
-                requests[row] = ("step", (episode.answer, episode.thought))
-        lists: dict[int, list[bytes | None]] = {}
-        for row, result in self.run(requests).items():
-            episode = self.episodes[row]
-            if calls := _calls(episode.messages[-1]):
-                replies[row] = [
-                    _tool_message(call.name, text) for call, (text, _, _) in zip(calls, result, strict=True)
-                ]
-                episode.sums.tool_errors += sum(is_error for _, is_error, _ in result)
-                lists[row] = [pickled for _, _, pickled in result]
-            elif result is not None:
-                replies[row] = [{"role": "user", "content": result}]
-        for row in sorted(replies):
-            self._reply(row, turns[row], replies[row])
-            if row in lists and row in self.contexts:
-                self._keep_lists(self.episodes[row], lists[row])
+            self._take_turn(row, turn)
+        self._collect(wait=False)
+
+    def advance(self) -> None:
+        """Wait for the replies to all turns. The next contexts do not depend on the order in which those came."""
+        while self._turns:
+            self._collect(wait=True)
+        self.contexts = dict(sorted(self._next.items()))
+        self._next = {}
 
     def finish(self) -> list[Episode]:
         """Return the whole episodes, with the environment's rewards."""
-        task = self._task
-        scored = [row for row, episode in enumerate(self.episodes) if task.environment and not episode.failure]
-        results = self.run(dict.fromkeys(scored, ("get_reward", (bool(task.reward),))))
-        for row, (reward, attributes) in results.items():
-            episode = self.episodes[row]
-            episode.environment = EnvironmentCopy(task.toolbox, attributes)
-            if isinstance(reward, str):
-                episode.failure = reward
-            else:
-                episode.environment_reward = reward
+        while self._requests:
+            self._collect(wait=True)
         return self.episodes
+
+    def _take_turn(self, row: int, turn: Completion) -> None:
+        reader = self._tools.reader
+        episode = self.episodes[row]
+        before = self.contexts[row].tokens
+        opened = reader.opened(before, "" if episode.tokens else episode.question)
+        episode.add_turn(turn, reader.parts(turn, opened))
+        episode.sums.turns += 1
+        self._turns[row] = turn
+        try:
+            message = self._dialogues[row].message(reader, turn, before, opened)
+        except ValueError as error:
+            episode.messages.append({"role": "assistant", "content": turn.text})
+            episode.sums.tool_calls += 1
+            episode.sums.tool_errors += 1
+            self._close_turn(row, [_tool_message("unknown", error_reply(f"The call is malformed: {error}"))])
+            return
+        episode.messages.append(message)
+        if calls := _calls(message):
+            episode.sums.tool_calls += len(calls)
+            self._send(row, ("call", (calls,)))
+        elif self._has_step:
+            self._send(row, ("step", (episode.answer, episode.thought)))
+        else:
+            self._close_turn(row, [])
+
+    def _send(self, row: int, request: Request) -> None:
+        self._requests[row] = request
+        self._processes.send(row, request)
+
+    def _collect(self, wait: bool) -> None:
+        """Let the episodes go on whose requests have ended."""
+        for row, outcome in self._processes.collect(wait).items():
+            request = self._requests.pop(row)
+            self._note(row, request, outcome)
+            if row in self._turns:
+                self._take_reply(row, None if outcome.failure is not None else outcome.result)
+                continue
+            if outcome.failure is None:
+                self._take_reward(self.episodes[row], *outcome.result)
+            self._report_end(row)
+
+    def _take_reply(self, row: int, result: Any) -> None:
+        """Close a turn with the result of its calls or of `step`, which is None if there is no reply."""
+        episode = self.episodes[row]
+        if result is None:
+            self._close_turn(row, [])
+        elif calls := _calls(episode.messages[-1]):
+            episode.sums.tool_errors += sum(is_error for _, is_error, _ in result)
+            replies = [_tool_message(call.name, text) for call, (text, _, _) in zip(calls, result, strict=True)]
+            self._close_turn(row, replies, [pickled for _, _, pickled in result])
+        else:
+            self._close_turn(row, [{"role": "user", "content": result}])
+
+    def _take_reward(self, episode: Episode, reward: float | str | None, attributes: dict[str, bytes]) -> None:
+        episode.environment = EnvironmentCopy(self._task.toolbox, attributes)
+        if isinstance(reward, str):
+            episode.failure = reward
+        else:
+            episode.environment_reward = reward
+
+    def _close_turn(self, row: int, replies: Sequence[Message], lists: Sequence[bytes | None] = ()) -> None:
+        """Give an episode the replies to its turn. If no turn follows, end it, or first ask for `get_reward`."""
+        episode = self.episodes[row]
+        turn = self._turns.pop(row)
+        if replies:
+            self._reply(row, turn, replies)
+        if row in self._next:
+            self._keep_lists(episode, lists)
+        elif self._task.environment and not episode.failure:
+            self._send(row, ("get_reward", (bool(self._task.reward),)))
+        else:
+            self._report_end(row)
 
     @versioned("self.rules", rules_4="_episodes:reset_with_own_seeds")
     def _reset(self, arguments: Mapping[int, tuple[object, ...]], groups: Sequence[int]) -> dict[int, str]:
@@ -231,20 +272,24 @@ class ToolLoop(EpisodeBatch):
         """Add the context of an episode's next turn. Each turn has random numbers of its own."""
         episode = self.episodes[row]
         seed = np.random.default_rng((self.seeds[row], int(episode.sums.turns), 1)).integers(2**62)
-        self.contexts[row] = Context(episode.prompt + episode.tokens, int(seed))
+        self._next[row] = Context(episode.prompt + episode.tokens, int(seed))
 
     def run(self, requests: Mapping[int, Request]) -> dict[int, Any]:
         """Return the results of the requests that succeed. The episodes of the others are lost."""
         outcomes: dict[int, Outcome] = self._processes(requests)
         for row, outcome in outcomes.items():
-            episode = self.episodes[row]
-            episode.sums.tool_seconds += outcome.seconds
-            if outcome.failure is not None:
-                episode.failure = f"{self._title(requests[row])}: {outcome.failure}"
-                episode.sums.tool_errors += 1
-            if outcome.is_lost:
-                self._tools.resets.forget(row)
+            self._note(row, requests[row], outcome)
         return {row: outcome.result for row, outcome in outcomes.items() if outcome.failure is None}
+
+    def _note(self, row: int, request: Request, outcome: Outcome) -> None:
+        """Count the time of a request. If it has failed, its episode is lost."""
+        episode = self.episodes[row]
+        episode.sums.tool_seconds += outcome.seconds
+        if outcome.failure is not None:
+            episode.failure = f"{self._title(request)}: {outcome.failure}"
+            episode.sums.tool_errors += 1
+        if outcome.is_lost:
+            self._tools.resets.forget(row)
 
     def _title(self, request: Request) -> str:
         method, arguments = request

@@ -12,6 +12,9 @@ from zoray.errors import reason
 _runner = asyncio.Runner()
 """One event loop for all calls of a process: a client that a module keeps cannot go on in another loop."""
 
+_begun: dict[int, asyncio.Task[Any]] = {}
+"""The `async` calls of `begin_call` that `ended_calls` has not returned yet, by their numbers."""
+
 
 class _CallTimeoutError(Exception):
     """An `async` call has run out of time. A function may raise a `TimeoutError` of its own."""
@@ -35,6 +38,47 @@ def call_all(calls: Iterable[Callable[[], Any]], seconds: float | None = None) -
 def awaited(result: Any) -> Any:
     """Return the result of one call, after waiting for it if the function is `async`."""
     return _runner.run(_wait(result, None)) if inspect.isawaitable(result) else result
+
+
+def begin_call(number: int, call: Callable[[], Any], seconds: float, slots: asyncio.Semaphore) -> dict[int, Any]:
+    """Return what a plain call returns or raises, under its number. An `async` one goes on, and nothing is returned.
+
+    Args:
+        seconds: Timeout of an `async` call, from when it has one of the `slots`.
+    """
+
+    async def in_slot(awaitable: Awaitable[Any]) -> Any:
+        async with slots:
+            return (await _gather([awaitable], seconds))[0]
+
+    try:
+        result = call()
+    except Exception as error:
+        return {number: error}
+    if not inspect.isawaitable(result):
+        return {number: result}
+    _begun[number] = _runner.get_loop().create_task(in_slot(result))
+    return {}
+
+
+def ended_calls() -> dict[int, Any]:
+    """Wait until one of the `async` calls of `begin_call` has ended. Return what each such call returns or raises."""
+    _runner.run(asyncio.wait(_begun.values(), return_when=asyncio.FIRST_COMPLETED))
+    ended = [number for number, task in _begun.items() if task.done()]
+    return {number: _begun.pop(number).result() for number in ended}
+
+
+def run_calls_until_readable(descriptor: int) -> None:
+    """Let the `async` calls of `begin_call` go on until the process has a request. Without any, return at once."""
+    if not _begun:
+        return
+    loop = _runner.get_loop()
+    is_readable = asyncio.Event()
+    loop.add_reader(descriptor, is_readable.set)
+    try:
+        _runner.run(is_readable.wait())
+    finally:
+        loop.remove_reader(descriptor)
 
 
 async def _gather(results: list[Any], seconds: float | None) -> list[Any]:

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import os
 import pickle
+import selectors
 import signal
 import socket
 import subprocess
 import sys
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from multiprocessing.reduction import send_handle
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
@@ -69,32 +70,54 @@ class Worker(NamedTuple):
             self.pipe.close()
 
 
-def ask(requests: Mapping[Worker, Request], seconds: float, grace: float = 0.0) -> dict[Worker, Outcome]:
-    """Send each worker its request, and wait for all replies. A worker that is late or gone is killed.
+class OpenRequests:
+    """Requests that workers are at, one each. A worker that is late or gone is killed.
+
+    An outcome does not depend on when it is collected: a worker reports how long it has taken.
 
     Args:
-        seconds: Timeout of the requests.
+        seconds: Timeout of a request.
         grace: Further seconds, in which a worker can report the timeout itself.
     """
-    started = time.monotonic()
-    deadline = started + seconds + grace
-    outcomes = dict.fromkeys(requests, Outcome(None, f"takes longer than {seconds:g} s", seconds, is_lost=True))
-    waiting: dict[Any, Worker] = {worker.pipe: worker for worker in requests}
-    try:
-        for worker, request in requests.items():
-            with suppress(OSError):  # its end of the pipe is closed, which the loop below finds
-                worker.pipe.send_bytes(pickle.dumps(request))
-        while waiting and (ready := wait(list(waiting), max(0.0, deadline - time.monotonic()))):
-            for worker in map(waiting.pop, ready):
-                try:
-                    outcomes[worker] = Outcome(*worker.pipe.recv())
-                except (EOFError, OSError):
-                    outcomes[worker] = Outcome(None, "has ended its process", time.monotonic() - started, is_lost=True)
-    finally:
+
+    def __init__(self, seconds: float, grace: float = 0.0) -> None:
+        self._limit = seconds + grace
+        self._late = Outcome(None, f"takes longer than {seconds:g} s", seconds, is_lost=True)
+        self._sent: dict[Worker, float] = {}  # the oldest first
+        self._pipes = selectors.PollSelector()
+
+    def __len__(self) -> int:
+        return len(self._sent)
+
+    def send(self, worker: Worker, request: Request) -> None:
+        message = pickle.dumps(request)
+        self._pipes.register(worker.pipe, selectors.EVENT_READ, worker)
+        self._sent[worker] = time.monotonic()
+        with suppress(OSError):  # its end of the pipe is closed, which `collect` finds
+            worker.pipe.send_bytes(message)
+
+    def collect(self, wait: bool) -> dict[Worker, Outcome]:
+        """Return the outcomes that there are. With `wait`, return once there is one, or the next timeout is due."""
+        if not self._sent:
+            return {}
+        now = time.monotonic()
+        due = next(iter(self._sent.values())) + self._limit - now
+        ready = self._pipes.select(max(0.0, due) if wait else 0.0)
+        outcomes = {worker: self._late for worker, sent in self._sent.items() if now - sent > self._limit}
+        outcomes |= {key.data: self._receive(key.data) for key, _ in ready}
         for worker, outcome in outcomes.items():
+            self._pipes.unregister(worker.pipe)
+            del self._sent[worker]
             if outcome.is_lost:
                 worker.kill()
-    return outcomes
+        return outcomes
+
+    def _receive(self, worker: Worker) -> Outcome:
+        try:
+            outcome = Outcome(*worker.pipe.recv())
+        except (EOFError, OSError):
+            return Outcome(None, "has ended its process", time.monotonic() - self._sent[worker], is_lost=True)
+        return self._late if outcome.seconds > self._limit else outcome
 
 
 class Host:
@@ -134,9 +157,15 @@ class Host:
 
     def _ask(self, request: Request, seconds: float, grace: float = 0.0) -> Outcome:
         """Return the outcome of a request to the process itself. After a failure, the process is ended."""
-        outcome = ask({self._root: request}, seconds, grace)[self._root]
-        if outcome.failure is not None:
-            self.close()
+        requests = OpenRequests(seconds, grace)
+        outcome: Outcome | None = None
+        try:
+            requests.send(self._root, request)
+            while outcome is None:
+                outcome = requests.collect(wait=True).get(self._root)
+        finally:
+            if outcome is None or outcome.failure is not None:
+                self.close()
         return outcome
 
     def _fork(self) -> Worker:

@@ -13,6 +13,7 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 from zoray._core.user_code.calls import accepted, call_all, describe, is_async, required
+from zoray._core.user_code.early_calls import EarlyCall
 from zoray._core.user_code.functions import import_function
 from zoray._core.user_code.rewards import FunctionProcess
 from zoray.errors import ConfigError
@@ -54,7 +55,7 @@ class JudgeProcess(FunctionProcess):
     """
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
-        super().__init__(name, seconds, folder, "task.judge")
+        super().__init__(name, seconds, folder, "task.judge", _AT_ONCE)
         function, _ = import_function(name, "task.judge", folder)
         self._parameters = inspect.signature(function).parameters
         self._at_once = _AT_ONCE if is_async(function) else 1
@@ -83,12 +84,19 @@ class JudgeProcess(FunctionProcess):
         hidden = [name for name in shown if name in columns]
         return [f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden]
 
+    def begin(self, calls: Sequence[Call]) -> None:
+        """Begin some of the calls that `verdicts` will get."""
+        for call in calls:
+            self._begin(_early(call))
+
     def verdicts(self, calls: Sequence[Call]) -> list[Verdict]:
         """Return a verdict for each call. One that hangs the judge, or ends it, costs only itself.
 
         Raises:
             ConfigError: The judge returns something that is no verdict, or says that it is not set up.
         """
+        if (early := self._early_results(map(_early, calls))) is not None:
+            return early
         verdicts: list[Verdict] = []
         at_once = self._at_once
         lost = 0
@@ -110,8 +118,16 @@ def _judge(function: Callable[..., Any], calls: Sequence[Call], seconds: float) 
     Raises:
         TypeError: The judge returns something that is no verdict, or raises a `ConfigError`.
     """
-    outcomes = call_all([partial(function, **_arguments(function, call)) for call in calls], seconds)
+    outcomes = call_all([partial(_show, call, function) for call in calls], seconds)
     return [_verdict(function, outcome, len(call.completions)) for outcome, call in zip(outcomes, calls, strict=True)]
+
+
+def _early(call: Call) -> EarlyCall:
+    return EarlyCall(partial(_show, call), partial(_verdict, count=len(call.completions)))
+
+
+def _show(call: Call, function: Callable[..., Any]) -> Any:
+    return function(**_arguments(function, call))
 
 
 def _arguments(function: Callable[..., Any], call: Call) -> dict[str, object]:

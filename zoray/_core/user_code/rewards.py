@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence, Sized
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any
 
-from zoray._core.user_code.calls import accepted, call_all, describe, is_async
+from zoray._core.user_code.calls import accepted, begin_call, call_all, describe, ended_calls, is_async
+from zoray._core.user_code.early_calls import EarlyCall, EarlyCalls
 from zoray._core.user_code.functions import import_function, import_name
 from zoray._core.user_code.host import Host
 from zoray.errors import ConfigError
@@ -35,12 +38,28 @@ class FunctionProcess(Host):
         name: The function, as `package.module:function`.
         seconds: Timeout of one call.
         folder: The key `task.functions_dir`.
+        at_once: Limit of the `async` early calls that run concurrently.
     """
 
-    def __init__(self, name: str, seconds: float, folder: str | None, where: str) -> None:
+    def __init__(self, name: str, seconds: float, folder: str | None, where: str, at_once: int = sys.maxsize) -> None:
         self.seconds = seconds
-        load = partial(_Service, name, where, folder)
+        self._early: EarlyCalls | None = None
+        load = partial(_Service, name, where, folder, seconds, at_once)
         super().__init__(load, lambda: import_function(name, where, folder)[1], name, where)
+
+    def _begin(self, call: EarlyCall) -> None:
+        """Make a call in the background, for `_early_results`. A process that is lost is not started for it."""
+        if self._early is None and self.is_alive():
+            self._early = EarlyCalls(partial(self._ask, seconds=self.seconds, grace=_GRACE_SECONDS), self.name)
+        if self._early:
+            self._early.begin(call)
+
+    def _early_results(self, calls: Iterable[EarlyCall]) -> list[Any] | None:
+        """End the early calls. Return the results of these as `_call` does, or None if they have yet to be made."""
+        early = self._early
+        self._early = None
+        results = early.results(list(calls)) if early else None
+        return None if results is None else _with_output(results, self._quoted_output())
 
     def _call(
         self, caller: Callable[..., list[Any]], arguments: object, count: int, advice: str, rounds: int = 1
@@ -66,14 +85,31 @@ class FunctionProcess(Host):
             return [f"{self.name}{' ' if outcome.is_lost else ': '}{outcome.failure}{output}"] * count
         if isinstance(outcome.result, str):
             raise ConfigError(outcome.result, where=self._where, advice=advice)
-        return [
-            result + output if isinstance(result, str) and result != NO_REWARD else result for result in outcome.result
-        ]
+        return _with_output(outcome.result, output)
+
+
+def _with_output(results: Sequence[Any], output: str) -> list[Any]:
+    return [result + output if isinstance(result, str) and result != NO_REWARD else result for result in results]
 
 
 class _Service:
-    def __init__(self, name: str, where: str, folder: str | None) -> None:
+    def __init__(self, name: str, where: str, folder: str | None, seconds: float, at_once: int) -> None:
         self._function = import_name(name, where, folder)
+        self._seconds = seconds
+        self._slots = asyncio.Semaphore(at_once)
+        self._begun: dict[int, EarlyCall] = {}
+
+    def begin(self, number: int, call: EarlyCall) -> dict[int, Any]:
+        """Begin an early call. Return its result under its number, if it has ended."""
+        self._begun[number] = call
+        return self._checked(begin_call(number, partial(call.run, self._function), self._seconds, self._slots))
+
+    def ended(self) -> dict[int, Any]:
+        """Return the results of the early calls that have ended, once there is one."""
+        return self._checked(ended_calls())
+
+    def _checked(self, outcomes: Mapping[int, Any]) -> dict[int, Any]:
+        return {number: self._begun.pop(number).check(self._function, outcome) for number, outcome in outcomes.items()}
 
     def call(self, caller: Callable[..., list[Any]], arguments: object, seconds: float) -> list[Any] | str:
         """Return the caller's results, or the text of its `TypeError`."""
@@ -88,18 +124,34 @@ class RewardProcess(FunctionProcess):
 
     Attributes:
         awaits_batch, loggers: The arguments of `rate`.
+        takes_one: Whether the function is known to get each completion alone.
     """
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
         super().__init__(name, seconds, folder, "task.reward")
         self.awaits_batch = False
         self.loggers: Sequence[str] = ()
+        self.takes_one = False
+
+    def begin(self, arguments: Arguments) -> None:
+        """Begin to score completions that a later call has among others. The function must be one that `takes_one`."""
+        for call in self._calls(arguments):
+            self._begin(call)
 
     def __call__(self, arguments: Arguments) -> list[Result]:
         """Return a reward for each completion, or the reason why it has none."""
+        if (results := self._early_results(self._calls(arguments))) is not None:
+            return results
         advice = "return a number for each completion, in their order; None where there is none"
         caller = partial(rate, awaits_batch=self.awaits_batch, loggers=self.loggers)
-        return self._call(caller, arguments, len(arguments["answers"]), advice, rounds=1 + self.awaits_batch)
+        results = self._call(caller, arguments, len(arguments["answers"]), advice, rounds=1 + self.awaits_batch)
+        if self.awaits_batch and not self.takes_one and self.is_alive():
+            self.takes_one = self._call(_is_for_one, None, 1, advice) == [True]
+        return results
+
+    def _calls(self, arguments: Arguments) -> Iterator[EarlyCall]:
+        for row in range(len(arguments["answers"])):
+            yield EarlyCall(partial(_call_with, _alone(arguments, row), self.loggers), _reward_of_one)
 
 
 def rate(
@@ -122,22 +174,33 @@ def rate(
         TypeError: The function does not return one number for each completion.
     """
     count = len(arguments["answers"])
-    arguments = accepted(function, arguments)
-    call = partial(function, **dict.fromkeys(loggers, lambda *_, **__: None))
     if not is_async(function) or (awaits_batch and count > 1 and id(function) not in _for_one):
-        (result,) = call_all([partial(call, **arguments)], seconds)
+        (result,) = call_all([partial(_call_with, arguments, loggers, function)], seconds)
         if count == 1 or not isinstance(result, BaseException):
             if not is_async(function) or (isinstance(result, Sized) and len(result) != 1):
                 return _checked(function, result, count)
             _for_one.add(id(function))
-    rows = [{name: [values[row]] for name, values in arguments.items()} for row in range(count)]
-    results = call_all([partial(call, **row) for row in rows], seconds)
-    if is_async(function):  # it may return its one number without a list
-        results = [
-            result if isinstance(result, BaseException) or hasattr(result, "__len__") else [result]
-            for result in results
-        ]
-    return [_checked(function, result, 1)[0] for result in results]
+    calls = [partial(_call_with, _alone(arguments, row), loggers, function) for row in range(count)]
+    return [_reward_of_one(function, result) for result in call_all(calls, seconds)]
+
+
+def _is_for_one(function: Callable[..., Any], arguments: None, seconds: float) -> list[bool]:
+    return [id(function) in _for_one]
+
+
+def _alone(arguments: Arguments, row: int) -> Arguments:
+    return {name: [values[row]] for name, values in arguments.items()}
+
+
+def _call_with(arguments: Arguments, loggers: Sequence[str], function: Callable[..., Any]) -> Any:
+    ignoring = dict.fromkeys(loggers, lambda *_, **__: None)
+    return function(**ignoring | accepted(function, arguments))
+
+
+def _reward_of_one(function: Callable[..., Any], result: Any) -> Result:
+    if is_async(function) and not (isinstance(result, BaseException) or hasattr(result, "__len__")):
+        result = [result]  # it may return its one number without a list
+    return _checked(function, result, 1)[0]
 
 
 def _checked(function: Callable[..., Any], result: Any, count: int) -> list[Result]:

@@ -20,7 +20,7 @@ from multiprocessing.reduction import recv_handle
 
 import psutil
 
-from zoray._core.user_code.calls import describe
+from zoray._core.user_code.calls import describe, run_calls_until_readable
 from zoray._core.user_code.host import FORK, LOAD, empty_output
 from zoray.errors import ConfigError
 
@@ -41,6 +41,7 @@ class _Server:
         own: dict[str, Callable[..., object]] = {LOAD: self._load, FORK: self._fork}
         with suppress(EOFError, ConnectionError):
             while True:
+                run_calls_until_readable(self._pipe.fileno())
                 request = self._pipe.recv_bytes()
                 started = time.perf_counter()
                 result = None

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from zoray._core.lookup.versions import versioned
 from zoray._core.user_code.calls import accepted, awaited, call_all
 from zoray._core.user_code.generators import seed_argument, seed_generators
-from zoray._core.user_code.host import LIMITS_ADVICE, Host, Outcome, Request, Worker, ask
+from zoray._core.user_code.host import LIMITS_ADVICE, Host, OpenRequests, Outcome, Request, Worker
 from zoray._core.user_code.toolbox import Toolbox, pickled_attributes
 from zoray._core.user_code.values import dumps
 from zoray._core.user_code.variables import Variables, forget_own_modules
@@ -52,7 +52,8 @@ class ToolProcesses(Host):
 
     def __init__(self, toolbox: Toolbox, seconds: float, rules: int | None = None) -> None:
         self._workers: dict[int, Worker] = {}
-        self._seconds = seconds
+        self._open = OpenRequests(seconds)
+        self._last_output = ""
         super().__init__(partial(_service, toolbox, rules), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
 
     def __call__(self, requests: Mapping[int, Request]) -> dict[int, Outcome]:
@@ -61,12 +62,33 @@ class ToolProcesses(Host):
         Raises:
             RunError: The tools have to be loaded again, and their source has changed.
         """
+        while self._open:  # those of a batch that was given up, as for a lack of memory
+            self.collect(wait=True)
         self._provide_workers([row for row, (method, _) in requests.items() if method == "reset"])
-        replies = ask({self._workers[row]: request for row, request in requests.items()}, self._seconds)
-        output = self._quoted_output() if any(reply.is_lost for reply in replies.values()) else ""
+        for row, request in requests.items():
+            self.send(row, request)
+        outcomes: dict[int, Outcome] = {}
+        while self._open:
+            outcomes |= self.collect(wait=True)
+        return {row: outcomes[row] for row in requests}
+
+    def send(self, row: int, request: Request) -> None:
+        """Give a request to the idle worker of a row that has been reset, and do not wait for it."""
+        if not self._open:
+            self._last_output = ""
+        self._open.send(self._workers[row], request)
+
+    def collect(self, wait: bool) -> dict[int, Outcome]:
+        """Return the outcomes of the requests that have ended, as `OpenRequests.collect` does."""
+        if not (replies := self._open.collect(wait)):
+            return {}
+        if any(reply.is_lost for reply in replies.values()):
+            # The workers share their output, so this one's may have been quoted for one that was lost just before.
+            self._last_output = self._quoted_output() or self._last_output
+        outcomes = {row: replies[worker] for row, worker in self._workers.items() if worker in replies}
         return {
-            row: reply._replace(failure=f"it {reply.failure}{output}") if reply.is_lost else reply
-            for row, reply in zip(requests, replies.values(), strict=True)
+            row: outcome._replace(failure=f"it {outcome.failure}{self._last_output}") if outcome.is_lost else outcome
+            for row, outcome in outcomes.items()
         }
 
     def _provide_workers(self, rows: list[int]) -> None:
