@@ -17,7 +17,7 @@ def noted(folder, name):
 
 
 class Noting:
-    """Replies to `again`, hangs at `hang`, and replies to `late` once the file `go` is there."""
+    """Replies to `again`, and to `late` once `go` is noted. It takes over 3 s for `slow`, and hangs at `hang`."""
 
     def reset(self, folder):
         self.folder = folder
@@ -29,7 +29,7 @@ class Noting:
         if text == "hang":
             threading.Event().wait()
         if text == "slow":
-            time.sleep(1.2)
+            time.sleep(3.1)
             note(self.folder, "slept")
         while text == "late" and not noted(self.folder, "go"):
             time.sleep(0.01)

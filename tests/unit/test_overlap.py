@@ -126,7 +126,7 @@ def test_vllm_gets_a_whole_pass_at_once_and_tools_do_not_wait_for_its_last_row(t
 @pytest.fixture(scope="module")
 def noting(tmp_path_factory):
     folder = tmp_path_factory.mktemp("noting")
-    return folder, task_of(folder, [{"prompt": "Go.", "folder": str(folder)}], environment=NOTING, tool_timeout=1)
+    return folder, task_of(folder, [{"prompt": "Go.", "folder": str(folder)}], environment=NOTING)
 
 
 def test_the_next_turns_begin_together_in_their_order_whichever_reply_comes_first(noting):
@@ -147,20 +147,19 @@ def test_the_next_turns_begin_together_in_their_order_whichever_reply_comes_firs
     assert play(task, engine, 4)[1] == [3, 3, 3, 2] and rounds == [[0, 1, 2, 3], [0, 1, 2]]
 
 
-def test_a_timeout_counts_from_an_episodes_own_call_however_long_the_others_sample(noting):
-    folder, task = noting
-    forget_calls(folder)
+def test_a_timeout_counts_from_an_episodes_own_call_however_long_the_others_sample(tmp_path):
+    task = task_of(tmp_path, [{"prompt": "Go.", "folder": str(tmp_path)}], environment=NOTING, tool_timeout=3)
 
     def engine(contexts):
         yield {0: "done", 1: "slow", 2: "hang"}
-        list(until(lambda: noted(folder, "slept")))  # nothing is collected meanwhile
+        list(until(lambda: noted(tmp_path, "slept")))  # nothing is collected meanwhile
         yield {}
-        pids = [int(path.name.split("-")[1]) for path in folder.glob("step-*")]
+        pids = [int(path.name.split("-")[1]) for path in tmp_path.glob("step-*")]
         yield from until(lambda: sum(map(is_running, pids)) == 1)
         yield {3: "done"}
 
     episodes, rewards = play(task, engine, 4)
-    assert rewards[::3] == [2, 2] and all("longer than 1 s" in episode.failure for episode in episodes[1:3])
+    assert rewards[::3] == [2, 2] and all("longer than 3 s" in episode.failure for episode in episodes[1:3])
 
 
 def test_the_replies_of_a_batch_that_was_given_up_reach_no_other(noting):
