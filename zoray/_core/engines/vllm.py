@@ -124,9 +124,8 @@ class VllmBesideTorch(_WithServer):
         server = self._server
         with server.loaded([save_adapter(model, server.folder / "0")]) as names:
 
-            def generate(contexts: Mapping[int, Context]) -> dict[int, Completion]:
-                rows = [(0, *context) for context in contexts.values()]
-                turns = server.completions(names, rows, generator, model, temperature=temperature, logprobs=0)
-                return dict(zip(contexts, turns, strict=True))
+            def generate(contexts: Mapping[int, Context]) -> Iterator[dict[int, Completion]]:
+                rows = {row: (0, *context) for row, context in contexts.items()}
+                return server.completions(names, rows, generator, model, temperature=temperature, logprobs=0)
 
             yield generate

@@ -6,7 +6,7 @@ Only to find the bases of subspace adapters does it load the weights itself, bef
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -29,7 +29,7 @@ from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
 from zoray._core.models.generator import Completion
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights
-from zoray._core.rollouts.episodes import Context, Episode
+from zoray._core.rollouts.episodes import Context, Episode, OnEnd
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.trainables.adapter_files import save_adapter
 from zoray.errors import ModelError, reason
@@ -56,7 +56,10 @@ class VllmProber:
         all_rows = join_batches(batches)
         sizes = [count_rows(batch) for batch in batches]
         folders = [self._write_adapter(number, point, epsilon) for number, point in enumerate(points)]
-        losses = self._objective.losses_of(self._play(folders, sizes, all_rows))
+        scoring = self._objective.scoring
+        losses = self._objective.losses_of(
+            self._play(folders, sizes, all_rows, None if scoring.compares else scoring.early())
+        )
         costs = map(self._objective.minimized, losses.split(sizes), split_batch(all_rows, sizes))
         return mean_losses(self._objective.compared(list(costs), batches))
 
@@ -72,17 +75,18 @@ class VllmProber:
         losses: RowLosses = objective.scoring.held_out(play, objective.generator.temperature, torch.device("cpu"))
         return losses
 
-    def _play(self, folders: Sequence[Path], sizes: Sequence[int], batch: Batch) -> list[Episode]:
+    def _play(
+        self, folders: Sequence[Path], sizes: Sequence[int], batch: Batch, on_end: OnEnd | None = None
+    ) -> list[Episode]:
         """Play the rows at the run's temperature. `sizes` has the number of rows of the adapter in each folder."""
         adapters = [number for number, size in enumerate(sizes) for _ in range(size)]
 
-        def turns(contexts: Mapping[int, Context]) -> dict[int, Completion]:
-            rows = [(adapters[row], *context) for row, context in contexts.items()]
+        def turns(contexts: Mapping[int, Context]) -> Iterator[dict[int, Completion]]:
+            rows = {row: (adapters[row], *context) for row, context in contexts.items()}
             with self._server.loaded(folders) as names:
-                completions = self._server.completions(names, rows, self._objective.generator, self._model)
-            return dict(zip(contexts, completions, strict=True))
+                yield from self._server.completions(names, rows, self._objective.generator, self._model)
 
-        episodes: list[Episode] = self._objective.player.play(batch, nullcontext(turns))
+        episodes: list[Episode] = self._objective.player.play(batch, nullcontext(turns), on_end=on_end)
         return episodes
 
     def _write_zeros(self) -> Path:

@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from http.client import HTTPResponse
 from itertools import count
@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
 _START_SECONDS = 900.0
 _REQUEST_SECONDS = 3600.0
+
+_YIELD_SECONDS = 0.05
+"""Time after which the caller gets to look after its tools, although no reply has come."""
 
 _LOGGED_ERROR = re.compile(r"^(?!.* WARNING ).*?(\w*([Ee]rror|Exception): .+(\n +.*)?)", re.MULTILINE)
 """`SomeError: message` in a line that is no warning, and the next line if it is indented."""
@@ -108,16 +111,20 @@ class VllmServer:
             self._wait_until_ready()
 
     def completions(
-        self, names: Sequence[str], rows: Sequence[Row], generator: Generator, model: Any, **options: Any
-    ) -> list[Completion]:
-        """Generate with `loaded` adapters. The generator decodes, since vLLM's text can differ by a leading space."""
+        self, names: Sequence[str], rows: Mapping[int, Row], generator: Generator, model: Any, **options: Any
+    ) -> Iterator[dict[int, Completion]]:
+        """Generate with `loaded` adapters, and yield the rows' completions as `Turns` do.
+
+        The generator decodes, since vLLM's text can differ by a leading space.
+        """
         end_tokens = generator.end_tokens_of(model)
-        replies = self._replies(names, rows, {"stop_token_ids": end_tokens, "return_token_ids": True, **options})
-        choices = [reply["choices"][0] for reply in replies]
-        return [
-            generator.completion(choice["token_ids"], (choice["logprobs"] or {}).get("token_logprobs", []), end_tokens)
-            for choice in choices
-        ]
+
+        def completion(choice: Any) -> Completion:
+            logprobs = (choice["logprobs"] or {}).get("token_logprobs", [])
+            return generator.completion(choice["token_ids"], logprobs, end_tokens)
+
+        for replies in self._replies(names, rows, {"stop_token_ids": end_tokens, "return_token_ids": True, **options}):
+            yield {row: completion(reply["choices"][0]) for row, reply in replies.items()}
 
     @contextmanager
     def loaded(self, adapters: Sequence[Path]) -> Iterator[list[str]]:
@@ -131,8 +138,10 @@ class VllmServer:
             finally:
                 list(pool.map(self.unload, names))
 
-    def _replies(self, names: Sequence[str], rows: Sequence[Row], options: Mapping[str, Any]) -> list[Any]:
-        """Return vLLM's reply for each row. The options win over `sampling`."""
+    def _replies(
+        self, names: Sequence[str], rows: Mapping[int, Row], options: Mapping[str, Any]
+    ) -> Iterator[dict[int, Any]]:
+        """Send all rows at once, and yield vLLM's replies as they come. The options win over `sampling`."""
 
         def generate(row: Row) -> Any:
             adapter, prompt, seed = row
@@ -140,7 +149,10 @@ class VllmServer:
             return json.loads(self._call("/v1/completions", body))
 
         with ThreadPoolExecutor(len(rows)) as pool:
-            return list(pool.map(generate, rows))
+            waiting = {pool.submit(generate, row): number for number, row in rows.items()}
+            while waiting:
+                done, _ = wait(waiting, _YIELD_SECONDS, FIRST_COMPLETED)
+                yield {waiting.pop(request): request.result() for request in done}
 
     def load(self, adapter: Path, name: str) -> None:
         """Load the adapter of a folder under a name that no other has had."""

@@ -63,10 +63,19 @@ class Prober:
         if prepare is not None:
             self.before_passes = None
             prepare(len(points))
+        return mean_losses(self.objective.compared(self._costs(points, batches, epsilon), batches))
+
+    def _costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
+        """Generation that runs out of memory halves its directions first: a token costs little less for few rows."""
         costs = if_it_fits(batches, lambda: self._whole_costs(points, batches, epsilon))
-        if costs is None:
-            costs = self._split_costs(points, batches, epsilon)
-        return mean_losses(self.objective.compared(costs, batches))
+        if costs is not None:
+            return costs
+        half = 2 * (len(points) // 4)
+        if not (half and self.objective.generates) or getattr(batches[0], "max_tokens", None):
+            return self._split_costs(points, batches, epsilon)
+        self.model.slots.free()
+        first = self._costs(points[:half], batches[:half], epsilon)
+        return first + self._costs(points[half:], batches[half:], epsilon)
 
     def _split_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
         """Give each point forwards of its own. Those of one batch split it alike: slopes are their differences."""

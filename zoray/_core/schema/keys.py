@@ -250,7 +250,8 @@ class TopLevelKeys(Section):
     directions_per_pass: int = key(
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs.",
+        "fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or "
+        "more.",
         fixed=True,
         ge=1,
     )
@@ -265,7 +266,8 @@ class TopLevelKeys(Section):
     per_pass_batch_size: int = key(
         None,
         "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards, 2.",
+        "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards 2, and "
+        "[on GPUs](gpus.md#sampling) a replica's share of a step.",
         fixed=True,
         ge=1,
     )

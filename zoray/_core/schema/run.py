@@ -29,6 +29,7 @@ from zoray._core.schema.batch_schedule import (
 )
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
+from zoray._core.schema.pass_size import sampling_pass
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
@@ -421,3 +422,10 @@ class RunConfig(TopLevelKeys):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")
         return self
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _samples_in_large_passes(cls, value: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        config = validate(value)
+        larger = sampling_pass(config) if isinstance(value, dict) else {}
+        return validate(value | larger) if any(value.get(key) is None for key in larger) else config
