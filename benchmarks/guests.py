@@ -1,6 +1,7 @@
 """What guests cost, and what they survive. Each machine is in namespaces of its own, and reaches only SeaweedFS.
 
     python -m benchmarks.guests step    # a lead and two guests beside one Ray; then the lead is killed
+    python -m benchmarks.guests delay   # a lead and two guests in steps of 2 s, with `delay: 1` and without
     python -m benchmarks.guests many    # 2 and 32 simulated guests
     python -m benchmarks.guests soak    # half an hour of killed, frozen and cut-off machines
 
@@ -51,6 +52,7 @@ RUNS = f"s3://{seaweed.BUCKET}/guests"
 PASS_SECONDS = 5.0
 MEASURED_STEPS = 10
 WARM_STEPS = 5
+SHORT_PASS_SECONDS = 2.0
 
 SLEEPING_LOSS = """
 import os
@@ -100,13 +102,13 @@ class World(ExitStack):
         """Return the table of steps."""
         return list(RunFolder(self.address).rows("steps"))
 
-    def steady_steps(self, replicas: int) -> list[dict[str, Any]]:
+    def steady_steps(self, replicas: int, steps: int = MEASURED_STEPS) -> list[dict[str, Any]]:
         """Wait until all replicas have worked for some steps, and return the rows of the following ones."""
         while True:
             time.sleep(2.0)
             rows = [row for row in self.rows() if row["replicas"] == replicas]
-            if len(rows) > WARM_STEPS + MEASURED_STEPS:
-                return rows[WARM_STEPS : WARM_STEPS + MEASURED_STEPS + 1]
+            if len(rows) > WARM_STEPS + steps:
+                return rows[WARM_STEPS : WARM_STEPS + steps + 1]
 
     def commits(self) -> list[bytes]:
         """Return the hash of each commit."""
@@ -140,7 +142,7 @@ def ratio_row(figure: str, times: list[float], baseline: list[float], target: fl
     return Row(figure, f"{ratio:.3f}; {' / '.join(shown)}", f"≤ {target}", ratio <= target)
 
 
-def step(store: int, work: Path, minutes: float) -> list[Row]:
+def step(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
     """Compare a lead and two guests with three replicas in one Ray. Then kill the lead's machine."""
     with World(store, work, "one-ray", passes=3) as world:
         world.lead("replicas=3")
@@ -171,6 +173,37 @@ def step(store: int, work: Path, minutes: float) -> list[Row]:
             f"{pause:.0f} s; {again}",
             "≤ 45 s; 0",
             pause <= 45 and not again,
+        ),
+    ]
+
+
+def short_steps(store: int, work: Path, delay: int, steps: int) -> tuple[float, str, float]:
+    """Return the time of a step over that of its passes, both times as a text, and a guest's requests for a step."""
+    with World(store, work, f"delay-{delay}", passes=3, pass_seconds=SHORT_PASS_SECONDS) as world:
+        world.lead(f"delay={delay}")
+        guests = [world.guest("desk"), world.guest("cloud")]
+        asked: list[float] = []
+        guests[0].proxy.rule = lambda request: asked.append(time.time()) or delayed(request)
+        rows = world.steady_steps(3, steps)
+    step_seconds = statistics.mean(step_times(rows))
+    pass_seconds = statistics.mean(row["probe_seconds"] for row in rows[1:])  # of a replica, as in the goodput
+    requests = sum(rows[0]["time"] <= at < rows[-1]["time"] for at in asked) / steps
+    return step_seconds / pass_seconds, f"{step_seconds:.2f} s / {pass_seconds:.2f} s", requests
+
+
+def delay(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
+    """Compare the steps of a lead and two guests with their passes, of which each has one."""
+    ratio, times, requests = short_steps(store, work, 1, options.steps)
+    plain_ratio, plain_times, plain_requests = short_steps(store, work, 0, options.steps)
+    figure = "steps of 2 s: time of a step with a lead, two guests and `delay: 1` / its passes"
+    return [
+        Row(figure, f"{ratio:.3f}; {times}", "≤ 1.05", ratio <= 1.05),
+        Row("steps of 2 s: the same without a delay", f"{plain_ratio:.3f}; {plain_times}", "", None),
+        Row(
+            "steps of 2 s: requests of a guest for a step, with `delay: 1`; without",
+            f"{requests:.1f}; {plain_requests:.1f}",
+            "",
+            None,
         ),
     ]
 
@@ -231,7 +264,7 @@ def simulate(address: str, count: int) -> None:
     threading.Event().wait()
 
 
-def many(store: int, work: Path, minutes: float) -> list[Row]:
+def many(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
     """Compare the lead's steps with 32 guests and with 2, each with one pass."""
     times = {}
     for count in (2, 32):
@@ -308,8 +341,9 @@ class Storm:
                     self.machines[name] = self._starts[name]()
 
 
-def soak(store: int, work: Path, minutes: float) -> list[Row]:
+def soak(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
     """Run under faults, and compare the ledger with that of one replica alone."""
+    minutes = options.minutes
     with World(store, work, "soak", passes=3, pass_seconds=2.0) as world:
         storm = Storm(world)
         storm.machines["first"].wait_for("joins with the weights", 3)
@@ -347,16 +381,17 @@ def soak(store: int, work: Path, minutes: float) -> list[Row]:
 
 def main() -> None:
     """Measure the parts that are named, and write their rows of RESULTS.md."""
-    parts = {"step": step, "many": many, "soak": soak}
+    parts = {"step": step, "delay": delay, "many": many, "soak": soak}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=list(parts))
     parser.add_argument("--minutes", type=float, default=30.0, help="length of the soak")
+    parser.add_argument("--steps", type=int, default=40, help="steps that `delay` measures of each run")
     options = parser.parse_args()
     with seaweed.server() as port, tempfile.TemporaryDirectory() as work:
         os.environ.update(seaweed.environment(port), ZORAY_CACHE=f"{work}/cache")
-        rows = [row for name in options.parts for row in parts[name](port, Path(work), options.minutes)]
+        rows = [row for name in options.parts for row in parts[name](port, Path(work), options)]
     title = "Guests"
-    write_section("guests", title, "python -m benchmarks.guests step many soak", rows, add=True, options=False)
+    write_section("guests", title, "python -m benchmarks.guests step delay many soak", rows, add=True, options=False)
 
 
 if __name__ == "__main__":

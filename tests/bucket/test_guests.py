@@ -1,5 +1,6 @@
 """Guests on machines that reach only the store, with the commands as a user types them."""
 
+import asyncio
 import re
 import signal
 import subprocess
@@ -18,6 +19,7 @@ from tests.bucket import seaweed
 from tests.bucket.machine import Machine, is_allowed
 from tests.commands import ZORAY
 from tests.unit.run_builder import write_config
+from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter
 from zoray._core.ledger.commits import make_commit
 from zoray._core.run.folder import RunFolder
 from zoray._core.store import bucket_lock, lock, mail
@@ -98,6 +100,38 @@ def test_the_policy_of_the_manual_lets_a_guest_read_only_the_run_and_its_uploads
             for folder in (f"s3://{seaweed.BUCKET}/other", runs, f"{runs}/second"):
                 with pytest.raises(StorageError, match="denied"):
                     RunFolder(folder).store.names()
+    finally:
+        s3fs.S3FileSystem.clear_instance_cache()
+        lead.objects.remove(list(lead.objects.sizes()))
+
+
+@pytest.mark.parametrize(
+    ("weights", "shards", "passes"),
+    [
+        pytest.param(64 * LLAMA_8B, 1, 1, id="8B at r=64"),
+        pytest.param(16 * LLAMA_70B, 8, 8, marks=pytest.mark.release, id="70B at r=16"),
+        pytest.param(64 * LLAMA_70B, 1, 1, marks=pytest.mark.release, id="one pass of 70B at r=64"),
+    ],
+)
+def test_with_the_policy_of_the_manual_a_guest_carries_large_adapters(proxy, monkeypatch, weights, shards, passes):
+    lead = RunFolder(seaweed.GUESTS_RUN).store
+    connect = mail.connect
+    try:
+        with lead.create_ledger({}) as ledger:
+            own = connect(lead.address)
+            with monkeypatch.context() as patch:
+                for name, value in seaweed.environment(proxy.server_port, "desk").items():
+                    patch.setenv(name, value)
+                s3fs.S3FileSystem.clear_instance_cache()
+                guest = RunFolder(seaweed.GUESTS_RUN).store
+                boxes = guest.mailboxes()
+                boxes.outboxes()  # makes its connection
+            monkeypatch.setattr(guest, "mailboxes", lambda: boxes)
+            monkeypatch.setattr(mail, "connect", lambda address: own)
+            asyncio.run(carry_large_adapter(Visit(lead, weights, shards, guest_store=guest), ledger, passes))
+        assert sum(line.startswith("PUT") and "/replies/" in line for line in proxy.requests) == passes
+        with pytest.raises(MailDenied):
+            boxes.write("orders/current", b"")
     finally:
         s3fs.S3FileSystem.clear_instance_cache()
         lead.objects.remove(list(lead.objects.sizes()))

@@ -95,10 +95,9 @@ def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool,
     assert 'zoray_guest_passes_total{guest="desk"' in metrics and 'zoray_guest_passes_total{guest="cloud"' in metrics
 
 
-def test_a_malformed_huge_or_stale_message_removes_its_sender(inputs, launch, undisturbed, monkeypatch):
-    monkeypatch.setattr(mail, "MAX_SIZE", 5 << 20)
+def test_a_malformed_huge_or_stale_message_removes_its_sender(inputs, launch, undisturbed):
     valid = records.write_reply(mail.Outbox(5, {"r0": 1}))
-    huge = records.write_reply(mail.Outbox(6, {"r0": 1}, (mail.Answer(1, (bytes(5 << 20),)),)))
+    huge = records.write_reply(mail.Outbox(6, {"r0": 1}, (mail.Answer(1, (bytes(mail.MAX_OUTBOX),)),)))
     messages = {"malformed": valid[:-3], "huge": huge, "stale": valid.replace(b":5", b":4")}
 
     async def attack(coordinator):
@@ -134,8 +133,8 @@ def test_no_number_in_a_guests_replies_ends_the_lead(inputs, launch, pool, monke
         figures = {"noise": rng.choice([*odd, math.inf, math.nan]), "loss": rng.choice(odd), "epsilon": rng.choice(odd)}
         return encode_reply(replace(outcome, payload=replace(outcome.payload, statistics=statistics, **figures)))
 
-    async def with_odd_report(replicas, order):
-        answer = await carry_out(replicas, order)
+    async def with_odd_report(replicas, *arguments):
+        answer = await carry_out(replicas, *arguments)
         if answer is None or not answer.reports:
             return answer
         completions = records.CompletionReport(

@@ -14,7 +14,7 @@ import yaml
 from typer.testing import CliRunner
 
 from launch._internal.runtime import cluster
-from launch._internal.runtime.preflight import check_inputs, check_joining, check_machine
+from launch._internal.runtime.preflight import check_inputs, check_machine
 from launch._internal.runtime.traffic import LEAST_STORE
 from launch._internal.runtime.volume import SUPPLIED_VOLUME, Storage
 from launch.cli import app
@@ -23,7 +23,7 @@ from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.load import load_model
 from zoray._core.loading.memory_plan import commit_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ModelError, RunError
+from zoray.errors import ConfigError, ModelError
 
 pytestmark = pytest.mark.slow
 
@@ -165,14 +165,6 @@ def test_all_object_stores_and_the_head_follow_the_bytes_of_a_step(write: Write,
     assert cluster.local_store_bytes(load(write(LLAMA))) == LEAST_STORE
 
 
-def test_a_guest_that_could_not_send_its_passes_is_told_before_it_loads(write: Write) -> None:
-    assert check_joining(load(write(LLAMA, **RANK)))
-    path = write(LLAMA, **RANK, memory={"kind": "zero3", "shards": 4}, batch_size=4, per_pass_batch_size=1)
-    with pytest.raises(RunError, match="32 MiB"):
-        check_joining(load(path))
-    assert "32 MiB" in zoray("plan", path, "--host-memory=64GiB").stdout
-
-
 def test_a_run_that_would_fill_its_volume_is_told_to_compact(write: Write, monkeypatch: Any, caplog: Any) -> None:
     claim = yaml.safe_load((Path(__file__).parents[2] / "k8s/base/cluster/storage.yaml").read_text())
     assert claim["spec"]["resources"]["requests"]["storage"] == f"{SUPPLIED_VOLUME >> 30}Gi"
@@ -193,7 +185,7 @@ def test_remote_code_runs_only_where_it_is_asked_to_size_a_run(write: Write, tmp
     path = write(settings, **RANK, trust_remote_code=True, metrics_port=0)
     mark = tmp_path / "has-run"
     (tmp_path / "model" / "marks.py").write_text(f"open({str(mark)!r}, 'w').close()\nraise OSError('needs a GPU')\n")
-    for check in (check_machine, check_inputs, check_joining, cluster.local_store_bytes):
+    for check in (check_machine, check_inputs, cluster.local_store_bytes):
         check(load(path))
     assert "remote code" in zoray("render", path, "--memory=1Gi").stderr and not mark.exists()
     assert "needs a GPU" in zoray("render", path).stderr

@@ -75,9 +75,11 @@ class Bomb:
         records.write_reply(Outbox(1, {"r0": 1024, "r1": 1})),
         records.write_reply(Outbox(1, {"../r0": 1})),
         records.write_reply(Outbox(1, {}, farewell="x" * (5 << 20))),
+        records.write_reply(Outbox(1, {}, (Answer(1, (b"",), stored={1: 10}),))),
+        records.write_reply(Outbox(1, {}, (Answer(1, (b"",), stored={"../../config.yaml": 10}),))),
         b"R" + struct.pack("<I", 10**5) + b"[" * 10**5,
     ],
-    ids=["pickle", "empty", "processes", "name", "long text", "deep"],
+    ids=["pickle", "empty", "processes", "name", "long text", "no place", "path", "deep"],
 )
 def test_these_are_no_outboxes(data):
     with pytest.raises(records.MalformedRecord):

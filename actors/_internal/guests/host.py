@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+import struct
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from actors._internal.cluster.tasks import wait_at_most
 from actors._internal.guests.replicas import OwnReplicas, Terms
+from actors._internal.guests.uploads import Replies, Uploads
 from actors._internal.reporting.status import RunStatus
+from zoray._core.protocol.messages import Kind
+from zoray._core.protocol.wire import decode_request
 from zoray._core.store.base import RunStore, StorageError
 from zoray._core.store.mail import ORDERS, MailDenied, MailError
 from zoray._core.transport import mail, records
@@ -72,14 +78,19 @@ class Host:
         self._changed = asyncio.Event()
         self._woken = asyncio.Event()
         self._replicas = OwnReplicas(store, terms, transport, say, self._changed.set)
+        self._uploads = Uploads(self._mailboxes, self._key, say)
+        self._has_delay = bool(terms.config.delay)
         self._after_work = Polls(self._mailboxes.least_interval, _POLL_GROWTH)
         self._waiting: Polls | None = None  # from an answer to the next order
         self._work_seconds = 0.0
+        self._answered: dict[str, float] = {}  # time of each replica's last answer
         self._token = ""
         self._status = b""
         self._asked: set[int] = set()
         self._begun: dict[int, None] = {}
         self._running: dict[asyncio.Task[None], Order] = {}
+        self._replies: dict[int, Replies] = {}  # to the orders that run
+        self._parcels: dict[str, asyncio.Task[bytes]] = {}
         self._answers: dict[int, Answer] = {}
         self._sequence = 0
         self._written_size = 0
@@ -129,6 +140,7 @@ class Host:
         finally:
             for task in (*tasks, *self._running):
                 task.cancel()
+            self._uploads.close()
             await asyncio.gather(*tasks, *self._running, return_exceptions=True)
         if isinstance(error, TurnedAway):  # the lead no longer follows this outbox
             await asyncio.to_thread(self.remove_outbox)
@@ -136,7 +148,8 @@ class Host:
             raise error
 
     def remove_outbox(self) -> None:
-        """Delete the outbox after `run`, if no lead will."""
+        """Delete the outbox and the stored replies after `run`, if no lead will."""
+        self._uploads.remove_all()
         with suppress(MailError):
             self._mailboxes.remove([mail.outbox_of(self._key)])
 
@@ -167,9 +180,8 @@ class Host:
                 self._waiting.missed(polled)
 
     def _next_poll(self, polled: float) -> float:
-        """Return the time of the next poll. Orders come only for replicas that are idle."""
-        busy = {order.replica for order in self._running.values()}
-        if busy and busy >= self._replicas.offer.keys():
+        """Return the time of the next poll."""
+        if self._running and not self._expects_orders():
             return polled + mail.HEARTBEAT
         least, most = _LONGEST_POLL
         longest = max(least, min(most, self._work_seconds / _IDLE_POLLS))
@@ -178,6 +190,13 @@ class Host:
             due = min(self._waiting.next_poll(longest, early), polled + mail.HEARTBEAT)
             return max(due, polled + self._mailboxes.least_interval)
         return polled + longest
+
+    def _expects_orders(self) -> bool:
+        """Return whether a replica is idle, or in a run with a delay lacks the work that follows its present one."""
+        orders = Counter(
+            order.replica for order in self._running.values() if not (self._has_delay and _is_digest(order))
+        )
+        return any(orders[replica] < (2 if self._has_delay else 1) for replica in self._replicas.offer)
 
     def _take(self, orders: mail.Orders) -> bool:
         """Follow the lead's message. Return whether it has a new order."""
@@ -218,28 +237,27 @@ class Host:
         for number in self._answers.keys() - self._asked:
             del self._answers[number]
             self._begun.pop(number, None)
-        small = _SMALL if is_polled else mail.MAX_SIZE
+        small = _SMALL if is_polled else mail.MAX_OUTBOX
         if self._written_size > small + sum(answer.size for answer in self._answers.values()):
             self._changed.set()
 
     async def _carry_out(self, order: Order) -> None:
-        began = time.monotonic()
+        received = time.monotonic()
         try:
             if order.parcel:
-                order = replace(order, requests=(await self._read_parcel(order.parcel),))
-            answer = await self._replicas.carry_out(order)
+                order = replace(order, requests=(await self._share_parcel(order.parcel),))
+            answer = await self._answer(order)
         finally:
             task = asyncio.current_task()
             assert task is not None
             del self._running[task]
         if answer is None:
-            return
-        try:
-            mail.check_answer_size(answer.size)
-        except RunError as error:
-            self._fail(error)
+            self._begun.pop(order.number, None)
+            self._woken.set()
             return
         self._answers[order.number] = answer
+        began = max(received, self._answered.get(order.replica, received))
+        self._answered[order.replica] = time.monotonic()
         if _is_work(order):
             self._work_seconds = max(time.monotonic() - began, 0.7 * self._work_seconds)
             self._waiting = self._after_work
@@ -249,10 +267,40 @@ class Host:
         self._changed.set()
         self._woken.set()
 
+    async def _answer(self, order: Order) -> Answer | None:
+        """Run an order, and store its large replies. The replica is free for its next order meanwhile."""
+
+        def is_asked() -> bool:
+            return order.number in self._asked
+
+        def is_wanted() -> bool:
+            is_cut_off = time.monotonic() - self._failing_since > _FAREWELL_TIMEOUT
+            return is_asked() and not (self._replicas.is_leaving and is_cut_off)
+
+        replies = Replies(partial(self._uploads.store, order.number, is_wanted=is_wanted), self._held_bytes)
+        self._replies[order.number] = replies
+        try:
+            answer = await self._replicas.carry_out(order, replies, is_asked)
+            return answer if answer is None or answer.error else await replies.added_to(answer)
+        finally:
+            replies.cancel()
+            del self._replies[order.number]
+
+    def _held_bytes(self) -> int:
+        in_outbox = sum(answer.size for answer in self._answers.values())
+        return in_outbox + sum(replies.size for replies in self._replies.values())
+
+    async def _share_parcel(self, name: str) -> bytes:
+        """Return a large request. Replicas that join together get the same one, which is read once."""
+        if name not in self._parcels:
+            self._parcels[name] = asyncio.create_task(self._read_parcel(name))
+            self._parcels[name].add_done_callback(lambda _: self._parcels.pop(name))
+        return await self._parcels[name]
+
     async def _read_parcel(self, name: str) -> bytes:
         while True:
             try:
-                return await asyncio.to_thread(self._mailboxes.read, f"{ORDERS}/{name}", mail.MAX_SIZE) or b"R"
+                return await asyncio.to_thread(self._mailboxes.read, f"{ORDERS}/{name}", mail.MAX_PARCEL) or b"R"
             except MailError as error:
                 self._note_outage(error)
                 await asyncio.sleep(1.0)
@@ -286,11 +334,11 @@ class Host:
         answers: list[Answer] = []
         size = 0
         for answer in self._answers.values():  # the rest follows when the lead has these
-            if size + answer.size <= 0.9 * mail.MAX_SIZE:
+            if size + answer.size <= 0.9 * mail.MAX_OUTBOX:
                 answers.append(answer)
                 size += answer.size
         self._sequence += 1
-        self._written_size = size if len(answers) == len(self._answers) else 2 * mail.MAX_SIZE
+        self._written_size = size if len(answers) == len(self._answers) else 2 * mail.MAX_OUTBOX
         outbox = Outbox(self._sequence, self._replicas.offer, tuple(answers), farewell, self._replicas.progress)
         await asyncio.to_thread(self._mailboxes.write, mail.outbox_of(self._key), records.write_reply(outbox))
 
@@ -300,6 +348,12 @@ class Host:
         if time.monotonic() - self._failing_since >= _WARN_AFTER and not self._has_warned:
             self._has_warned = True
             self._say(f"warning: waiting for {self._store.address}: {error}")
+
+
+def _is_digest(order: Order) -> bool:
+    with suppress(ValueError, struct.error):  # carrying it out says what is wrong
+        return _is_work(order) and decode_request(order.requests[0])[0].kind is Kind.DIGEST
+    return False
 
 
 def _is_work(order: Order) -> bool:

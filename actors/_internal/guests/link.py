@@ -11,11 +11,11 @@ from typing import Protocol, cast
 
 from pydantic import TypeAdapter
 
-from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, read_header
-from zoray._core.ledger.header import Header
+from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, SLOPE_BLOCK, read_header
+from zoray._core.ledger.header import Header, recorded_ranks
 from zoray._core.ledger.log import encode_header
 from zoray._core.protocol.member import THROUGH_STORE
-from zoray._core.protocol.messages import Failed, Item, replica_guest
+from zoray._core.protocol.messages import Failed, Item, Kind, replica_guest
 from zoray._core.protocol.wire import decode_reply, decode_request
 from zoray._core.recipe import make_recipe
 from zoray._core.run.identity import check_header
@@ -25,7 +25,7 @@ from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Outcome
-from zoray._core.transport.mail import Answer, AskDtype, AwaitLoad, Order
+from zoray._core.transport.mail import MAX_INLINE, MAX_PARCEL, Answer, AskDtype, AwaitLoad, Order
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
 from zoray.errors import ResourceError, RunError, ZorayError, reason
 
@@ -36,6 +36,12 @@ _RECORDS_SIZE = 8 << 20
 _REPORT_SIZE = 1 << 20
 """Bytes of the records that answer a request, and of the reports in an answer. Parsing them takes time and memory."""
 
+_OWN_FORMAT_SIZE = 32 << 20
+"""Bytes that a pass may always have with a user's optimizer or estimator, whose commits may be far smaller."""
+
+_FAILURE_SIZE = 16 << 10
+"""Bytes of a failure, which is the longest reply to an item that is no pass."""
+
 _MOST = 2**53
 _UNTRUSTED = records.untrusted(most_entries=64)
 
@@ -43,8 +49,16 @@ _UNTRUSTED = records.untrusted(most_entries=64)
 class Mailbox(Protocol):
     """What a link needs of its guest's mailbox."""
 
-    async def exchange(self, order: Order) -> Answer:
-        """Send an order, whose number is still to be set. Raise `ConnectionError` if the guest is gone."""
+    async def exchange(self, order: Order, most_replies: int, most_bytes: int) -> Answer:
+        """Send an order, whose number is still to be set. A replica's answers return in the order of these calls.
+
+        Args:
+            most_replies, most_bytes: Number of replies beyond which none is fetched, and their size together.
+
+        Raises:
+            ConnectionError: The guest is gone.
+            MalformedRecord: Its stored replies are too many or too large, or are not as it says.
+        """
 
     def dismiss(self, replica: str, reason: str, fault: bool) -> None:
         """Tell the guest to replace a replica."""
@@ -73,6 +87,7 @@ class GuestLink(Link):
         self.may_found = replica_guest(name) in {term.guest, *guest_sites(config.sites)}
         self.own_name = own_name
         self._mailbox = mailbox
+        self._pass_bytes = 0
         self._reports: list[list[ProcessReport]] = []
 
     async def claim(self) -> None:
@@ -108,40 +123,34 @@ class GuestLink(Link):
 
     async def send(self, rank: int, request: bytes) -> bytes:
         """Have all processes run a record, and return the reply of one."""
-        return (await self._exchange(Order(0, self.own_name, (request,)), len(self.nodes))).replies[rank]
+        order = Order(0, self.own_name, (request,))
+        return (await self._exchange(order, len(self.nodes), _RECORDS_SIZE)).replies[rank]
 
     async def ask(self, request: Request[Result]) -> list[Result]:
+        if isinstance(request, records.Join):
+            self._pass_bytes = most_pass_bytes(self.config, request.header)
         if not isinstance(request, records.CatchUp):
             return await self._ask(request, len(self.nodes))
         order = _following(Order(0, self.own_name), request.commits)
-        await self._exchange(order, 0)
+        await self._exchange(order, 0, 0)
         return [cast(Result, order.step)]
 
     async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
-        """Send all items in one order. The guest may answer some of them first, or leave after those."""
+        """Send all items in one order. A guest that leaves answers only the first of them."""
         _, commits = decode_request(requests[0][1])
-        outcomes: list[Outcome] = []
-        received = 0
-        while len(outcomes) < len(requests):
-            rest = requests[len(outcomes) :]
-            order = Order(0, self.own_name, tuple(data[: len(data) - len(commits)] for _, data in rest))
-            try:
-                answer = await self._exchange(_following(order, commits))
-            except ConnectionError:
-                if outcomes:
-                    break
-                raise
-            try:
-                if not 0 < len(answer.replies) <= len(rest):
-                    raise MalformedRecord(f"{len(answer.replies)} replies do not answer {len(rest)} items.")
-                pairs = zip(rest, answer.replies, strict=False)
-                outcomes += [_printable(decode_reply(name, item, data)) for (item, _), data in pairs]
-                self._take_reports(answer.reports)
-            except RunError as error:
-                self.refuse(error)
-                raise
-            received += answer.size
-        return outcomes, received
+        order = Order(0, self.own_name, tuple(data[: len(data) - len(commits)] for _, data in requests))
+        most_bytes = sum(self._pass_bytes if item.kind is Kind.PASS else _FAILURE_SIZE for item, _ in requests)
+        answer = await self._answer(_following(order, commits), len(requests), most_bytes)
+        try:
+            if not 0 < len(answer.replies) <= len(requests):
+                raise MalformedRecord(f"{len(answer.replies)} replies do not answer {len(requests)} items.")
+            pairs = zip(requests, answer.replies, strict=False)
+            outcomes = [_printable(decode_reply(name, item, data)) for (item, _), data in pairs]
+            self._take_reports(answer.reports)
+        except RunError as error:
+            self.refuse(error)
+            raise
+        return outcomes, answer.size
 
     async def reports(self) -> list[list[ProcessReport]]:
         """Return the reports that have come along with answers. Asking for one would cost a round trip."""
@@ -150,22 +159,28 @@ class GuestLink(Link):
         return reports
 
     async def _ask(self, request: Request[Result], count: int) -> list[Result]:
-        answer = await self._exchange(Order(0, self.own_name, (records.write_request(request),)), count)
-        if answer.size > _RECORDS_SIZE and not isinstance(request, records.MakeTrainableFile):
+        most_bytes = MAX_PARCEL if isinstance(request, records.MakeTrainableFile) else _RECORDS_SIZE
+        answer = await self._exchange(Order(0, self.own_name, (records.write_request(request),)), count, most_bytes)
+        if answer.size > most_bytes:
             raise MalformedRecord(f"The answer has {answer.size:,} bytes.")
         return await asyncio.to_thread(
             lambda: [records.read_reply(request, data, _UNTRUSTED) for data in answer.replies]
         )
 
-    async def _exchange(self, order: Order, count: int | None = None) -> Answer:
-        answer = await self._mailbox.exchange(order)
-        if answer.error:
-            error = records.read_error(answer.error, _UNTRUSTED)
-            if isinstance(error, MalformedRecord):
-                self.refuse(error)
-            raise error
-        if count not in (None, len(answer.replies)):
+    async def _exchange(self, order: Order, count: int, most_bytes: int) -> Answer:
+        answer = await self._answer(order, count, most_bytes)
+        if len(answer.replies) != count:
             raise MalformedRecord(f"The answer has {len(answer.replies)} replies, and not {count}.")
+        return answer
+
+    async def _answer(self, order: Order, most_replies: int, most_bytes: int) -> Answer:
+        try:
+            answer = await self._mailbox.exchange(order, most_replies, most_bytes)
+            if answer.error:
+                raise records.read_error(answer.error, _UNTRUSTED)
+        except MalformedRecord as error:
+            self.refuse(error)
+            raise
         return answer
 
     def _take_reports(self, encoded: tuple[bytes, ...]) -> None:
@@ -177,6 +192,15 @@ class GuestLink(Link):
         known = [{kind: size for kind, size in report.memory.items() if kind in _MEMORY_KINDS} for report in reports]
         latest = [report._replace(memory=memory) for report, memory in zip(reports, known, strict=True)]
         self._reports = [*self._reports[-3:], latest]
+
+
+def most_pass_bytes(config: RunConfig, header: Header) -> int:
+    """Return a size that the reply to no pass of a run exceeds. It is about that of a commit."""
+    ranks = recorded_ranks(header) if "sketches" in header else ()
+    weights = sum(math.ceil(rows * cols / SLOPE_BLOCK) * SLOPE_BLOCK for rows, cols in ranks)
+    size = make_recipe(config).codec.commit_bytes(weights) + MAX_INLINE  # for its figures and statistics
+    has_own_format = ":" in config.optimizer or config.estimator not in ("spsa", "backprop")
+    return max(size, _OWN_FORMAT_SIZE) if has_own_format else size
 
 
 def check_guest(reply: HandshakeReply, config: RunConfig, recorded: Header | None, who: str) -> None:

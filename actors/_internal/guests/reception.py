@@ -6,28 +6,28 @@ Nothing here waits for a guest, and no guest's fault is the run's.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
 import secrets
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from actors._internal.cluster.fleet import Fleet
 from actors._internal.cluster.tasks import Tasks, wait_at_most
 from actors._internal.guests.link import GuestLink
+from actors._internal.guests.parcels import Parcels
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import RunStatus
 from zoray._core.protocol.membership import guest_machine
 from zoray._core.protocol.messages import replica_owner
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
-from zoray._core.store.mail import GUESTS, MAX_NAMES, MAX_SESSIONS, ORDERS, Mailboxes, MailError
+from zoray._core.store.mail import GUESTS, MAX_NAMES, MAX_SESSIONS, Mailboxes, MailError
 from zoray._core.transport import mail, records
 from zoray._core.transport.mail import Answer, GuestOrders, Order, Orders, Outbox, Polls
 
@@ -35,10 +35,6 @@ _T = TypeVar("_T")
 
 _THREADS = 48
 """Requests at a time. The store's client has 64 connections, and a commit must find a free one."""
-
-_USUAL_SIZE = 4 << 20
-_LARGE_READS = 8
-"""Number of outboxes above that size that are read at a time, which bounds the memory that guests can take."""
 
 _KEPT_REFUSALS = 100
 
@@ -58,12 +54,29 @@ _STRIKE_SECONDS = 3600.0
 _CLOSING_TIMEOUT = 5.0
 
 
-class _Pending(NamedTuple):
-    """An order without an answer."""
+@dataclass
+class _Pending:
+    """An order whose link does not have the answer yet.
+
+    Attributes:
+        most_replies, most_bytes: What may be fetched for it.
+        polls: When to look for the answer. None while the order waits behind another, and once it is answered.
+        fetching: What reads the answer's stored replies.
+        outcome: The whole answer, or why there is none.
+    """
 
     order: Order
+    most_replies: int
+    most_bytes: int
     answer: asyncio.Future[Answer]
-    polls: Polls
+    polls: Polls | None = None
+    fetching: asyncio.Task[None] | None = None
+    outcome: Answer | Exception | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the guest has yet to answer."""
+        return self.fetching is None and self.outcome is None
 
 
 class Reception:
@@ -74,16 +87,16 @@ class Reception:
         self.journal = journal
         self.mailboxes = mailboxes
         self.numbers = count(secrets.randbits(62))
-        self.large_reads = asyncio.Semaphore(_LARGE_READS)
+        self.parcels = Parcels(mailboxes, self.call)
         self._status = status
         self._guests: dict[str, _Guest] = {}
         self._refusals: dict[str, str] = {}
         self._last_read: dict[str, int] = {}  # of guests that are gone, whose outboxes may be left
-        self._parcels: dict[str, bytes | None] = {}  # None once it is stored
         self._changed = asyncio.Event()
         self._tasks = Tasks()
         self._threads = ThreadPoolExecutor(_THREADS, "mail")
         self._listing: asyncio.Task[None] | None = None
+        self._sweeping: asyncio.Task[None] | None = None
         self._has_written = False
 
     @property
@@ -106,7 +119,7 @@ class Reception:
                 async with asyncio.timeout(_CLOSING_TIMEOUT):
                     await asyncio.sleep(self.mailboxes.pause_before(mail.CURRENT))
                     await self.call(self.mailboxes.write, mail.CURRENT, self._message({}, is_last=True))
-                    await self.call(self.mailboxes.remove, [f"{ORDERS}/{name}" for name in self._parcels])
+                    await self.parcels.remove_all()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
@@ -116,12 +129,6 @@ class Reception:
     def announce(self) -> None:
         """Write the orders soon."""
         self._changed.set()
-
-    def parcel(self, request: bytes) -> str:
-        """Return the name under which a large request is stored before the next orders."""
-        name = hashlib.sha256(request).hexdigest()[:32]
-        self._parcels.setdefault(name, request)
-        return name
 
     async def look(self) -> None:
         """List the outboxes, or wait for the listing that is under way."""
@@ -141,7 +148,10 @@ class Reception:
         except MailError:
             self._note_outage()
             return
-        self._warn_of_hidden_outboxes(listed)
+        self._warn_of_hidden_outboxes(key for key in listed if not mail.stored_reply(key))
+        if (self._sweeping is None or self._sweeping.done()) and self.term.holds():
+            awaited = {(key, number) for key, guest in self._guests.items() for number in guest.awaited}
+            self._sweeping = self._run(self.parcels.sweep(listed, awaited))
         self._last_read = {key: sequence for key, sequence in self._last_read.items() if key in listed}
         self._follow([key for key in listed if mail.is_outbox(key) and key not in self._refusals])
         for key, guest in self._guests.items() if self.is_crowded else ():
@@ -199,10 +209,6 @@ class Reception:
             return
         told = {key: guest.orders() for key, guest in self._guests.items()}
         told |= {key: GuestOrders(refusal=reason) for key, reason in self._refusals.items()}
-        for name, content in tuple(self._parcels.items()):
-            if content is not None:
-                await self.call(self.mailboxes.write, f"{ORDERS}/{name}", content)
-                self._parcels[name] = None
         self._has_written = True
         await self.call(self.mailboxes.write, mail.CURRENT, self._message(told))
 
@@ -230,7 +236,6 @@ class _Guest:
         self._reception = reception
         self.name = key.partition("/")[0]
         self._is_known = False
-        self._is_large = False
         self._is_gone = False
         self._heard = time.monotonic()
         self._polled = -math.inf
@@ -242,30 +247,37 @@ class _Guest:
         self._progress: dict[str, tuple[int, str]] = {}
         self._progress_taken: dict[str, tuple[int, str]] = {}
         self._pending: dict[int, _Pending] = {}
-        self._polls = defaultdict[tuple[str, bytes], Polls](self._new_polls)
+        self._polls = defaultdict[tuple[str, bytes, bool], Polls](self._new_polls)
         self._woken = asyncio.Event()
 
-    def orders(self) -> GuestOrders:
-        return GuestOrders(tuple(pending.order for pending in self._pending.values()), dict(self._dismissed))
+    @property
+    def awaited(self) -> Iterable[int]:
+        """Return the numbers of the orders whose replies are still needed."""
+        return self._pending.keys()
 
-    async def exchange(self, order: Order) -> Answer:
+    def orders(self) -> GuestOrders:
+        orders = tuple(pending.order for pending in self._pending.values() if pending.is_open)
+        return GuestOrders(orders, dict(self._dismissed))
+
+    async def exchange(self, order: Order, most_replies: int, most_bytes: int) -> Answer:
+        reception = self._reception
+        if order.requests and len(order.requests[0]) > _PARCEL_SIZE:
+            parcel = await reception.parcels.store(order.requests[0], lambda: not self._is_gone)
+            order = replace(order, requests=(), parcel=parcel)
         if self._is_gone:
             raise ConnectionError
-        reception = self._reception
-        first = order.requests[0] if order.requests else b"R"
-        # Work of one kind takes as long as it did before. A record comes once.
-        polls = self._new_polls() if records.is_record(first) else self._polls[order.replica, first[:1]]
-        polls.begin(time.monotonic(), scale=max(1, len(order.requests)))
-        if len(first) > _PARCEL_SIZE:
-            order = replace(order, requests=(), parcel=reception.parcel(first))
         order = replace(order, number=next(reception.numbers))
-        pending = self._pending[order.number] = _Pending(order, asyncio.get_running_loop().create_future(), polls)
+        pending = _Pending(order, most_replies, most_bytes, asyncio.get_running_loop().create_future())
+        self._pending[order.number] = pending
+        self._expect_next(order.replica, time.monotonic(), has_waited=False)
         reception.announce()
-        self._woken.set()
         try:
             return await pending.answer
         finally:
-            self._pending.pop(order.number, None)
+            if pending.fetching is not None:
+                pending.fetching.cancel()
+            if self._pending.pop(order.number, None):
+                self._move_on(order.replica)
 
     def dismiss(self, replica: str, reason: str, fault: bool) -> None:
         if self._links.pop(replica, None) is None:
@@ -305,8 +317,8 @@ class _Guest:
             self._woken.set()
         elif not self._is_unread:
             self._polled = max(self._polled, at)
-            for pending in self._pending.values():
-                pending.polls.missed(at)
+            for polls in self._expected():
+                polls.missed(at)
 
     async def follow(self) -> None:
         """Poll the outbox until the guest has left, is silent, or is turned away. Then end its replicas."""
@@ -336,13 +348,15 @@ class _Guest:
             journal.warn(f"guest {self.name} is turned away: {self.refusal}")
         elif farewell:
             journal.say(f"guest {self.name} leaves: {farewell}")
+            if fetching := [pending.fetching for pending in self._pending.values() if pending.fetching]:
+                await asyncio.wait(fetching)
         reason = self.refusal or ("its guest has left" if farewell else f"its guest is silent for {mail.SILENCE:g} s")
         for replica in tuple(self._links):
             await self._end(replica, reason, fault=not farewell)
 
     async def _until_due(self) -> None:
         while not self._is_gone and not self._is_unread:
-            expected = (pending.polls.next_poll(_LONGEST_POLL) for pending in self._pending.values())
+            expected = (polls.next_poll(_LONGEST_POLL) for polls in self._expected())
             interval = self._reception.mailboxes.listing_interval / 2
             due = max(self._polled + self._least_interval, min([self._polled + interval, *expected]))
             if due <= time.monotonic():
@@ -357,7 +371,7 @@ class _Guest:
         outbox = await self._read()
         answered = {answer.number for answer in outbox.answers} if outbox else set()
         for number, pending in self._pending.items():
-            if number not in answered:
+            if pending.polls and number not in answered:
                 pending.polls.missed(self._polled)
         if outbox is None or outbox.sequence == self.sequence:
             return None
@@ -369,14 +383,8 @@ class _Guest:
 
     async def _read(self) -> Outbox | None:
         reception = self._reception
-        name = mail.outbox_of(self.key)
-        if not self._is_large:
-            data = await reception.call(reception.mailboxes.read, name, _USUAL_SIZE)
-            self._is_large = len(data or b"") > _USUAL_SIZE
-        async with reception.large_reads if self._is_large else nullcontext():
-            if self._is_large:
-                data = await reception.call(reception.mailboxes.read, name, mail.MAX_SIZE)
-            return None if data is None else await reception.call(mail.read_outbox, data)
+        data = await reception.call(reception.mailboxes.read, mail.outbox_of(self.key), mail.MAX_OUTBOX)
+        return None if data is None else await reception.call(mail.read_outbox, data)
 
     async def _take(self, outbox: Outbox) -> None:
         """Deliver the answers, and follow the guest's list of replicas."""
@@ -388,11 +396,9 @@ class _Guest:
         self._is_known = True
         self._progress = outbox.progress
         self._progress_taken = {name: line for name, line in self._progress_taken.items() if name in outbox.replicas}
-        for answer in outbox.answers:
-            pending = self._pending.pop(answer.number, None)
-            if pending is not None and not pending.answer.done():
-                pending.polls.arrived()
-                pending.answer.set_result(answer)
+        answered = {self._receive(answer) for answer in outbox.answers}
+        for replica in filter(None, answered):
+            self._move_on(replica)
         self._dismissed = {name: why for name, why in self._dismissed.items() if name in outbox.replicas}
         if outbox.farewell:
             return
@@ -402,6 +408,66 @@ class _Guest:
             if replica not in self._links and replica not in self._dismissed and not self._is_gone:
                 self._seat(replica, width)
                 await asyncio.sleep(0)  # a thousand of them must not hold up the run
+
+    def _receive(self, answer: Answer) -> str | None:
+        """Take an answer if its order is open, and return that order's replica."""
+        pending = self._pending.get(answer.number)
+        if pending is None or not pending.is_open:
+            return None
+        if pending.polls:
+            pending.polls.arrived()
+        pending.polls = None
+        if len(answer.stored) > pending.most_replies:
+            pending.outcome = records.MalformedRecord(f"It has stored {len(answer.stored)} replies to one order.")
+        elif answer.stored:
+            pending.fetching = asyncio.create_task(self._fetch(pending, answer))
+        else:
+            pending.outcome = answer
+        return pending.order.replica
+
+    async def _fetch(self, pending: _Pending, answer: Answer) -> None:
+        parcels = self._reception.parcels
+        try:
+            pending.outcome = await parcels.fetch(self.key, answer, pending.most_bytes, lambda: not self._is_gone)
+        except Exception as error:
+            pending.outcome = error
+        self._move_on(pending.order.replica)
+
+    def _move_on(self, replica: str) -> None:
+        """Give a replica's link the answers that wait for no earlier one, and expect its next."""
+        for pending in self._orders_of(replica):
+            if pending.outcome is None:
+                break
+            del self._pending[pending.order.number]
+            if pending.answer.done():
+                continue
+            if isinstance(pending.outcome, Exception):
+                pending.answer.set_exception(pending.outcome)
+            else:
+                pending.answer.set_result(pending.outcome)
+        self._expect_next(replica, self._polled, has_waited=True)
+
+    def _expect_next(self, replica: str, since: float, has_waited: bool) -> None:
+        """Begin to time the polls for a replica's first open order, unless that is done.
+
+        Args:
+            has_waited: Whether it has waited behind another. It is then at the guest already, and takes less time.
+        """
+        pending = next((pending for pending in self._orders_of(replica) if pending.is_open), None)
+        if pending is None or pending.polls:
+            return
+        requests = pending.order.requests
+        # Work of one kind takes as long as it did before. A record comes once.
+        is_work = bool(requests) and not records.is_record(requests[0])
+        pending.polls = self._polls[replica, requests[0][:1], has_waited] if is_work else self._new_polls()
+        pending.polls.begin(since, scale=max(1, len(requests)))
+        self._woken.set()
+
+    def _orders_of(self, replica: str) -> list[_Pending]:
+        return [pending for pending in self._pending.values() if pending.order.replica == replica]
+
+    def _expected(self) -> list[Polls]:
+        return [pending.polls for pending in self._pending.values() if pending.polls]
 
     def _seat(self, replica: str, width: int) -> None:
         reception = self._reception
@@ -431,8 +497,9 @@ class _Guest:
             self._reception.fleet.end(link.name, reason, fault=fault)
 
     def _abandon(self, replica: str) -> None:
-        for pending in self._pending.values():
-            if pending.order.replica == replica and not pending.answer.done():
+        for pending in self._orders_of(replica):
+            del self._pending[pending.order.number]
+            if not pending.answer.done():
                 pending.answer.set_exception(ConnectionError())
         for key in [key for key in self._polls if key[0] == replica]:
             del self._polls[key]

@@ -9,10 +9,12 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors._internal.cluster.tasks import Tasks
+from actors._internal.guests.uploads import Replies
 from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
@@ -29,9 +31,6 @@ from zoray._core.transport.mail import Answer, Order
 from zoray.errors import ConfigError, LedgerError, ResourceError, ZorayError
 
 _REPORT_INTERVAL = 15.0
-
-_ANSWER_SIZE = mail.MAX_SIZE // 4
-"""Bytes after which an answer is sent, and the rest of its order is left for the next."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class _OwnTerm(Term):
 
 @dataclass
 class _Replica:
-    """One replica. `step` is that of its weights, and `turn` lets one order run at a time."""
+    """One replica. `step` is that of its weights, and `turn` lets its orders run one after the other."""
 
     link: Link
     started: asyncio.Task[None]
@@ -163,23 +162,40 @@ class OwnReplicas:
             self._rebalance(membership.ReplicaGone(name, reason, fault))
             self._on_change()
 
-    async def carry_out(self, order: Order) -> Answer | None:
-        """Return the answer to an order, or None if the guest leaves before it has begun."""
+    async def carry_out(self, order: Order, replies: Replies, is_asked: Callable[[], bool]) -> Answer | None:
+        """Run an order behind those that its replica already has.
+
+        Args:
+            replies: What gets each reply as soon as there is one.
+            is_asked: Function that returns whether a lead still waits for the order.
+
+        Returns:
+            The answer without its replies. None if the guest leaves before it has begun, or if the order is withdrawn.
+        """
         replica = self._replicas.get(order.replica)
         try:
             if replica is None:
                 raise ResourceError("its guest has lost it")
+            if replica.turn.locked() and replica.step < order.step:
+                self._run(order.replica, self._fetch_ahead(order))
             async with replica.turn:
                 await asyncio.shield(replica.started)
-                if self.is_leaving:
+                if self.is_leaving or not is_asked():
                     return None
-                if order.requests and records.is_record(order.requests[0]):
-                    return Answer(order.number, await self._run_record(replica, order.requests[0]))
-                return await self._work(replica, order)
+                if not (order.requests and records.is_record(order.requests[0])):
+                    return await self._work(replica, order, replies, is_asked)
+                for reply in await self._run_record(replica, order.requests[0]):
+                    replies.add(reply)
+                return Answer(order.number)
         except Exception as error:
             explained = self._explain(order.replica, error)
             self._lose(order.replica, explained, is_joining=any(map(records.is_record, order.requests)))
             return Answer(order.number, error=records.write_error(explained))
+
+    async def _fetch_ahead(self, order: Order) -> None:
+        """Read the last commit that an order needs while its replica is busy. The ledger of a bucket keeps it."""
+        with suppress(LedgerError):  # the order's own read decides
+            await asyncio.to_thread(self._commits.read, order.step - 1, order.step, order.head)
 
     async def _run_record(self, replica: _Replica, data: bytes) -> tuple[bytes, ...]:
         request = records.read_request(data, mail.GUEST_REQUESTS)
@@ -192,13 +208,17 @@ class OwnReplicas:
         if isinstance(request, records.Join) and request.floor:  # the lead's path is never opened
             request = replace(request, floor=self._commits.floor_folder)
         results = await replica.link.ask(request)
+        if isinstance(request, records.MakeTrainableFile):  # it may be large, and the lead uses only the first
+            results[1:] = [b""] * (len(results) - 1)
         if isinstance(results[0], records.Position):
             self._has_joined = True
             replica.step = results[0].step
             self._rebalance(membership.ReplicaJoined(replica.link.name))
         return tuple(map(records.write_reply, results))
 
-    async def _work(self, replica: _Replica, order: Order) -> Answer | None:
+    async def _work(
+        self, replica: _Replica, order: Order, replies: Replies, is_asked: Callable[[], bool]
+    ) -> Answer | None:
         """Follow the ledger, and run the items in rounds of one for each process."""
         link = replica.link
         self._require_loaded(replica)
@@ -216,22 +236,24 @@ class OwnReplicas:
                 commits = b""
             replica.step = stop
         requests = [self._allowed(request) for request in order.requests]
-        replies: list[bytes] = []
-        while len(replies) < len(requests):
-            in_round = requests[len(replies) : len(replies) + len(link.nodes)]
+        for first in range(0, len(requests), len(link.nodes)):
+            in_round = requests[first : first + len(link.nodes)]
             outcomes, _ = await link.work(link.name, [(decode_request(data)[0], data + commits) for data in in_round])
             commits = b""
-            replies += map(encode_reply, outcomes)
+            for outcome in outcomes:
+                replies.add(encode_reply(outcome))
             self._note_failures([outcome for outcome in outcomes if isinstance(outcome, Failed)])
-            if self.is_leaving or sum(map(len, replies)) > _ANSWER_SIZE:
+            if not is_asked():
+                return None
+            if self.is_leaving or len(outcomes) < len(in_round):
                 break
         self._rebalance(membership.StepCommitted())
         ends_run = any(decode_request(data)[0].kind is Kind.DIGEST for data in requests)
         reports: tuple[bytes, ...] = ()
-        if replies and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
+        if requests and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
             replica.reported = time.monotonic()
             reports = tuple(map(records.write_reply, await link.ask(records.GetReport())))
-        return Answer(order.number, tuple(replies), reports)
+        return Answer(order.number, reports=reports)
 
     def _allowed(self, request: bytes) -> bytes:
         """Return a work item as this guest runs it. A digest gives the same reply as a snapshot, and writes nothing."""

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from launch._internal.policy import policy_of
-from launch._internal.runtime.traffic import Traffic, check_guest
+from launch._internal.runtime.traffic import Traffic
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
 from launch._internal.watching.growth import describe_plan, planned_steps
@@ -25,7 +25,7 @@ from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.memory_plan import Needs, ledger_bytes, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantized_bits
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ResourceError, RunError
+from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
@@ -124,7 +124,7 @@ def plan(
 
 
 def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
-    """Yield what the numbers do not show: why they are larger than the files suggest, and what cannot join the run."""
+    """Yield what the numbers do not show: why they are larger than the files suggest."""
     quantized = quantized_bits(config.model_keys, shapes)
     if shapes.format and not quantized and not config.engine_rule.is_external:
         yield f"the checkpoint is in {shapes.format}, and its weights are counted dequantized"
@@ -132,10 +132,6 @@ def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
         yield "the experts are not quantized"
     if shapes.eager_heads and not shapes.query_block:
         yield "the model has eager attention, whose memory grows with the square of task.max_length"
-    try:
-        check_guest(config, shapes)
-    except RunError as error:
-        yield f"no guest with this `memory` can work for the run. {error.what}"
 
 
 def _machine(config: RunConfig, device_memory: str | None, host_memory: str | None, devices: int | None) -> Machine:

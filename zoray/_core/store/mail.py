@@ -1,8 +1,9 @@
 """The mailboxes through which a run's lead and its guests talk, in the run's folder or bucket.
 
-    orders/current       what the lead asks of all guests
-    orders/DIGEST        a request that is too large to be read with every poll
-    guests/NAME/SESSION  the outbox of one `zoray join`: its replicas, and its replies
+    orders/current         what the lead asks of all guests
+    orders/DIGEST          a request that is too large to be read with every poll
+    guests/NAME/SESSION    the outbox of one `zoray join`: its replicas, and its replies
+    guests/NAME/replies/   replies that are too large to be written with every outbox
 
 A guest writes only below `guests/NAME/`. Each call tries once, because its caller polls anyway. A failure here is no
 failure of the ledger's store: a guest may have caused it.
@@ -28,6 +29,9 @@ from zoray.errors import reason
 
 GUESTS = "guests"
 ORDERS = "orders"
+
+REPLIES = "replies"
+"""It sorts behind all sessions, so that a listing which is cut has the outboxes."""
 
 MAX_NAMES = 1000
 MAX_SESSIONS = 256
@@ -67,6 +71,7 @@ class Mailboxes(ABC):
     def outboxes(self) -> dict[str, str]:
         """Return the names below `GUESTS`, as NAME/SESSION if a guest has kept to that, each with its version or "".
 
+        The files in a guest's `REPLIES` are among them.
         Beyond `MAX_NAMES` or `MAX_SESSIONS` only some are returned, but enough to show that there are too many.
         """
 
@@ -99,13 +104,13 @@ class FolderMailboxes(Mailboxes):
 
     def outboxes(self) -> dict[str, str]:
         with _as_mail_error():
-            by_name = ([*islice(folder.glob("[!.]*"), MAX_SESSIONS + 1)] for folder in (self._run / GUESTS).glob("*"))
+            by_name = map(_entries, (self._run / GUESTS).glob("*"))
             files = chain.from_iterable(islice(filter(None, by_name), MAX_NAMES + 1))  # past guests leave empty folders
-            return dict.fromkeys(sorted(f"{file.parent.name}/{file.name}" for file in files), "")
+            return dict.fromkeys(sorted(file.relative_to(self._run / GUESTS).as_posix() for file in files), "")
 
     def read(self, name: str, limit: int) -> bytes | None:
         with _as_mail_error(), suppress(FileNotFoundError):
-            if not stat.S_ISREG(os.lstat(self._run / name).st_mode):
+            if self._is_behind_link(name) or not stat.S_ISREG(os.lstat(self._run / name).st_mode):
                 return b""
             with open(os.open(self._run / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
                 return file.read(min(limit, os.fstat(file.fileno()).st_size) + 1)
@@ -113,7 +118,7 @@ class FolderMailboxes(Mailboxes):
 
     def write(self, name: str, content: bytes) -> None:
         path = self._run / name
-        draft = path.with_name(f".new-{secrets.token_hex(8)}")
+        draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
         with _as_mail_error():
             for folder in reversed(Path(name).parents[:-1]):  # never the run's own, which may have been deleted
                 (self._run / folder).mkdir(exist_ok=True)
@@ -125,9 +130,23 @@ class FolderMailboxes(Mailboxes):
 
     def remove(self, names: list[str]) -> None:
         with _as_mail_error():
-            for path in (self._run / name for name in names):
-                if not path.parent.is_symlink():
-                    path.unlink(missing_ok=True)
+            for name in names:
+                if not self._is_behind_link(name) and not _is_folder(self._run / name):
+                    (self._run / name).unlink(missing_ok=True)
+
+    def _is_behind_link(self, name: str) -> bool:
+        """Return whether a guest's folder on the way to a file is a link."""
+        return any((self._run / folder).is_symlink() for folder in Path(name).parents[:-2])
+
+
+def _entries(folder: Path) -> list[Path]:
+    """Return the first entries of one guest's name, and of its replies with the drafts of writers that died."""
+    outboxes = (path for path in folder.glob("[!.]*") if path.name != REPLIES)
+    return [*islice(outboxes, MAX_SESSIONS + 1), *islice((folder / REPLIES).glob("*"), _PAGE)]
+
+
+def _is_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
 
 
 class BucketMailboxes(Mailboxes):
@@ -172,7 +191,8 @@ class BucketMailboxes(Mailboxes):
             try:
                 client.write(f"{self._root}/{name}", content)
             finally:  # one that has failed may have arrived
-                self._written[name] = time.monotonic()
+                if name.split("/")[2:3] != [REPLIES]:  # each of those is written once
+                    self._written[name] = time.monotonic()
 
     def remove(self, names: list[str]) -> None:
         paths = [f"{self._root}/{name}" for name in names]

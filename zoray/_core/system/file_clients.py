@@ -28,8 +28,9 @@ _SENT_AT_ONCE = 64 << 10
 _PART_BYTES = 16 << 20
 _PARALLEL_PARTS = 4
 _MAX_PARTS = 10_000
+_MAX_PUT = 5 << 30
 _MAX_DELETES = 1000
-"""S3's limits for the parts of an object, and for the keys of one request to delete."""
+"""S3's limits for the parts of an object, for the bytes of one write, and for the keys of one request to delete."""
 
 _S3 = ("s3", "s3a")
 _GOOGLE = ("gs", "gcs")
@@ -110,7 +111,9 @@ class Client:
             raise
 
     def write(self, path: str, content: bytes) -> None:
-        self._filesystem.pipe_file(path, content)
+        """Write an object. To S3 it goes in one request, so that a writer which dies leaves no parts behind."""
+        options = {"chunksize": _MAX_PUT} if self._is_s3 else {}
+        self._filesystem.pipe_file(path, content, **options)
 
     def create(self, path: str, content: bytes) -> None:
         """Write an object, or raise if it exists."""

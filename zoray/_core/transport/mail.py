@@ -3,6 +3,8 @@
 Each message is the whole state of its writer: the lead's has all orders that are not answered, and a guest's has the
 answers to all orders that it last saw. So a message may be lost, repeated or overwritten, and a new lead needs nothing
 of the last. Both are records (`zoray._core.transport.records`), and neither side trusts the other's.
+
+A large request or reply is an object of its own, which is written once, and before the message that refers to it.
 """
 
 from __future__ import annotations
@@ -11,18 +13,24 @@ import math
 import re
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from zoray._core.store.mail import GUESTS, ORDERS
+from zoray._core.store.mail import GUESTS, ORDERS, REPLIES
 from zoray._core.transport import records
-from zoray.errors import RunError
 
 CURRENT = f"{ORDERS}/current"
 
 MAX_SIZE = 64 << 20
-"""Bytes of an outbox, of the orders, or of a parcel."""
+MAX_OUTBOX = 8 << 20
+"""Bytes of the orders, and of an outbox."""
+
+MAX_INLINE = 256 << 10
+"""Bytes of a reply in an outbox. A larger one is stored, which costs each side one more request."""
+
+MAX_PARCEL = 4 << 30
+"""Bytes of a record with the run's trainable file."""
 
 MAX_PROCESSES = 1024
 """Processes of one `zoray join`."""
@@ -36,7 +44,10 @@ SILENCE = 25.0
 NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 """Pattern of a guest's name."""
 
-_OUTBOX = re.compile(rf"{NAME}/[0-9a-f]{{16}}")
+_SESSION = "[0-9a-f]{16}"
+_OUTBOX = re.compile(f"{NAME}/{_SESSION}")
+_REPLY = re.compile(rf"(?P<name>{NAME})/{REPLIES}/\.?(?P<session>{_SESSION})-(?P<order>[0-9]{{1,19}})-[0-9a-f.]+")
+"""The name of a stored reply, or of its draft in a folder."""
 
 _Count = Annotated[int, Field(ge=0, lt=2**63)]
 _ReplicaName = Annotated[str, Field(pattern=r"^r[0-9]{1,18}(@[a-z0-9-]{1,20})?$")]
@@ -44,7 +55,7 @@ _ReplicaName = Annotated[str, Field(pattern=r"^r[0-9]{1,18}(@[a-z0-9-]{1,20})?$"
 
 @dataclass(frozen=True)
 class Order:
-    """A request to one replica of a guest.
+    """A request to one replica of a guest. A replica runs its orders in the order in which the lead lists them.
 
     Attributes:
         number: Id that no other order has, also of another lead.
@@ -52,6 +63,7 @@ class Order:
         requests: One record, or work items without commits.
         parcel: Name in `orders/` of a large record, in place of `requests`.
         step, head: Step to which the replica first follows the ledger, and the hash of the commit before that step.
+            In a run with a delay, the replica may be further already.
     """
 
     number: _Count
@@ -101,15 +113,18 @@ class Answer:
         replies: A record for each process, or the outcomes of the first work items.
         reports: A `ProcessReport` for each process, from time to time.
         error: The record of an error after which the replica cannot go on, or empty.
+        stored: Bytes of each reply that is at `reply_of`, by its index. Its place in `replies` is empty.
     """
 
     number: _Count
     replies: tuple[bytes, ...] = ()
     reports: tuple[bytes, ...] = ()
     error: bytes = b""
+    stored: dict[_Count, _Count] = field(default_factory=dict)
 
     @property
     def size(self) -> int:
+        """Return its bytes, without those of stored replies."""
         return sum(map(len, (*self.replies, *self.reports, self.error)))
 
 
@@ -149,25 +164,39 @@ def is_outbox(name: str) -> bool:
     return _OUTBOX.fullmatch(name) is not None
 
 
-def check_answer_size(size: int) -> None:
-    """Raise RunError if an answer of this many bytes is too large for an outbox."""
-    if size > MAX_SIZE // 2:
-        what = f"A reply has {size >> 20} MiB, and a guest can send {MAX_SIZE >> 21} MiB."
-        raise RunError(what, advice="in a new run, lower the adapter's rank, slope_bits or bytes_per_step")
-
-
 def outbox_of(guest: str) -> str:
     """Return the mailbox of NAME/SESSION."""
     return f"{GUESTS}/{guest}"
 
 
+def reply_of(guest: str, order: int, index: int) -> str:
+    """Return where NAME/SESSION stores a reply to an order. So no message of a guest names an object."""
+    name, _, session = guest.partition("/")
+    return f"{GUESTS}/{name}/{REPLIES}/{session}-{order}-{index}"
+
+
+class StoredReply(NamedTuple):
+    """The NAME/SESSION that has stored a reply, and the number of its order."""
+
+    guest: str
+    order: int
+
+
+def stored_reply(name: str) -> StoredReply | None:
+    """Return whose reply a name below `guests/` is, or None if it is no reply."""
+    match = _REPLY.fullmatch(name)
+    return StoredReply(f"{match['name']}/{match['session']}", int(match["order"])) if match else None
+
+
 def read_outbox(data: bytes) -> Outbox:
     """Return a guest's message, or raise `MalformedRecord`."""
-    if len(data) > MAX_SIZE:
-        raise records.MalformedRecord(f"The message has more than {MAX_SIZE >> 20} MiB.")
+    if len(data) > MAX_OUTBOX:
+        raise records.MalformedRecord(f"The message has more than {MAX_OUTBOX >> 20} MiB.")
     outbox = records.read_value(data, Outbox, records.untrusted(MAX_PROCESSES * 16))
     if sum(outbox.replicas.values()) > MAX_PROCESSES:
         raise records.MalformedRecord(f"The message names more than {MAX_PROCESSES} processes.")
+    if any(index >= len(answer.replies) for answer in outbox.answers for index in answer.stored):
+        raise records.MalformedRecord("The message has a stored reply without a place in its answer.")
     return outbox
 
 
