@@ -185,10 +185,12 @@ def short_steps(store: int, work: Path, delay: int, steps: int) -> tuple[float, 
         asked: list[float] = []
         guests[0].proxy.rule = lambda request: asked.append(time.time()) or delayed(request)
         rows = world.steady_steps(3, steps)
-    step_seconds = statistics.mean(step_times(rows))
-    pass_seconds = statistics.mean(row["probe_seconds"] for row in rows[1:])  # of a replica, as in the goodput
+    times = step_times(rows)
+    mean = statistics.mean(times)
+    passes = statistics.mean(row["probe_seconds"] for row in rows[1:])  # of a replica, as in the goodput
     requests = sum(rows[0]["time"] <= at < rows[-1]["time"] for at in asked) / steps
-    return step_seconds / pass_seconds, f"{step_seconds:.2f} s / {pass_seconds:.2f} s", requests
+    # The mean includes the checks of slopes, each of which adds a pass and a round trip to its step.
+    return mean / passes, f"{mean:.2f} s / {passes:.2f} s; median step {statistics.median(times):.2f} s", requests
 
 
 def delay(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
@@ -198,11 +200,11 @@ def delay(store: int, work: Path, options: argparse.Namespace) -> list[Row]:
     figure = "steps of 2 s: time of a step with a lead, two guests and `delay: 1` / its passes"
     return [
         Row(figure, f"{ratio:.3f}; {times}", "≤ 1.05", ratio <= 1.05),
-        Row("steps of 2 s: the same without a delay", f"{plain_ratio:.3f}; {plain_times}", "", None),
+        Row("steps of 2 s: the same without a delay", f"{plain_ratio:.3f}; {plain_times}", "reported", None),
         Row(
             "steps of 2 s: requests of a guest for a step, with `delay: 1`; without",
             f"{requests:.1f}; {plain_requests:.1f}",
-            "",
+            "reported",
             None,
         ),
     ]
@@ -385,7 +387,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=list(parts))
     parser.add_argument("--minutes", type=float, default=30.0, help="length of the soak")
-    parser.add_argument("--steps", type=int, default=40, help="steps that `delay` measures of each run")
+    parser.add_argument("--steps", type=int, default=100, help="steps that `delay` measures of each run")
     options = parser.parse_args()
     with seaweed.server() as port, tempfile.TemporaryDirectory() as work:
         os.environ.update(seaweed.environment(port), ZORAY_CACHE=f"{work}/cache")

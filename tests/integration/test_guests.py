@@ -5,6 +5,7 @@ import json
 import math
 import random
 import threading
+from collections import Counter
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -93,6 +94,36 @@ def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool,
     assert ran.snapshots_loaded and not (ran.folder.snapshots / "step-24").exists()
     metrics = generate_latest(ran.coordinator.exporter.registry).decode()
     assert 'zoray_guest_passes_total{guest="desk"' in metrics and 'zoray_guest_passes_total{guest="cloud"' in metrics
+
+
+def test_with_a_delay_two_guests_and_two_leads_write_the_ledger_of_one_replica(inputs, launch, pool, monkeypatch):
+    config = inputs.config(**KEYS | {"replicas": 1, "delay": 1, "max_steps": 24, "eval_steps": 8, "save_steps": 6})
+    alone = launch(config)
+    monkeypatch.setattr(mail, "MAX_INLINE", 0)
+    carry_out = OwnReplicas.carry_out
+    seen = Counter()
+
+    async def counting(replicas, order, *arguments):
+        seen["queued orders"] += any(replica.turn.locked() for replica in replicas._replicas.values())
+        seen["stored replies"] += any(map(mail.stored_reply, boxes.outboxes()))
+        return await carry_out(replicas, order, *arguments)
+
+    monkeypatch.setattr(OwnReplicas, "carry_out", counting)
+    folder = RunFolder.create(config, "delay")
+    boxes = folder.store.mailboxes()
+    monkeypatch.setattr(RunFolder, "create", lambda *_: folder)
+
+    async def both_work(coordinator):
+        await until(lambda: coordinator.status().count("active") == 3)
+        await without_own_replica(coordinator)
+
+    with guest(folder, pool, "desk") as desk, guest(folder, pool, "cloud"):
+        first = launch(config, at=after({1: both_work, 11: lambda coordinator: coordinator.stop()}))
+        ran = launch(config, folder, at=after({13: both_work, 19: lambda _: desk.leave("it was asked to")}))
+    assert first.finish.reason == "stopped" and seen["queued orders"] and seen["stored replies"]
+    assert_same_result(ran, alone)
+    assert ran.logged("guest desk leaves") and not ran.logged("failed in") and not ran.logged("is released")
+    assert not any(map(mail.stored_reply, boxes.outboxes()))
 
 
 def test_a_malformed_huge_or_stale_message_removes_its_sender(inputs, launch, undisturbed):

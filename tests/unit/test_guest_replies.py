@@ -169,6 +169,26 @@ def test_a_guest_that_leaves_delivers_its_pass_and_begins_no_other(store):
 
 
 @pytest.mark.slow
+def test_a_replica_that_is_dismissed_in_a_rollback_runs_none_of_its_waiting_orders(store):
+    visit = Visit(store, WEIGHTS, delay=1)
+
+    async def run():
+        visit.held[Item(Kind.PASS, 0)] = asyncio.Event()
+        async with visit.joined() as link:
+            tasks = [visit.work(link, step, 2) for step in range(2)]
+            await until(lambda: visit.begun)
+            link.reason = "the run goes back"
+            link.release(healthy=True)
+            assert all(type(error) is ConnectionError for error in await asyncio.gather(*tasks, return_exceptions=True))
+            await until(lambda: any(link.reason in line for line in visit.said))
+            visit.held[Item(Kind.PASS, 0)].set()
+            await until(lambda: visit.fleet.receive.call_count == 2)
+            assert len(visit.begun) == 1
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
 def test_the_orders_of_a_lead_that_is_gone_are_dropped_and_leave_nothing(store):
     visit = Visit(store, WEIGHTS, delay=1)
 
