@@ -15,7 +15,7 @@ from actors._internal.reporting.status import Progress, RunStatus
 from zoray._core.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import DigestValue, Item, Kind, Reply
-from zoray._core.protocol.wire import decode_request, encode_reply, encode_request
+from zoray._core.protocol.wire import decode_request, encode_reply
 from zoray._core.records import PassResult, PassSketches
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail, records
@@ -98,10 +98,9 @@ class Visit(Transport):
     def work(self, link, step, parts, commit=b"", kind=Kind.PASS):
         """Assign items, and return the task that gets their outcomes."""
         items = [Item(kind, step, part) for part in range(parts)]
-        requests = [(item, encode_request(item, commit)) for item in items]
 
         async def outcomes():
-            return (await link.work(link.name, requests))[0]
+            return (await link.run_items(items, commit, None))[0]
 
         return asyncio.create_task(outcomes())
 

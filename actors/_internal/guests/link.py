@@ -11,12 +11,14 @@ from typing import Protocol, cast
 
 from pydantic import TypeAdapter
 
+from zoray._core.codecs.slices import Cut
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, SLOPE_BLOCK, read_header
 from zoray._core.ledger.header import Header, recorded_ranks
 from zoray._core.ledger.log import encode_header
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_STORE
 from zoray._core.protocol.messages import Failed, Item, Kind, replica_guest
-from zoray._core.protocol.wire import decode_reply, decode_request
+from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.recipe import make_recipe
 from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
@@ -135,17 +137,18 @@ class GuestLink(Link):
         await self._exchange(order, 0, 0)
         return [cast(Result, order.step)]
 
-    async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
+    async def run_items(
+        self, items: Sequence[Item], commits: bytes, extent: Extent | None, cut: Cut | None = None
+    ) -> tuple[list[Outcome], int]:
         """Send all items in one order. A guest that leaves answers only the first of them."""
-        _, commits = decode_request(requests[0][1])
-        order = Order(0, self.own_name, tuple(data[: len(data) - len(commits)] for _, data in requests))
-        most_bytes = sum(self._pass_bytes if item.kind is Kind.PASS else _FAILURE_SIZE for item, _ in requests)
-        answer = await self._answer(_following(order, commits), len(requests), most_bytes)
+        order = Order(0, self.own_name, tuple(encode_request(item, b"", extent) for item in items))
+        most_bytes = sum(self._pass_bytes if item.kind is Kind.PASS else _FAILURE_SIZE for item in items)
+        answer = await self._answer(_following(order, commits), len(items), most_bytes)
         try:
-            if not 0 < len(answer.replies) <= len(requests):
-                raise MalformedRecord(f"{len(answer.replies)} replies do not answer {len(requests)} items.")
-            pairs = zip(requests, answer.replies, strict=False)
-            outcomes = [_printable(decode_reply(name, item, data)) for (item, _), data in pairs]
+            if not 0 < len(answer.replies) <= len(items):
+                raise MalformedRecord(f"{len(answer.replies)} replies do not answer {len(items)} items.")
+            pairs = zip(items, answer.replies, strict=False)
+            outcomes = [_printable(decode_reply(self.name, item, data)) for item, data in pairs]
             self._take_reports(answer.reports)
         except RunError as error:
             self.refuse(error)

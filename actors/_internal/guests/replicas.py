@@ -18,8 +18,8 @@ from actors._internal.guests.uploads import Replies
 from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
-from zoray._core.protocol.messages import Failed, Kind
-from zoray._core.protocol.wire import decode_request, encode_reply
+from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.wire import decode_request, encode_reply, extent_of
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
 from zoray._core.store.base import RunStore, StorageError
@@ -235,10 +235,10 @@ class OwnReplicas:
                 await link.ask(records.CatchUp(commits))
                 commits = b""
             replica.step = stop
-        requests = [self._allowed(request) for request in order.requests]
-        for first in range(0, len(requests), len(link.nodes)):
-            in_round = requests[first : first + len(link.nodes)]
-            outcomes, _ = await link.work(link.name, [(decode_request(data)[0], data + commits) for data in in_round])
+        items = [self._allowed(request) for request in order.requests]
+        for first in range(0, len(items), len(link.nodes)):
+            in_round = items[first : first + len(link.nodes)]
+            outcomes, _ = await link.run_items(in_round, commits, extent_of(order.requests[first]))
             commits = b""
             for outcome in outcomes:
                 replies.add(encode_reply(outcome))
@@ -248,21 +248,21 @@ class OwnReplicas:
             if self.is_leaving or len(outcomes) < len(in_round):
                 break
         self._rebalance(membership.StepCommitted())
-        ends_run = any(decode_request(data)[0].kind is Kind.DIGEST for data in requests)
+        ends_run = any(item.kind is Kind.DIGEST for item in items)
         reports: tuple[bytes, ...] = ()
-        if requests and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
+        if items and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
             replica.reported = time.monotonic()
             reports = tuple(map(records.write_reply, await link.ask(records.GetReport())))
         return Answer(order.number, reports=reports)
 
-    def _allowed(self, request: bytes) -> bytes:
+    def _allowed(self, request: bytes) -> Item:
         """Return a work item as this guest runs it. A digest gives the same reply as a snapshot, and writes nothing."""
         item, commits = decode_request(request)
         if commits:
             raise records.MalformedRecord("The lead has sent commits that need not be in the ledger.")
         if item.kind is Kind.SNAPSHOT and not self._terms.writes_snapshots:
-            return bytes([request[0] - Kind.SNAPSHOT + Kind.DIGEST]) + request[1:]
-        return request
+            return item._replace(kind=Kind.DIGEST)
+        return item
 
     def _require_loaded(self, replica: _Replica) -> None:
         if replica.loaded is None or not replica.loaded.done():
