@@ -169,7 +169,8 @@ def test_a_guest_that_leaves_delivers_its_pass_and_begins_no_other(store):
 
 
 @pytest.mark.slow
-def test_a_replica_that_is_dismissed_in_a_rollback_runs_none_of_its_waiting_orders(store):
+def test_a_replica_that_is_dismissed_in_a_rollback_runs_none_of_its_waiting_orders(store, monkeypatch):
+    monkeypatch.setattr(mail, "HEARTBEAT", 0.1)  # a guest with all its orders reads no sooner
     visit = Visit(store, WEIGHTS, delay=1)
 
     async def run():

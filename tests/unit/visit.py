@@ -143,9 +143,12 @@ class _Link(Link):
         self._note(commits, rank)
         if item in visit.held:
             await visit.held[item].wait()
-        is_pass = item.kind is Kind.PASS
-        payload = PassResult((), 0.0, 1.0, sketches=visit.sketches(item)) if is_pass else DigestValue(7)
-        return encode_reply(Reply(self.name, item, payload))
+        if item.kind is not Kind.PASS:
+            return encode_reply(Reply(self.name, item, DigestValue(7)))
+        sketches = await asyncio.to_thread(visit.sketches, item)
+        return await asyncio.to_thread(
+            encode_reply, Reply(self.name, item, PassResult((), 0.0, 1.0, sketches=sketches))
+        )
 
     async def ask(self, request):
         match request:

@@ -6,9 +6,9 @@ import asyncio
 import itertools
 import math
 import secrets
-import threading
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -117,6 +117,7 @@ class OwnReplicas:
         self._on_change = on_change
         self._term = _OwnTerm()
         self._commits = _Commits(store)
+        self._reader = ThreadPoolExecutor(1, "commits")  # or long downloads would take the threads of the heartbeat
         self._run_address = store.address
         self._replicas: dict[str, _Replica] = {}
         self._tasks = Tasks()
@@ -152,6 +153,7 @@ class OwnReplicas:
             for replica in self._replicas.values():
                 replica.link.end(healthy=False)
             self._transport.withdraw(config)
+            self._reader.shutdown(wait=False, cancel_futures=True)
             self._commits.close()
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
@@ -195,7 +197,11 @@ class OwnReplicas:
     async def _fetch_ahead(self, order: Order) -> None:
         """Read the last commit that an order needs while its replica is busy. The ledger of a bucket keeps it."""
         with suppress(LedgerError):  # the order's own read decides
-            await asyncio.to_thread(self._commits.read, order.step - 1, order.step, order.head)
+            await self._read_commits(order.step - 1, order)
+
+    async def _read_commits(self, start: int, order: Order) -> tuple[bytes, int]:
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._reader, self._commits.read, start, order.step, order.head)
 
     async def _run_record(self, replica: _Replica, data: bytes) -> tuple[bytes, ...]:
         request = records.read_request(data, mail.GUEST_REQUESTS)
@@ -225,7 +231,7 @@ class OwnReplicas:
         commits = b""
         while replica.step < order.step:
             try:
-                commits, stop = await asyncio.to_thread(self._commits.read, replica.step, order.step, order.head)
+                commits, stop = await self._read_commits(replica.step, order)
             except StorageError:
                 if self.is_leaving:
                     return None
@@ -241,7 +247,7 @@ class OwnReplicas:
             outcomes, _ = await link.run_items(in_round, commits, extent_of(order.requests[first]))
             commits = b""
             for outcome in outcomes:
-                replies.add(encode_reply(outcome))
+                replies.add(await asyncio.to_thread(encode_reply, outcome))  # it may copy hundreds of megabytes
             self._note_failures([outcome for outcome in outcomes if isinstance(outcome, Failed)])
             if not is_asked():
                 return None
@@ -360,13 +366,12 @@ def _are_uploads(config: RunConfig, run: str) -> bool:
 
 
 class _Commits:
-    """Reads the ledger that the lead writes. Threads may share it."""
+    """Reads the ledger that the lead writes. One thread at a time may use it."""
 
     def __init__(self, store: RunStore) -> None:
         self.floor_folder = store.locate(FOLDER)
         self._store = store
         self._ledger: Ledger | None = None
-        self._guard = threading.Lock()
 
     def read(self, start: int, stop: int, head: bytes) -> tuple[bytes, int]:
         """Return the first of the records from step `start` to `stop`, and the step after them.
@@ -374,14 +379,13 @@ class _Commits:
         Raises:
             LedgerError: The commit before `stop` does not have the hash `head`.
         """
-        with self._guard:
-            if self._ledger is None or not self._ledger.follows(stop, head):  # it may have been cut
-                self.close()
-                self._ledger = self._store.open_ledger(quick=True)
-                if not self._ledger.follows(stop, head):
-                    raise LedgerError(f"the lead has named a commit of step {stop - 1} that is not in the ledger")
-            end = min(stop, self._ledger.end_of_chunk(start))
-            return self._ledger.records(start, end), end
+        if self._ledger is None or not self._ledger.follows(stop, head):  # it may have been cut
+            self.close()
+            self._ledger = self._store.open_ledger(quick=True)
+            if not self._ledger.follows(stop, head):
+                raise LedgerError(f"the lead has named a commit of step {stop - 1} that is not in the ledger")
+        end = min(stop, self._ledger.end_of_chunk(start))
+        return self._ledger.records(start, end), end
 
     def close(self) -> None:
         if self._ledger is not None:
