@@ -6,18 +6,20 @@ import asyncio
 import itertools
 import math
 import secrets
-import threading
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors._internal.cluster.tasks import Tasks
+from actors._internal.guests.uploads import Replies
 from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
-from zoray._core.protocol.messages import Failed, Kind
-from zoray._core.protocol.wire import decode_request, encode_reply
+from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.wire import decode_request, encode_reply, extent_of
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
 from zoray._core.store.base import RunStore, StorageError
@@ -29,9 +31,6 @@ from zoray._core.transport.mail import Answer, Order
 from zoray.errors import ConfigError, LedgerError, ResourceError, ZorayError
 
 _REPORT_INTERVAL = 15.0
-
-_ANSWER_SIZE = mail.MAX_SIZE // 4
-"""Bytes after which an answer is sent, and the rest of its order is left for the next."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class _OwnTerm(Term):
 
 @dataclass
 class _Replica:
-    """One replica. `step` is that of its weights, and `turn` lets one order run at a time."""
+    """One replica. `step` is that of its weights, and `turn` lets its orders run one after the other."""
 
     link: Link
     started: asyncio.Task[None]
@@ -118,6 +117,7 @@ class OwnReplicas:
         self._on_change = on_change
         self._term = _OwnTerm()
         self._commits = _Commits(store)
+        self._reader = ThreadPoolExecutor(1, "commits")  # or long downloads would take the threads of the heartbeat
         self._run_address = store.address
         self._replicas: dict[str, _Replica] = {}
         self._tasks = Tasks()
@@ -153,6 +153,7 @@ class OwnReplicas:
             for replica in self._replicas.values():
                 replica.link.end(healthy=False)
             self._transport.withdraw(config)
+            self._reader.shutdown(wait=False, cancel_futures=True)
             self._commits.close()
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
@@ -163,23 +164,44 @@ class OwnReplicas:
             self._rebalance(membership.ReplicaGone(name, reason, fault))
             self._on_change()
 
-    async def carry_out(self, order: Order) -> Answer | None:
-        """Return the answer to an order, or None if the guest leaves before it has begun."""
+    async def carry_out(self, order: Order, replies: Replies, is_asked: Callable[[], bool]) -> Answer | None:
+        """Run an order behind those that its replica already has.
+
+        Args:
+            replies: What gets each reply as soon as there is one.
+            is_asked: Function that returns whether a lead still waits for the order.
+
+        Returns:
+            The answer without its replies. None if the guest leaves before it has begun, or if the order is withdrawn.
+        """
         replica = self._replicas.get(order.replica)
         try:
             if replica is None:
                 raise ResourceError("its guest has lost it")
+            if replica.turn.locked() and replica.step < order.step:
+                self._run(order.replica, self._fetch_ahead(order))
             async with replica.turn:
                 await asyncio.shield(replica.started)
-                if self.is_leaving:
+                if self.is_leaving or not is_asked():
                     return None
-                if order.requests and records.is_record(order.requests[0]):
-                    return Answer(order.number, await self._run_record(replica, order.requests[0]))
-                return await self._work(replica, order)
+                if not (order.requests and records.is_record(order.requests[0])):
+                    return await self._work(replica, order, replies, is_asked)
+                for reply in await self._run_record(replica, order.requests[0]):
+                    replies.add(reply)
+                return Answer(order.number)
         except Exception as error:
             explained = self._explain(order.replica, error)
             self._lose(order.replica, explained, is_joining=any(map(records.is_record, order.requests)))
             return Answer(order.number, error=records.write_error(explained))
+
+    async def _fetch_ahead(self, order: Order) -> None:
+        """Read the last commit that an order needs while its replica is busy. The ledger of a bucket keeps it."""
+        with suppress(LedgerError):  # the order's own read decides
+            await self._read_commits(order.step - 1, order)
+
+    async def _read_commits(self, start: int, order: Order) -> tuple[bytes, int]:
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._reader, self._commits.read, start, order.step, order.head)
 
     async def _run_record(self, replica: _Replica, data: bytes) -> tuple[bytes, ...]:
         request = records.read_request(data, mail.GUEST_REQUESTS)
@@ -192,20 +214,24 @@ class OwnReplicas:
         if isinstance(request, records.Join) and request.floor:  # the lead's path is never opened
             request = replace(request, floor=self._commits.floor_folder)
         results = await replica.link.ask(request)
+        if isinstance(request, records.MakeTrainableFile):  # it may be large, and the lead uses only the first
+            results[1:] = [b""] * (len(results) - 1)
         if isinstance(results[0], records.Position):
             self._has_joined = True
             replica.step = results[0].step
             self._rebalance(membership.ReplicaJoined(replica.link.name))
         return tuple(map(records.write_reply, results))
 
-    async def _work(self, replica: _Replica, order: Order) -> Answer | None:
+    async def _work(
+        self, replica: _Replica, order: Order, replies: Replies, is_asked: Callable[[], bool]
+    ) -> Answer | None:
         """Follow the ledger, and run the items in rounds of one for each process."""
         link = replica.link
         self._require_loaded(replica)
         commits = b""
         while replica.step < order.step:
             try:
-                commits, stop = await asyncio.to_thread(self._commits.read, replica.step, order.step, order.head)
+                commits, stop = await self._read_commits(replica.step, order)
             except StorageError:
                 if self.is_leaving:
                     return None
@@ -215,32 +241,34 @@ class OwnReplicas:
                 await link.ask(records.CatchUp(commits))
                 commits = b""
             replica.step = stop
-        requests = [self._allowed(request) for request in order.requests]
-        replies: list[bytes] = []
-        while len(replies) < len(requests):
-            in_round = requests[len(replies) : len(replies) + len(link.nodes)]
-            outcomes, _ = await link.work(link.name, [(decode_request(data)[0], data + commits) for data in in_round])
+        items = [self._allowed(request) for request in order.requests]
+        for first in range(0, len(items), len(link.nodes)):
+            in_round = items[first : first + len(link.nodes)]
+            outcomes, _ = await link.run_items(in_round, commits, extent_of(order.requests[first]))
             commits = b""
-            replies += map(encode_reply, outcomes)
+            for outcome in outcomes:
+                replies.add(await asyncio.to_thread(encode_reply, outcome))  # it may copy hundreds of megabytes
             self._note_failures([outcome for outcome in outcomes if isinstance(outcome, Failed)])
-            if self.is_leaving or sum(map(len, replies)) > _ANSWER_SIZE:
+            if not is_asked():
+                return None
+            if self.is_leaving or len(outcomes) < len(in_round):
                 break
         self._rebalance(membership.StepCommitted())
-        ends_run = any(decode_request(data)[0].kind is Kind.DIGEST for data in requests)
+        ends_run = any(item.kind is Kind.DIGEST for item in items)
         reports: tuple[bytes, ...] = ()
-        if replies and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
+        if items and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
             replica.reported = time.monotonic()
             reports = tuple(map(records.write_reply, await link.ask(records.GetReport())))
-        return Answer(order.number, tuple(replies), reports)
+        return Answer(order.number, reports=reports)
 
-    def _allowed(self, request: bytes) -> bytes:
+    def _allowed(self, request: bytes) -> Item:
         """Return a work item as this guest runs it. A digest gives the same reply as a snapshot, and writes nothing."""
         item, commits = decode_request(request)
         if commits:
             raise records.MalformedRecord("The lead has sent commits that need not be in the ledger.")
         if item.kind is Kind.SNAPSHOT and not self._terms.writes_snapshots:
-            return bytes([request[0] - Kind.SNAPSHOT + Kind.DIGEST]) + request[1:]
-        return request
+            return item._replace(kind=Kind.DIGEST)
+        return item
 
     def _require_loaded(self, replica: _Replica) -> None:
         if replica.loaded is None or not replica.loaded.done():
@@ -338,13 +366,12 @@ def _are_uploads(config: RunConfig, run: str) -> bool:
 
 
 class _Commits:
-    """Reads the ledger that the lead writes. Threads may share it."""
+    """Reads the ledger that the lead writes. One thread at a time may use it."""
 
     def __init__(self, store: RunStore) -> None:
         self.floor_folder = store.locate(FOLDER)
         self._store = store
         self._ledger: Ledger | None = None
-        self._guard = threading.Lock()
 
     def read(self, start: int, stop: int, head: bytes) -> tuple[bytes, int]:
         """Return the first of the records from step `start` to `stop`, and the step after them.
@@ -352,14 +379,13 @@ class _Commits:
         Raises:
             LedgerError: The commit before `stop` does not have the hash `head`.
         """
-        with self._guard:
-            if self._ledger is None or not self._ledger.follows(stop, head):  # it may have been cut
-                self.close()
-                self._ledger = self._store.open_ledger(quick=True)
-                if not self._ledger.follows(stop, head):
-                    raise LedgerError(f"the lead has named a commit of step {stop - 1} that is not in the ledger")
-            end = min(stop, self._ledger.end_of_chunk(start))
-            return self._ledger.records(start, end), end
+        if self._ledger is None or not self._ledger.follows(stop, head):  # it may have been cut
+            self.close()
+            self._ledger = self._store.open_ledger(quick=True)
+            if not self._ledger.follows(stop, head):
+                raise LedgerError(f"the lead has named a commit of step {stop - 1} that is not in the ledger")
+        end = min(stop, self._ledger.end_of_chunk(start))
+        return self._ledger.records(start, end), end
 
     def close(self) -> None:
         if self._ledger is not None:
