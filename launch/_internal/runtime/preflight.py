@@ -6,13 +6,11 @@ import logging
 import os
 import re
 import socket
-from contextlib import suppress
 from importlib.util import find_spec
 
 import psutil
 
 from launch._internal.policy import policy_of
-from launch._internal.runtime.traffic import check_guest
 from launch._internal.runtime.volume import Storage
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
 from zoray._core.loading.memory_plan import least_host_bytes, needs
@@ -130,19 +128,6 @@ def check_machine(config: RunConfig) -> None:
         _check_memory_beside_gpus(config, shapes)
     else:
         _check_memory(config, shapes)
-
-
-def check_joining(config: RunConfig) -> RunConfig | None:
-    """Refuse a run whose passes a guest cannot send. Return its configuration, if the guest may read its model yet.
-
-    Raises:
-        RunError: The passes are too large.
-    """
-    if config.sites and not os.path.isdir(config.model):
-        return None  # a site opens another's model only after `with_confined_models`
-    with suppress(ModelError):  # loading it says what is wrong
-        check_guest(config)
-    return config
 
 
 def check_port(port: int, where: str = "metrics_port") -> None:

@@ -1,4 +1,4 @@
-"""The bytes that a step moves, and what they ask of Ray's object store, of those that sum, and of a guest."""
+"""The bytes that a step moves, and what they ask of Ray's object store and of those that sum."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from zoray._core.loading.shapes import Shapes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
-from zoray._core.transport.mail import check_answer_size
 from zoray._core.transport.summer_shares import MESSAGES_IN_SUM, SUMMER_MESSAGES, most_summers
 
 LEAST_STORE = 100 << 20
@@ -93,11 +92,6 @@ class Traffic:
             return 0
         held = min(SUMMER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message
         return _SUMMER_PROCESS + held + (0 if self.has_running_sum else self.messages * _ROBUST_BYTES)
-
-
-def check_guest(config: RunConfig, shapes: Shapes | None = None) -> None:
-    """Raise RunError if a guest's replica cannot send its passes. Its shards send theirs together."""
-    check_answer_size(min(config.memory.shards, len(config.passes)) * commit_bytes(config, shapes))
 
 
 def most_passes(config: RunConfig) -> int | None:
