@@ -46,8 +46,9 @@ from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
+from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.settled import settled_step
-from zoray._core.protocol.state import State, initial_state
+from zoray._core.protocol.state import State
 from zoray._core.protocol.state_machine import transition
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.folder import RunFolder, storage_error

@@ -31,7 +31,8 @@ from zoray import Ledger, Muon
 from zoray._core.config.load import dump
 from zoray._core.ledger.commits import make_commit
 from zoray._core.protocol.messages import AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady, Reply
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.recipe import plain_recipe

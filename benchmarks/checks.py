@@ -20,7 +20,8 @@ from benchmarks.common import Row, small_run, write_section
 from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.recipe import plain_recipe
 from zoray._core.run.coordination import protocol_settings

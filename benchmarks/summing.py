@@ -23,7 +23,8 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.optimizers.adamw import AdamW
 from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol import messages
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe

@@ -28,7 +28,8 @@ from zoray._core.protocol import membership
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.handover import Handover
-from zoray._core.protocol.state import Settings, State, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings, State
 from zoray._core.protocol.wire import (
     decode_reply,
     decode_request,

@@ -16,7 +16,8 @@ from tests.simulation.model import Problem, spsa
 from tests.simulation.simulator import Faults, Simulation, with_guests
 from zoray._core.protocol import messages as m
 from zoray._core.protocol import shares
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 
 

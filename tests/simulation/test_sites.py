@@ -10,7 +10,7 @@ import pytest
 from zoray._core.evaluation import Evaluation
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.attendance import attendance, awaited_sites
-from zoray._core.protocol.state import initial_state
+from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.records import PassResult, Step
 from zoray._core.run.coordination import protocol_settings

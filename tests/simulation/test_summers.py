@@ -24,7 +24,8 @@ from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.attendance import Sites, follow_sites
 from zoray._core.protocol.membership import Membership, NodesSeen, NodeView, rebalance
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.recipe import plain_recipe

@@ -10,7 +10,8 @@ from tests.simulation.model import spsa
 from zoray._core.codecs.sketches import add_sketches, aggregate
 from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.recipe import plain_recipe

@@ -16,7 +16,8 @@ from tests.unit.test_journal import record
 from zoray._core.evaluation import REWARD, Evaluation
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Counters
-from zoray._core.protocol.state import Member, Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Member, Settings
 
 MEMBERS = Membership(2)
 STATE = initial_state(Settings(max_steps=7, committer=spsa(2), learning_rate=lambda step: 0.5), 0, bytes(32))

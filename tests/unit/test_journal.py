@@ -19,7 +19,8 @@ from tests.simulation.model import spsa
 from zoray._core.evaluation import Evaluation
 from zoray._core.methods.probes import ProbeResult, decide_commit
 from zoray._core.protocol.messages import Counters, Finish, Kind, StepRecord
-from zoray._core.protocol.state import Member, Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Member, Settings
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig

@@ -26,7 +26,8 @@ from zoray._core.optimizers.adamw import AdamW
 from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.attendance import Sites
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.protocol.wire import decode_reply, encode_reply

@@ -19,7 +19,8 @@ from zoray._core.ledger.log import Files, Ledger
 from zoray._core.pacing.history import PaceCheck, recorded_schedule
 from zoray._core.pacing.pace import Pacing
 from zoray._core.plan import DirectionPlan
-from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
 from zoray.errors import LedgerError
 
 UNSYNCED = Files(fsync=lambda fd: None)

@@ -14,7 +14,7 @@ from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import dealt
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol.messages import AppendCommit, Assign, Item, Kind, ReplicaLost, ReplicaReady, Reply
-from zoray._core.protocol.state import initial_state
+from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import encode_reply
 from zoray._core.records import PassResult

@@ -36,7 +36,8 @@ from zoray._core.protocol.messages import (
     StopRequested,
     Tick,
 )
-from zoray._core.protocol.state import Member, Settings, State, initial_state
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Member, Settings, State
 from zoray._core.protocol.state_machine import transition
 from zoray._core.records import NO_SLOPE, PassResult
 

@@ -11,7 +11,7 @@ from zoray._core.protocol import membership as fleet
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.growth import GRACE_PERIOD, Workforce, slow_processes
 from zoray._core.protocol.member import Member
-from zoray._core.protocol.state import initial_state
+from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 
 

@@ -10,6 +10,6 @@ unnamed owner "", which need no data of a particular one. A run with one data se
 One scheduler (`assign`, `shares`) serves replicas in Ray and those of guests, which differ by the values of a `member`.
 `guests` says how far a run trusts the latter.
 
-Read `messages` and `state` first, then `state_machine`. It leaves to `assign` who runs what, to `digests` and `checks`
-whether a replica is wrong, and to `decide` the commit. `ahead` adds the passes of the next steps, for `delay`.
+Read `messages` and `state` first, then `state_machine`. It leaves to `opening` and `ahead` what work there is, to
+`assign` who runs it, to `digests` and `checks` whether a replica is wrong, and to `decide` the commit.
 """

@@ -10,20 +10,9 @@ measured nothing new. Where the guess was wrong, the passes run again, so it cha
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
 
-from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.messages import Item, Kind
-
-if TYPE_CHECKING:
-    from zoray._core.protocol.state import Settings, State
-
-
-class Guess(NamedTuple):
-    """A step that is not open yet: the settings that fit its expected size, and what replicas are told of that."""
-
-    settings: Settings
-    extent: Extent | None
+from zoray._core.protocol.state import Guess, State
 
 
 def look_ahead(state: State) -> None:

@@ -23,7 +23,8 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_guest,
 )
-from zoray._core.protocol.state import Phase, Result, State, is_save_step, open_step
+from zoray._core.protocol.opening import is_save_step, open_step
+from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.records import AWAITED, PassesLost, PassResult, PassSketches, Step
 from zoray.errors import NumericsError, shorten
 

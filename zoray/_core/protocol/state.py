@@ -6,31 +6,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from operator import attrgetter
-from statistics import median
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
-from zoray._core.protocol.ahead import Guess, look_ahead
-from zoray._core.protocol.growth import slow_processes
-from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.member import Member as Member
 from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult, Step
 
 _T = TypeVar("_T")
-
-_DIGEST_SHARE = 0.01
-"""Share of the time that may go into comparing the weights of all replicas."""
-
-_LEAST_REPLAY = 1.0
-"""Seconds of replay that a snapshot must save without `save_steps`."""
-
-_LONG_REPLAY = 5.0
-"""Seconds of replay up to which a snapshot must save ten times its own time. Beyond them, twice is enough."""
 
 
 class Commits(Protocol):
@@ -156,6 +143,13 @@ class Result:
 
     replica: str
     payload: Payload | None
+
+
+class Guess(NamedTuple):
+    """A step that is not open yet: the settings that fit its expected size, and what replicas are told of that."""
+
+    settings: Settings
+    extent: Extent | None
 
 
 class Unchecked(NamedTuple):
@@ -377,134 +371,3 @@ class State:
 
 
 _values_of = attrgetter(*(attribute.name for attribute in fields(State)))
-
-
-def initial_state(
-    settings: Settings,
-    next_step: int,
-    previous: bytes,
-    *,
-    skipped: int = 0,
-    method_state: tuple[float, ...] = (),
-    now: float = 0.0,
-    secret: str = "",
-    pace: Pace | None = None,
-    workers: Mapping[str, int] | None = None,
-    reached: int = 0,
-) -> State:
-    """Return the state of a coordinator that starts or resumes. `State` describes the keywords.
-
-    Args:
-        next_step: First step that is not in the ledger.
-        previous: Hash of the last commit, or of the ledger's header.
-    """
-    state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret, pace=pace)
-    state.workers = workers or {}
-    state.reached = reached
-    open_step(state, now)
-    return state
-
-
-def open_step(state: State, now: float) -> None:
-    """Decide the size of `state.step`, and set out its work. The size stays until the step is committed or cut."""
-    _size_step(state, now)
-    set_out_work(state, now)
-
-
-def set_out_work(state: State, now: float) -> None:
-    """Queue the items of `state.step`: evaluation and snapshot first, because they take longest.
-
-    After the last step, and when the run is stopped, there are no passes, and every replica gives its digest.
-    """
-    settings = state.settings
-    step = state.step
-    closing = state.stopping or state.is_complete
-    items: list[Item] = []
-    evaluating = not state.stopping and settings.evaluates(step, state.pace)
-    if evaluating:
-        items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
-    saving = not state.stopping and _snapshot_is_due(state)
-    if saving:
-        state.replay_seconds = 0.0
-        items.append(Item(Kind.SNAPSHOT, step))
-    if not closing:
-        items += [Item(Kind.PASS, step, number) for number in range(len(settings.committer.passes))]
-    state.phase = Phase.CLOSING if closing else Phase.PROBING
-    # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
-    state.comparing_all = closing or saving or _comparison_is_due(state, now)
-    state.comparing = state.comparing_all or has_newcomers(state)
-    state.agreed = None
-    state.update = None
-    if state.comparing_all:
-        state.compared = now
-    state.opened = now
-    state.queue = tuple(items)
-    state.work = frozenset(items)
-    state.left_out = frozenset()
-    state.results = {}
-    state.failures = {}
-    state.doubted = frozenset()
-    state.digests = {}
-    state.checked = False
-    state.due = frozenset()
-    state.votes = {}
-    state.asked = {}
-    state.repeating = {}
-    state.computing = None
-    state.computed = None
-    if settings.delay:
-        look_ahead(state)
-
-
-def _size_step(state: State, now: float) -> None:
-    """Decide the size of `state.step`, and fit the settings to it."""
-    settings = state.run_settings
-    if settings.pacing is not None:
-        state.fewest_workers = _fewest_workers(state, now)
-        state.unsized_settings = settings
-    state.stride, state.settings = settings.sized(state.step, state.pace, state.fewest_workers, state.reached)
-
-
-def _fewest_workers(state: State, now: float) -> int:
-    """Return the workers of the owner that has the fewest, among those that took part in the step before."""
-    absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
-    counts = [
-        count - slow_processes([member for member in state.members.values() if member.owner == owner], now)
-        for owner, count in state.workers.items()
-        if count and owner not in absent
-    ]
-    return max(1, min(counts, default=1))
-
-
-def has_newcomers(state: State) -> bool:
-    """Return whether there is a replica whose weights have not been compared with another's since it joined."""
-    unproven = (not member.proven and not member.owes(Kind.DIGEST) for member in state.members.values())
-    return len(state.members) > 1 and any(unproven)
-
-
-def is_save_step(state: State) -> bool:
-    """Return whether `save_steps` keeps a snapshot of the step in progress. As in transformers, it keeps the last."""
-    interval = state.settings.save_steps
-    return interval is not None and (state.is_complete or completes_interval(state.step, state.pace, interval))
-
-
-def _snapshot_is_due(state: State) -> bool:
-    settings = state.settings
-    members = awaited(state.members).values()
-    writing = any(member.owes(Kind.SNAPSHOT) for member in members)
-    unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
-    if not state.is_complete and (writing or unconfirmed or state.expected):
-        return False
-    if settings.saves_results and state.step and (state.is_complete or settings.evaluates(state.step, state.pace)):
-        return True
-    if settings.save_steps is not None:
-        return completes_interval(state.step, state.pace, settings.save_steps)
-    saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
-    return state.replay_seconds >= max(_LEAST_REPLAY, min(10 * saving, _LONG_REPLAY), 2 * saving)
-
-
-def _comparison_is_due(state: State, now: float) -> bool:
-    seconds = state.durations.get(Kind.DIGEST, ())
-    if len(state.members) < 2 or not seconds:
-        return False
-    return (now - state.compared) * _DIGEST_SHARE > median(seconds)

@@ -21,7 +21,8 @@ from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.guests import has_stand_in, has_unfit_figures, may_end_run, round_trip_of, trusted
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
-from zoray._core.protocol.state import Phase, Result, State, has_newcomers, open_step, set_out_work
+from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
+from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.records import PassResult
 
 _OVERDUE_FACTOR = 2.0
