@@ -28,6 +28,7 @@ _OF_GROUPS = re.compile(r"zoray_(groups_without|cut_completions|entropy)")
 _OF_OTHER_RUNS = re.compile(r"zoray_(site|privacy|guest|episode)_")
 _OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
 _OF_NOISE = re.compile(r"zoray_(noise_scale|useful_replicas)")
+_OF_WAITING = re.compile(r"zoray_(waiting|advised)_")
 _OF_SCORES = re.compile(r"zoray_eval_(accuracy|score)")
 
 Series = tuple[dict[str, str], list[tuple[float, float]]]
@@ -96,7 +97,8 @@ def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bo
     """Title and expression of each query of the dashboards that should have a finite value for a run, and has none.
 
     Left out are the queries for sites, privacy, guests, episodes, the other estimator, scores, and for losses or for
-    `rewards`. So are those for the noise scale, which takes some steps of two passes, unless `noise` asks for them.
+    `rewards`. So are those for waiting, which takes some steps with the same replicas, and those for the noise scale,
+    which takes some steps of two passes, unless `noise` asks for them.
     """
     missing = []
     estimators = {labels["estimator"] for labels, _ in api.now(f'zoray_run_info{{run="{run}"}}')}
@@ -107,7 +109,7 @@ def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bo
                     continue
                 if _OF_GROUPS.search(expression) and not (rewards and "backprop" in estimators):
                     continue
-                if _OF_NOISE.search(expression) and not noise:
+                if _OF_WAITING.search(expression) or (_OF_NOISE.search(expression) and not noise):
                     continue
                 named = re.findall(r'estimator="(\w+)"', expression)
                 if _OF_OTHER_RUNS.search(expression) or not estimators.issuperset(named):

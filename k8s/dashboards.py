@@ -325,12 +325,23 @@ def speed_panels() -> list[Panel]:
     ]
 
 
+def waiting_panel() -> timeseries.Panel:
+    """Return the graph of waiting. While a delay is advised, a second curve names it in the legend."""
+    waiting = latest("waiting_ratio")
+    advice = [
+        (f"a new run with delay: {delay} would wait less", f"{waiting} and {latest('advised_delay')} == {delay}")
+        for delay in (1, 2)
+    ]
+    return graph("Waiting", ("share of the replicas' time in recent steps", waiting), *advice, unit="percentunit")
+
+
 def fault_panels() -> list[Panel]:
     """Replicas, coordinators, and what goes wrong with them."""
     return [
         graph(
             "Goodput", ("share of the replicas' time in committed passes", latest("goodput_ratio")), unit="percentunit"
-        ).span(24),
+        ).span(12),
+        waiting_panel().span(12),
         stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
         bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
         graph("Commits a replica lacks", ("{{replica}}", latest("replica_lag_steps", "replica"))),
@@ -394,6 +405,7 @@ def fleet() -> dict[str, Any]:
         "wanted": ("none", latest("target_replicas", EACH_RUN)),
         "can use": ("short", latest("useful_replicas", EACH_RUN)),
         "goodput": ("percentunit", latest("goodput_ratio", EACH_RUN)),
+        "waiting": ("percentunit", latest("waiting_ratio", EACH_RUN)),
         "takeovers": ("none", latest("faults_total", EACH_RUN, TAKEOVERS)),
         "checks": ("none", latest("checks_total", EACH_RUN)),
         "left": ("s", latest("remaining_seconds", EACH_RUN)),

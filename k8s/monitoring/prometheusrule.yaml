@@ -140,16 +140,18 @@ spec:
               use bfloat16 instead of float16.
         - alert: ZorayLedgerWriteSlow
           # A large commit to a healthy bucket takes seconds, and a step of a small model little more than its commit.
+          # With a delay, replicas may work while it is written.
           expr: >-
             rate(zoray_ledger_append_seconds_sum[10m]) / rate(zoray_step_duration_seconds_sum[10m]) > 0.25
             and rate(zoray_ledger_append_seconds_sum[10m]) / rate(zoray_ledger_append_seconds_count[10m]) > 0.3
+            unless zoray_waiting_ratio < 0.15
           for: 10m
           labels:
             severity: warning
           annotations:
             summary: The ledger of the run {{ $labels.run }} is written slowly.
             description: >-
-              Writing commits takes {{ $value | humanizePercentage }} of the run's time, and all replicas wait for it.
+              Writing commits takes {{ $value | humanizePercentage }} of the run's time, and replicas wait for it.
               Check the run's volume or bucket, and the network between it and the coordinator.
         - alert: ZorayLossDiverging
           expr: >-

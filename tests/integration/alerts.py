@@ -125,6 +125,9 @@ CASES = (
     # Healthy buckets: a second for each step of 30 s, and 50 ms for each step of 100 ms.
     Case("ZorayLedgerWriteSlow", False, 30, append("0+2x60", "0+2x60")),
     Case("ZorayLedgerWriteSlow", False, 30, append("0+30x60", "0+600x60")),
+    # With a delay, replicas may or may not wait for it.
+    Case("ZorayLedgerWriteSlow", False, 30, append("0+20x60") | {"zoray_waiting_ratio": "0.05+0x60"}),
+    Case("ZorayLedgerWriteSlow", True, 30, append("0+20x60") | {"zoray_waiting_ratio": "0.3+0x60"}),
     # Slow for some minutes only.
     Case("ZorayLedgerWriteSlow", False, 31, append("0+1x20 60+40x3 181+1x35")),
     Case("ZorayLossDiverging", True, 60, {"zoray_eval_loss": "2+0x30 2.5+0x60"}),

@@ -259,6 +259,9 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "useful_replicas": None,
         "noise_is_lower_bound": False,
         "sites": 0,
+        "waiting": None,
+        "advised_delay": 0,
+        "lacks_passes": False,
     }
 
 

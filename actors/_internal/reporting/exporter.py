@@ -79,6 +79,8 @@ _GAUGES = {
     "gradient_noise_ratio": "Share of noise of the batches in the last step's projected gradients, squared.",
     "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
     "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
+    "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
+    "advised_delay": "The delay with which a new run would wait less; 0 if none is advised.",
     "step_examples": "Examples in the last step; with sites, at each.",
     "step_passes": "Passes in the last step.",
     "step_gain": "Steps of the first size that would learn as much as the last step.",
@@ -203,7 +205,7 @@ class Exporter:
         self._set(next_step_seconds=seconds)
 
     def advanced(self, progress: Progress) -> None:
-        """Record the run's progress and its noise scale, which has no series while it is not known."""
+        """Record the run's progress, its noise scale and its waiting. These have no series while they are not known."""
         self._set(progress_steps=progress.completed)
         bound = "at least" if progress.noise_is_lower_bound else "about"
         values = {self._noise_scale: progress.noise_scale, self._useful_replicas: progress.useful_replicas}
@@ -211,6 +213,11 @@ class Exporter:
             gauge.clear()
             if value is not None:
                 gauge.labels(self._run, bound).set(value)
+        if progress.waiting is None:
+            self._gauges["waiting_ratio"].clear()
+            self._gauges["advised_delay"].clear()
+        else:
+            self._set(waiting_ratio=progress.waiting, advised_delay=progress.advised_delay)
 
     def begin(self, step: int) -> None:
         """Record that the run goes on from this step."""
@@ -285,7 +292,7 @@ class Exporter:
             for phase in ("probe", "commit", "wait"):
                 self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
         self._set(committed_steps=record.step + 1, last_commit_timestamp_seconds=now)
-        self._append_seconds.observe(split.commit)
+        self._append_seconds.observe(record.durable - record.decided)
         self._totals["tokens_total"].inc(row["tokens"])
         self._totals["examples_total"].inc(row.get("batch_size", 0))
         self._totals["directions_total"].inc(row["directions"])

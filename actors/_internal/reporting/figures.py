@@ -6,18 +6,15 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import fields, replace
-from statistics import fmean, median_low
+from dataclasses import replace
 
 import numpy as np
 
 from actors._internal.reporting.growth import steps_ahead
 from actors._internal.reporting.status import RECENT, Points, Progress, Split
+from actors._internal.reporting.waiting import NO_DELAY, Delay, Waiting, mean_split, without_stalls
 from zoray._core.protocol.messages import StepRecord
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
-
-_STALL_FACTOR = 5.0
-"""Multiple of the median time above which a step has waited for something, such as a new replica."""
 
 _WINDOW = 10
 """Number of steps that a warning about completions rests on."""
@@ -87,9 +84,7 @@ class StepTimes:
 
     def usual(self) -> Split:
         """Return the mean of the recent steps, without those that have stalled."""
-        limit = _STALL_FACTOR * median_low(split.total for split in self._recent)
-        splits = [split for split in self._recent if split.total <= limit]
-        return Split(*(fmean(getattr(split, part.name) for split in splits) for part in fields(Split)))
+        return mean_split(without_stalls(self._recent))
 
 
 class Speed:
@@ -97,7 +92,7 @@ class Speed:
 
     Both times are in seconds of one process, and each row has the run's totals so far. A replica counts from its
     launch, so loading a model after a fault is lost time. The clock stands while the run is stopped, and until its
-    first replica has the model.
+    first replica has the model. `Waiting` says what of the recent loss is waiting.
 
     Attributes:
         next_step_seconds: Time that the next step should take, or None before a step and after the last.
@@ -106,15 +101,17 @@ class Speed:
     def __init__(self) -> None:
         self.next_step_seconds: float | None = None
         self._step_times = StepTimes()
-        self._first_step = 0
+        self._waiting = Waiting()
+        self._first_warm_step = 0
         self._useful = 0.0
         self._total = 0.0
         self._processes = 0
         self._counted_until: float | None = None
 
-    def begin(self, step: int, last_row: Mapping[str, float], takeover: bool) -> None:
+    def begin(self, step: int, last_row: Mapping[str, float], takeover: bool, delay: Delay = NO_DELAY) -> None:
         """Start the clock. In a takeover, the replicas have waited since the last row."""
-        self._first_step = step
+        self._waiting = Waiting(delay)
+        self._first_warm_step = step + 1 + delay.steps  # the first step is slower, and so are those that overlap it
         self._total = last_row.get("replica_seconds", 0.0)
         if takeover and "time" in last_row:
             self._total += self._processes * max(0.0, time.time() - last_row["time"])
@@ -143,9 +140,9 @@ class Speed:
         row["examples_per_second"] = float(f"{progress.batch_size * steps_per_second:.4g}")
         ahead = _times_ahead(record, progress, mean.total)
         self.next_step_seconds = ahead[0][1] if ahead else None
-        is_warm = record.step > self._first_step  # the first step is slower than the others
+        is_warm = record.step >= self._first_warm_step
         return replace(
-            progress,
+            self._waiting.add(record, split, row, progress),
             tokens_per_second=row["tokens"] * steps_per_second,
             examples_per_second=row["examples_per_second"],
             split=mean,

@@ -34,6 +34,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import RunStatus
+from actors._internal.reporting.waiting import Delay
 from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
 from zoray._core.ledger.log import Ledger
@@ -112,7 +113,8 @@ class Frontend:
         examples = 0 if config.trainable_rule.is_linear_probe else config.plan.examples
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
-        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest)
+        delay = Delay.of(config)
+        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest, delay)
         journal.warn(*ledger.warnings)
         self.warn_of_idle_replicas(replicas, ledger.next_step)
         if guest := self._coordinator.term.guest:

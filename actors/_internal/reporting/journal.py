@@ -16,6 +16,7 @@ from actors._internal.reporting.figures import Completions, Curve, Speed
 from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors._internal.reporting.trackers import Trackers
+from actors._internal.reporting.waiting import NO_DELAY, Delay, Splitter
 from actors._internal.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.ledger.log import Ledger
@@ -63,6 +64,7 @@ class Journal:
         self.progress = Progress(0, max_steps, metric=metric, hides_times=private)
         self._trackers = trackers
         self._curve = Curve()
+        self._splitter = Splitter()
         self._speed = Speed()
         self._growth = Growth(measures_noise=not private)
         self._completions = Completions(functions)
@@ -88,7 +90,14 @@ class Journal:
         self.progress = replace(self.progress, sent=last.get("sent", 0), received=last.get("received", 0))
 
     def begin(
-        self, step: int, metrics_url: str, tokens: float, weights: int = 0, trainable: int = 0, eval_digest: str = ""
+        self,
+        step: int,
+        metrics_url: str,
+        tokens: float,
+        weights: int = 0,
+        trainable: int = 0,
+        eval_digest: str = "",
+        delay: Delay = NO_DELAY,
     ) -> None:
         """Start at `step`, the first one that is not in the ledger.
 
@@ -100,7 +109,8 @@ class Journal:
         self._tokens = tokens
         self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
         self.rewind(step)
-        self._speed.begin(step, self.folder.last("steps") or {}, self._is_takeover)
+        self._splitter = Splitter(delay.steps)
+        self._speed.begin(step, self.folder.last("steps") or {}, self._is_takeover, delay)
         self.warn(*self._trackers.warnings)
         is_comparable = True
         for row in self.folder.rows("evaluations"):
@@ -243,10 +253,7 @@ class Journal:
         self._received = 0
 
     def _committed(self, record: StepRecord, update: StepUpdate) -> None:
-        total = record.durable - record.opened
-        commit = record.durable - record.decided
-        probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
-        split = Split(total, probe, commit, max(0.0, total - probe - commit))
+        split = self._splitter.split(record)
         self._count_bytes()
         self._warn_of_update(record.step, update)
         row = self._step_row(record, update, split)
@@ -284,6 +291,7 @@ class Journal:
         # A site that is away has still spent what it had.
         earlier = self.progress.epsilon or (self.folder.last("steps") or {}).get("epsilon", 0.0)
         row |= dict.fromkeys(("loss", "seconds", "probe_seconds", "wait_seconds", "time"), math.nan)
+        row["commit_seconds"] = round(record.durable - record.decided, 6)  # all of it: passes hide a part
         row["epsilon"] = max([earlier, *(math.ceil(1000 * spent) / 1000 for spent in record.epsilons)])
         self.progress = replace(self.progress, epsilon=row["epsilon"])
 

@@ -47,7 +47,8 @@ class Progress:
         epsilon: Privacy budget that is spent, or None without privacy or before a step.
         completions: Statistics of the last step's completions, by their columns in the table of steps.
         sites_away: Sites without a replica that replies.
-        hides_times: Whether the run is private, so that `split`, `remaining`, `goodput` and the speed stay unset.
+        hides_times: Whether the run is private, so that `split`, `remaining`, `goodput`, `waiting` and the speed stay
+            unset.
         done: Progress in steps of the first size, at most `max_steps`. None while the batch has never changed.
         batch_size, passes: Numbers of the last step's examples and passes. Both are 0 before a step.
         noise_scale: Number of examples whose gradient has as much noise as signal, or None while it is not known.
@@ -55,6 +56,9 @@ class Progress:
         noise_is_lower_bound: Whether these two are only known to be at least so large.
         sites: Number of sites in the last step. Examples, tokens and useful replicas are those of one site.
         has_had_guests: Whether a guest has come since the coordinator started.
+        waiting: Share of the replicas' time that recent steps spent waiting, or None while it is not known.
+        advised_delay: The `delay` with which a new run would wait less, or 0 if none is advised.
+        lacks_passes: Whether replicas wait much because a step has too few passes.
     """
 
     step: int
@@ -93,6 +97,9 @@ class Progress:
     noise_is_lower_bound: bool = False
     sites: int = 0
     has_had_guests: bool = False
+    waiting: float | None = None
+    advised_delay: int = 0
+    lacks_passes: bool = False
 
     @property
     def completed(self) -> float:

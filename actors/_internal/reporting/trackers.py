@@ -47,6 +47,7 @@ _MEANS = {
     "time/probe_seconds": "probe_seconds",
     "time/commit_seconds": "commit_seconds",
     "time/wait_seconds": "wait_seconds",
+    "time/waiting_ratio": "waiting",
     "cluster/replicas": "replicas",
 }
 """Logged names, and the columns of `metrics/steps.jsonl` whose means they show."""

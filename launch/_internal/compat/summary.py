@@ -46,6 +46,9 @@ class Summary:
     useful_replicas: int | None = None
     noise_is_lower_bound: bool = False
     sites: int = 0
+    waiting: float | None = None
+    advised_delay: int = 0
+    lacks_passes: bool = False
 
 
 def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:

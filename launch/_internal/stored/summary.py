@@ -13,6 +13,7 @@ import pydantic_core
 
 from actors._internal.reporting.growth import with_batch_of, with_pace
 from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.reporting.waiting import with_waiting_of
 from launch._internal.stored.code import Outline, outline
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
@@ -35,6 +36,9 @@ _LISTED = (
     "useful_replicas",
     "noise_is_lower_bound",
     "sites",
+    "waiting",
+    "advised_delay",
+    "lacks_passes",
 )
 """The fields of `Progress` in the JSON of a stored run."""
 
@@ -82,7 +86,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     except ZorayError as error:
         state = "damaged"
         text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
-    progress = replace(with_batch_of(progress, last), activity=state, hides_times=True)
+    progress = replace(with_waiting_of(with_batch_of(progress, last), last), activity=state, hides_times=True)
     return RunStatus(folder.name, state, target=0, replicas=(), progress=progress, faults={}, text=text)
 
 

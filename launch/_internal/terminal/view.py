@@ -11,6 +11,7 @@ from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
 from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
+from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import clock, plain_console, size
 from zoray._core.rollouts.statistics import by_function
@@ -97,6 +98,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     rows += batch_facts(progress)
     if progress.goodput is not None:
         rows.append(("goodput", f"{progress.goodput:.1%}"))
+    rows += waiting_facts(progress)
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):
         rows.append((label, f"{reward:.3f}  {_printable(text):.100}"))
     if progress.metrics_url:

@@ -135,5 +135,6 @@ def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
         parts = [part * 2 for part in parts]
     axis.stackplot(x, *parts, labels=list(_PHASE_COLORS), colors=list(_PHASE_COLORS.values()))
     typical = sorted(row["seconds"] for row in rows)[int(0.98 * (len(rows) - 1))]
-    axis.set(title="seconds per step", ylim=(0, 1.3 * typical or 1))
+    waiting = f"; replicas wait {rows[-1]['waiting']:.0%} of recent steps" if "waiting" in rows[-1] else ""
+    axis.set(title=f"seconds per step{waiting}", ylim=(0, 1.3 * typical or 1))
     axis.legend(loc="upper right", fontsize=8)

@@ -10,6 +10,7 @@ from rich.table import Table
 
 from actors._internal.reporting.growth import batch_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
+from actors._internal.reporting.waiting import waiting_facts
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
 from launch._internal.stored.code import Outline, outline
 from launch._internal.stored.summary import (
@@ -91,6 +92,8 @@ def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known
         console.print(f"privacy: epsilon {progress.epsilon:g} is spent")
     if progress.goodput is not None:
         console.print(f"goodput: {progress.goodput:.1%} of the replicas' time went into committed passes")
+    for label, text in waiting_facts(progress):
+        console.print(f"{label}: {text}")
     console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")
     for command in commands_after(folder, status, known):
         console.print(f"  {command}")
