@@ -1,15 +1,23 @@
-"""Measure goodput while a replica, the coordinator and a machine are killed in turn, one a minute.
+"""Measure goodput with kills, or with passes of uneven length.
 
     python -m benchmarks.goodput [KEY=VALUE]...
+    python -m benchmarks.goodput --uneven [--steps N] [--delays D...]
 
-Two replicas run benchmarks/elastic.yaml on a raylet each, at full speed. A third raylet stands by for the one that is
-killed, so a missing replica always counts. The baseline is the same run before the first kill. It needs an idle
-machine, and takes up to five minutes.
+A replica, the coordinator and a machine are killed in turn, one a minute. Two replicas run benchmarks/elastic.yaml on a
+raylet each, at full speed. A third raylet stands by for the one that is killed, so a missing replica always counts. The
+baseline is the same run before the first kill. It needs an idle machine, and takes up to five minutes.
+
+With --uneven, each of 8 replicas has one pass in a step, for which it sleeps 1 to 4 s. A run for each delay has the
+same passes, and the default checks. They all run at once, which takes about eight minutes.
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
+import asyncio
+import math
+import os
+import statistics
 import tempfile
 import time
 from itertools import pairwise
@@ -19,9 +27,11 @@ from typing import Any
 import psutil
 
 from benchmarks.commands import rows
-from benchmarks.common import Row, write_section
+from benchmarks.common import ROOT, Row, write_section
 from benchmarks.elastic import settings, usual_step
 from benchmarks.raylets import Job, Raylets
+from benchmarks.sleeping import sleeping_replicas, train
+from launch._internal.runtime.cluster import connect
 
 SECONDS_TO_SETTLE = 25
 """Time for the third raylet's fork server and the standby coordinator to start. Here they share the replicas' CPUs."""
@@ -30,6 +40,10 @@ SECONDS_WITHOUT_KILLS = 20
 SECONDS_PER_KILL = 60
 VICTIMS = ("replica", "machine", "coordinator")
 TARGET = 0.9
+
+UNEVEN = "8 replicas, passes of 1 to 4 s at random"
+BLOCK = 10
+"""Steps whose goodput is one sample. A block before the samples warms up, and the steps after them end the run."""
 
 
 def kill(victim: str, cluster: Raylets, job: Job) -> None:
@@ -76,7 +90,53 @@ def measure(folder: Path, overrides: list[str]) -> list[Row]:
     ]
 
 
-if __name__ == "__main__":
+def measure_uneven(folder: Path, steps: int, delays: list[int]) -> list[Row]:
+    """Train with uneven passes and each delay, and return the figures."""
+
+    async def train_all() -> list[Path]:
+        length = BLOCK + steps + 1 + max(delays)
+        return await asyncio.gather(*(train(folder, 8, length, delay, embedded=True) for delay in delays))
+
+    os.environ.pop("RAY_ADDRESS", None)
+    os.environ["PYTHONPATH"] = str(ROOT)
+    connect()
+    with sleeping_replicas(rank=2, least_seconds=1.0, most_seconds=4.0):
+        runs = asyncio.run(train_all())
+    return [uneven_row(delay, rows(run)[BLOCK - 1 : BLOCK + steps]) for delay, run in zip(delays, runs, strict=True)]
+
+
+def uneven_row(delay: int, steps: list[dict[str, Any]]) -> Row:
+    """Return the goodput from the first of these steps to the last, with its standard error."""
+    times = [row["time"] for row in steps]
+    whole = goodput(steps, times[0], times[-1])
+    blocks = [goodput(steps, begin, end) for begin, end in pairwise(times[::BLOCK])]
+    error = statistics.stdev(blocks) / math.sqrt(len(blocks))
+    seconds = (times[-1] - times[0]) / (len(steps) - 1)
+    waiting = f"the status says {steps[-1]['waiting']:.0%} waiting"
+    value = f"{whole:.1%} (standard error {error:.1%}), over {len(steps) - 1} steps of {seconds:.2f} s; {waiting}"
+    figure = f"{UNEVEN}: goodput " + (f"with `delay: {delay}`" if delay else "without a delay")
+    if delay != 1:
+        return Row(figure, value, "reported", None)
+    return Row(figure, value, f"≥ {TARGET:.0%}", whole >= TARGET)
+
+
+def main() -> None:
+    """Write the section `goodput` or `uneven` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE")
+    parser.add_argument("--uneven", action="store_true")
+    parser.add_argument("--steps", type=int, default=120, help=f"measured steps: a multiple of {BLOCK}, from 20")
+    parser.add_argument("--delays", type=int, nargs="+", default=[1, 0, 2])
+    args = parser.parse_args()
+    if args.steps < 2 * BLOCK or args.steps % BLOCK:
+        parser.error(f"--steps must be a multiple of {BLOCK}, and at least {2 * BLOCK}")
+    command = "python -m benchmarks.goodput"
     with tempfile.TemporaryDirectory() as made:
-        measured = measure(Path(made), sys.argv[1:])
-    write_section("goodput", "Goodput", "python -m benchmarks.goodput", measured)
+        if args.uneven:
+            write_section("uneven", "Uneven passes", command, measure_uneven(Path(made), args.steps, args.delays))
+        else:
+            write_section("goodput", "Goodput", command, measure(Path(made), args.overrides))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,183 +1,158 @@
-"""A step over links of 10 Mbit/s, beside the same without a limit: python -m benchmarks.slow_link DATA.
+"""A step of 8 workers over links of 10 Mbit/s, beside DDP's: python -m benchmarks.slow_link.
 
-It needs root and iproute2, and DATA is that of benchmarks.learning. A head and two workers each get a network
-namespace, with no route to anywhere else. Each worker's link is limited in both directions. A step has 16 rows of E2E:
-with the defaults of `optimizer: adamw`, and with DistributedDataParallel on the same adapter. DDP sends float32, as by
-default, or float16 through torch's hook.
+Each worker has a network namespace and a raylet, and so has the coordinator. All links are limited in both directions.
+A worker sleeps 4 s in each step, and its messages and gradients are those of SmolLM2-135M's adapter at r = 8. Zoray has
+the defaults of `optimizer: adamw`, so it sends 2 bits a weight, and checks passes. DDP sends float16 beside its
+backward pass, with the best of three sizes of buckets. It needs root and iproute2, and takes about 20 minutes.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import secrets
-import statistics
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import psutil
-import torch
-from torch import distributed
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
-from benchmarks.commands import rows
-from benchmarks.common import ROOT, Ratio, Row, write_section
-from benchmarks.learning_tasks import configure
-from tests.local_run import LocalRun
-from zoray._core.config.load import dump
+from benchmarks.common import ROOT, Row, write_section
+from benchmarks.namespaces import address, hosts, python_on, ray_cluster, traffic
+from benchmarks.sleeping import LAYERS, WEIGHTS_PER_RANK, sleeping_replicas, train
+from launch._internal.runtime.cluster import connect
 
 HEAD = 1
-WORKERS = (2, 3)
-STEPS = 7
-UNTIMED = 2
-"""The first steps wait for the second replica, and for kernels."""
-KEYS = ["optimizer=adamw", f"max_steps={STEPS}", "task.eval=null"]
+MEGABITS = 10
+SECONDS = 4.0
+RANK = 8
+TARGET = 0.7
+
+WARM_UP = 4
+ENDING = 2
+"""Zoray's steps that are not timed: the first fill the pipeline, and the last empty it."""
+
+BUCKET_MB = (0.3, 1.0, 2.5)
+"""One, four and nine layers. With the default of 25, nothing would be sent before the backward pass has ended."""
+
+DDP_WARM_UP = 2
+"""DDP orders its buckets after the first step."""
 
 
-def address(host: int) -> str:
-    """Return a host's address, which exists only in the namespaces."""
-    return f"10.77.0.{host}"
+class Moment(NamedTuple):
+    """The end of a step, and the bytes that each host has sent and received until then."""
+
+    time: float
+    traffic: dict[int, tuple[int, int]]
 
 
-def on(host: int, *command: str) -> list[str]:
-    """Return the command that runs another in a host's namespace."""
-    return ["ip", "netns", "exec", f"zoray-{os.getpid()}-{host}", *command]
+class Steps(NamedTuple):
+    """The mean seconds of some steps, and the megabytes that each host has sent and received in one."""
+
+    seconds: float
+    megabytes: dict[int, tuple[float, float]]
+
+    @classmethod
+    def between(cls, moments: Sequence[Moment]) -> Steps:
+        """Return the steps from the first of these moments to the last."""
+        first, *_, last = moments
+        count = len(moments) - 1
+        megabytes = {
+            host: ((sent - first.traffic[host][0]) / count / 1e6, (received - first.traffic[host][1]) / count / 1e6)
+            for host, (sent, received) in last.traffic.items()
+        }
+        return cls((last.time - first.time) / count, megabytes)
+
+    def links(self, numbers: Sequence[int]) -> str:
+        """Return what the least and the most busy of these hosts have sent and received."""
+        directions = zip(*(self.megabytes[host] for host in numbers), strict=True)
+        sent, received = (" to ".join(dict.fromkeys([f"{min(mb):.1f}", f"{max(mb):.1f}"])) for mb in directions)
+        return f"{sent} MB out, {received} MB in"
 
 
-def run_on(host: int, *lines: str) -> None:
-    """Run commands in a host's namespace."""
-    for line in lines:
-        subprocess.run(on(host, *line.split()), check=True)
+def follow(process: psutil.Popen) -> list[Moment]:
+    """Return the moments at which a process reports a step, once it has ended."""
+    moments = [Moment(time.monotonic(), traffic()) for line in process.stdout if line == "step\n"]
+    if process.wait():
+        raise RuntimeError("the training has failed")
+    return moments
 
 
-@contextmanager
-def hosts() -> Iterator[None]:
-    """Make the namespaces, with a bridge in the head's."""
-    with ExitStack() as cleanup:
-        for host in (HEAD, *WORKERS):
-            name = on(host)[-1]
-            subprocess.run(["ip", "netns", "add", name], check=True)
-            cleanup.callback(subprocess.run, ["ip", "netns", "delete", name])
-            if host == HEAD:
-                run_on(HEAD, "ip link add name eth0 type bridge")
-            else:
-                run_on(HEAD, f"ip link add name to{host} type veth peer name eth0 netns {name}")
-                run_on(HEAD, f"ip link set to{host} master eth0 up")
-            run_on(host, f"ip address add {address(host)}/24 dev eth0", "ip link set eth0 up", "ip link set lo up")
-        yield
+def coordinate(folder: Path, workers: int, steps: int, delay: int) -> None:
+    """Be the coordinator, on the head, and print a line for each commit."""
+    connect()
+    with sleeping_replicas(RANK, SECONDS, SECONDS):
+        asyncio.run(train(folder, workers, WARM_UP + steps + ENDING, delay, False, lambda: print("step")))
 
 
-@contextmanager
-def limited() -> Iterator[None]:
-    """Limit both ends of each worker's link."""
-    ends = [end for worker in WORKERS for end in ((worker, "eth0"), (HEAD, f"to{worker}"))]
-    for host, device in ends:
-        run_on(host, f"tc qdisc add dev {device} root tbf rate 10mbit burst 4kb latency 400ms")
-    yield
-    for host, device in ends:
-        run_on(host, f"tc qdisc delete dev {device} root")
+def zoray_steps(folder: Path, workers: Sequence[int], steps: int, delays: Sequence[int]) -> Iterator[Steps]:
+    """Train with each delay, on one cluster."""
+    with ray_cluster(HEAD, workers) as cluster:
+        os.environ["RAY_ADDRESS"] = cluster
+        for delay in delays:
+            options = [f"--coordinate={folder}", f"--workers={len(workers)}", f"--steps={steps}", f"--delays={delay}"]
+            with python_on(HEAD, "benchmarks.slow_link", *options) as coordinator:
+                moments = follow(coordinator)
+            yield Steps.between(moments[WARM_UP - 1 : -ENDING])
 
 
-@contextmanager
-def ray_node(host: int, *options: str) -> Iterator[None]:
-    """Run a node of Ray on a host."""
-    common = ["start", "--block", f"--node-ip-address={address(host)}", "--object-store-memory=100000000"]
-    command = on(host, sys.executable, "-u", "-m", "launch._internal.kubernetes.lean_ray", *common, *options)
-    process = psutil.Popen(command, stdout=subprocess.PIPE, text=True)
-    try:
-        assert any("Ray runtime started" in line for line in process.stdout)
-        yield
-    finally:
-        for member in [process, *process.children(recursive=True)]:
-            with suppress(psutil.NoSuchProcess):
-                member.kill()
+def ddp_steps(workers: Sequence[int], steps: int) -> dict[float, Steps]:
+    """Train with each size of buckets."""
+    length = DDP_WARM_UP + steps
+    sizes = [len(workers), LAYERS, WEIGHTS_PER_RANK * RANK, SECONDS, length, *BUCKET_MB]
+    with ExitStack() as stack:
+        ranks = [
+            stack.enter_context(
+                python_on(host, "benchmarks.ddp_peer", f"{address(workers[0])}:29500", *map(str, [rank, *sizes]))
+            )
+            for rank, host in enumerate(workers)
+        ]
+        moments = follow(ranks[0])
+    starts = range(0, len(moments), length)
+    timed = (moments[start + DDP_WARM_UP - 1 : start + length] for start in starts)
+    return dict(zip(BUCKET_MB, map(Steps.between, timed), strict=True))
 
 
-def zoray_steps(folder: Path, name: str) -> list[dict[str, float]]:
-    """Train on the cluster, and return the rows of the timed steps."""
-    command = on(HEAD, sys.executable, "-m", "zoray", "train", "run.yaml", f"run_name={name}")
-    environment = os.environ | {"RAY_ADDRESS": f"{address(HEAD)}:6379"}
-    subprocess.run(command, cwd=folder, env=environment, check=True, timeout=900)
-    steps = rows(folder / "runs" / name)[UNTIMED:]
-    assert all(row["replicas"] == len(WORKERS) for row in steps)
-    return steps
-
-
-def described(ratio: Ratio) -> str:
-    """Return the ratio, and the seconds that the limit adds, which do not depend on the speed of a side's passes."""
-    added = statistics.median(slow - fast for slow, fast in zip(ratio.a, ratio.b, strict=True))
-    return f"{ratio}; {added:.1f} s added"
-
-
-def zoray_rows(data: Path, folder: Path) -> Iterator[Row]:
-    """Make the same run with the limit and without it."""
-    (folder / "run.yaml").write_text(dump(configure(data, "e2e", KEYS)))
-    with ExitStack() as nodes:
-        nodes.enter_context(ray_node(HEAD, "--head", "--num-cpus=0", "--include-dashboard=false"))
-        for worker in WORKERS:
-            nodes.enter_context(ray_node(worker, f"--address={address(HEAD)}:6379", "--num-cpus=1"))
-        fast = zoray_steps(folder, "fast")
-        with limited():
-            slow = zoray_steps(folder, "slow")
-    ratio = Ratio([row["seconds"] for row in slow], [row["seconds"] for row in fast])
-    yield Row("a step of `adamw`, at 10 Mbit/s / without a limit", described(ratio), "≤ 1.1", ratio.median <= 1.1)
-    first, *_, last = (row["sent"] + row["received"] for row in fast)
-    size = (last - first) / (len(fast) - 1)
-    yield Row("its messages: 4 passes, and the commit twice", f"{size / 1e6:.2f} MB", "reported", None)
-
-
-def ddp_rank(data: Path, rank: int, sent: str) -> None:
-    """Train as one of two processes, and print the seconds of each step."""
-    run = LocalRun(configure(data, "e2e", KEYS))
-    distributed.init_process_group("gloo", f"tcp://{address(WORKERS[0])}:29500", rank=rank, world_size=2)
-    model = torch.nn.parallel.DistributedDataParallel(run.model, init_sync=False, forward_sync_buffers=False)
-    if sent == "float16":
-        model.register_comm_hook(None, fp16_compress_hook)
-    optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], 2e-3)
-    for step in range(STEPS):
-        started = time.perf_counter()
-        model(**run.task.batch(run.task.of_step(0, step, 16)[rank::2])).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        print(time.perf_counter() - started)
-
-
-def ddp_seconds(data: Path, sent: str) -> list[float]:
-    """Return the seconds of DDP's timed steps, with gradients sent in this dtype."""
-    script = [sys.executable, "-m", "benchmarks.slow_link", str(data), f"--ddp-sends={sent}"]
-    commands = [on(worker, *script, f"--ddp-rank={rank}") for rank, worker in enumerate(WORKERS)]
-    with subprocess.Popen(commands[1], stdout=subprocess.DEVNULL):
-        return [float(word) for word in subprocess.check_output(commands[0]).split()[UNTIMED - STEPS :]]
+def figures(zoray: dict[int, Steps], ddp: dict[float, Steps], workers: Sequence[int]) -> Iterator[Row]:
+    """Yield the times of Zoray's steps by delay, relative to DDP's best, and the bytes of both."""
+    best = min(ddp.values(), key=lambda steps: steps.seconds)
+    setting = f"{len(workers)} workers at {MEGABITS} Mbit/s each, steps of {SECONDS:g} s, r = {RANK}"
+    for delay, steps in zoray.items():
+        name = f"with `delay: {delay}`" if delay else "without a delay"
+        ratio = steps.seconds / best.seconds
+        value = f"{ratio:.2f}; {steps.seconds:.1f} s / {best.seconds:.1f} s"
+        figure = f"{setting}: a step {name} / DDP's in float16"
+        yield Row(figure, value, f"≤ {TARGET}", ratio <= TARGET) if delay == 1 else Row(figure, value, "reported", None)
+        links = f"a worker {steps.links(workers)}; the coordinator {steps.links([HEAD])}"
+        yield Row(f"each link in a step {name}", links, "reported", None)
+    yield Row("each link in a step of DDP", best.links(workers), "reported", None)
+    times = ", ".join(f"{size:g} MB: {steps.seconds:.1f} s" for size, steps in ddp.items())
+    yield Row("a step of DDP, by the size of its buckets", times, "reported", None)
 
 
 def main() -> None:
     """Write the section `slow-link` of RESULTS.md."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--ddp-rank", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--ddp-sends", help=argparse.SUPPRESS)
+    parser.add_argument("--workers", type=int, default=8)
+    parser.add_argument("--steps", type=int, default=36, help="timed steps of Zoray; DDP has a sixth as many, or 2")
+    parser.add_argument("--delays", type=int, nargs="+", default=[1, 0])
+    parser.add_argument("--coordinate", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.ddp_rank is not None:
-        ddp_rank(args.data, args.ddp_rank, args.ddp_sends)
+    if args.coordinate:
+        coordinate(args.coordinate, args.workers, args.steps, args.delays[0])
         return
-    LocalRun(configure(args.data, "e2e"))  # the hosts cannot download the model
-    with TemporaryDirectory() as name, hosts():
-        os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="eth0", PYTHONPATH=str(ROOT))
+    workers = range(HEAD + 1, HEAD + 1 + args.workers)
+    with TemporaryDirectory() as name, hosts([HEAD, *workers], MEGABITS):
+        os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="eth0", PYTHONPATH=str(ROOT))
         os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex(16), RAY_TMPDIR=name)
         os.environ.update(RAY_USAGE_STATS_ENABLED="0")
-        measured = list(zoray_rows(args.data, Path(name)))
-        fast = ddp_seconds(args.data, "float32")
-        for sent in ("float32", "float16"):
-            with limited():
-                ratio = Ratio(ddp_seconds(args.data, sent), fast)
-            figure = f"a step of DDP on the same adapter, sending {sent}, at 10 Mbit/s / without a limit"
-            measured.append(Row(figure, described(ratio), "reported", None))
-    write_section("slow-link", "A slow link", "python -m benchmarks.slow_link DATA", measured, options=False)
+        zoray = dict(zip(args.delays, zoray_steps(Path(name), workers, args.steps, args.delays), strict=True))
+        ddp = ddp_steps(workers, max(2, args.steps // 6))
+    write_section("slow-link", "A slow link", "python -m benchmarks.slow_link", list(figures(zoray, ddp, workers)))
 
 
 if __name__ == "__main__":

@@ -153,8 +153,13 @@ def test_a_private_run_with_a_delay_tells_nothing_of_its_passes(tmp_path):
 
 @pytest.mark.parametrize(
     ("keys", "expected"),
-    [({}, Delay(0, True)), ({"delay": 1}, Delay(1, True)), ({"delay": 2}, Delay(2, False))],
+    [
+        ({}, Delay(0, True)),
+        ({"delay": 1}, Delay(1, True)),
+        ({"delay": 2}, Delay(2, False)),
+        ({"trainable": "full"}, Delay(0, False)),
+    ],
 )
 def test_the_configuration_says_whether_the_delay_can_rise(keys, expected):
-    of_adapter = {"model": "m", "task": {"kind": "causal_lm", "train": "t.jsonl"}, "optimizer": "adamw"}
+    of_adapter = {"model": "m", "task": {"kind": "causal_lm", "train": "t.jsonl"}, "trainable": "lora"}
     assert Delay.of(RunConfig.model_validate(of_adapter | {"max_steps": 1} | keys)) == expected
