@@ -74,8 +74,12 @@ def ray_cluster(head: int, workers: Sequence[int]) -> Iterator[str]:
     options |= {worker: [f"--address={cluster}", "--num-cpus=1"] for worker in workers}
     with ExitStack() as nodes:
         for host, own in options.items():
-            node = nodes.enter_context(python_on(host, __name__, *common, f"--node-ip-address={address(host)}", *own))
-            if not any("Ray runtime started" in line for line in node.stdout):
+            arguments = [*common, f"--node-ip-address={address(host)}", *own]
+            for _ in range(3):  # on a busy machine, Ray's start may time out
+                node = nodes.enter_context(python_on(host, __name__, *arguments))
+                if any("Ray runtime started" in line for line in node.stdout):
+                    break
+            else:
                 raise RuntimeError(f"Ray does not start on host {host}")
         yield cluster
 
