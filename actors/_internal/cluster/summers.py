@@ -17,6 +17,9 @@ from zoray._core.run.identity import code_digest
 from zoray._core.transport.summer import Summer, SumOrder
 from zoray.errors import RunError, reason
 
+_MOST_PICKLED = 256
+"""References in the calls of one job above which its order is stored once. Each takes time to pickle."""
+
 
 class SummerActor:
     """The process of a summer. `code` is the digest of the coordinator's Zoray."""
@@ -75,7 +78,8 @@ class RaySummers:
         ray.kill(self._summers.pop(machine).actor)
 
     def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> dict[str, object]:
-        stored = ray.put(order)  # once: each reference in it takes time to pickle
+        # From the object store, an order would queue behind the last commit, which is on its way to the same machines.
+        stored = order if len(order.new) * len(shares) <= _MOST_PICKLED else ray.put(order)
         summers = dict(self._summers)
         calls = {name: summers[name].actor.run.remote(stored, shares[name]) for name in shares if name in summers}
         replies = {name: call.future() for name, call in calls.items()}

@@ -211,6 +211,9 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     step = items[0].step
     reaches = min(step, max(items[0].needed_step(state.settings.delay), member.held, state.floor))
     given = replace(member, waiting=(*member.waiting, items)) if member.items else _running(state, name, items, now)
+    if state.settings.delay and given.kind is Kind.DIGEST and member.held < reaches:
+        # It needs the newest commit, which may still be on its way. The time of a pass includes that of a commit.
+        given = replace(given, timeout=max(given.timeout, deadline(state, Kind.PASS, member.owner)))
     state.members[name] = replace(given, sent=max(member.sent, reaches))
     commits_from = max(0, reaches - 1) if member.round_trip.reads_ledger else min(member.held, reaches)
     actions.append(Assign(name, items, commits_from, state.extent_of(items[0]), step - reaches))
