@@ -14,3 +14,4 @@ max_steps: 40
 max_eval_samples: 64
 replicas: 1                         # `make quickstart` adds a second one while it runs
 grow: replicas                      # the batch grows if a replica would have no pass
+delay: 1                            # a replica begins the next step while another still samples

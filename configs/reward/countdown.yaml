@@ -12,3 +12,4 @@ optimizer: adamw
 max_steps: 40
 replicas: 2
 grow: replicas
+delay: 1                                  # a replica begins the next step while another still samples

@@ -13,3 +13,4 @@ optimizer: adamw
 max_steps: 200
 replicas: 2
 grow: replicas
+delay: 1                                  # a replica begins the next step while another still samples

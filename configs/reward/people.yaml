@@ -14,3 +14,4 @@ max_steps: 20
 max_eval_samples: 64
 replicas: 2
 grow: replicas
+delay: 1                                  # a replica begins the next step while another still samples

@@ -15,3 +15,4 @@ max_steps: 40
 max_eval_samples: 64
 replicas: 2
 grow: replicas # each further replica adds a pass of two prompts to a step
+delay: 1 # a replica begins the next step while another still samples
