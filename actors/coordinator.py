@@ -120,6 +120,8 @@ class Coordinator:
         ticking = asyncio.create_task(self._tick())
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
+        was_frozen = gc.get_freeze_count() > 0
+        gc.freeze()  # Ray asks for full collections while its store is busy, and they would visit every module
         try:
             finish = await self._loop(time.monotonic)
             if finish.reason == "done" and self.ledger is not None:
@@ -127,6 +129,8 @@ class Coordinator:
             return finish
         finally:
             gc.set_threshold(*thresholds)
+            if not was_frozen:
+                gc.unfreeze()
             ticking.cancel()
             self._cancel_computation()
             self._thread.shutdown(wait=False)

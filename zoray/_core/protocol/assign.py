@@ -333,7 +333,9 @@ def timeout(state: State, member: Member) -> float:
 
 def is_late(state: State, member: Member, now: float) -> bool:
     """Return whether a replica should have replied by now."""
-    return bool(member.items) and now - member.since > timeout(state, member)
+    waited = now - member.since
+    # Each tick asks this of all replicas, and their own timeouts nearly always settle it without a median.
+    return bool(member.items) and waited > member.timeout and waited > timeout(state, member)
 
 
 def note_duration(state: State, kind: Kind, seconds: float, owner: str = "") -> None:

@@ -306,7 +306,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
             actions.append(Warn(f"the {member.items[0]} is given up, and the weights of {name} are not compared"))
             assign.release(state, name, "the run stops", actions)
             continue
-        if member.kind is None or now - member.since <= _overdue_after(state, member, ending):
+        if not assign.is_late(state, member, now) or now - member.since <= _overdue_after(state, member, ending):
             continue
         state.count("overdue")
         state.members[name] = replace(member, misses=member.misses + 1, silent_since=member.asked_at)
