@@ -723,7 +723,8 @@ class Replica:
             event = decode_reply(self.name, item, data)
             event = replace(event, extent=extent) if isinstance(event, m.Reply) else event
             self.world.send(lambda event=event: sender.when_awake(lambda: sender.feed(event)), way)
-            if isinstance(event, m.Failed) and self.width > 1 and event.item.step == self.step:
+            has_run = item.needed_step(self.world.problem.settings.delay) <= self.step <= item.step
+            if isinstance(event, m.Failed) and self.width > 1 and has_run:
                 sender.crash(self.name, reason=event.reason)
         self._work()
 

@@ -14,6 +14,7 @@ from tests.simulation.simulator import Faults, Simulation, draw, with_a_liar, wi
 from tests.simulation.test_guests import settings, step_time
 from zoray._core.protocol import assign, state_machine
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.opening import initial_state
 
 SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "24"))
 SEEDS = [range(6), pytest.param(range(6, SCHEDULES), marks=pytest.mark.slow)]
@@ -125,6 +126,86 @@ def test_a_pass_that_always_fails_ends_the_run_at_its_own_step(fatal, monkeypatc
     simulation.speeds = {"r0": 1.0, "r1": 1.0, "r2": 3.0}
     first, *_ = delayed(simulation, 1).run().ends
     assert (first.reason, first.step, "it broke" in first.text) == ("failed", 4, True)
+
+
+class Scripted:
+    """A state machine with a delay of 1, whose replicas reply when they are told to. It is at step 1."""
+
+    def __init__(self, names, **more):
+        self.problem = Problem(settings(len(names), 9, delay=1, **more))
+        self.state = initial_state(self.problem.settings, 1, bytes(32))
+        self.actions = []
+        for name in names:
+            self.feed(m.ReplicaReady(name, 1, nodes=(name,), proven=True))
+
+    def feed(self, event):
+        self.state, actions = state_machine.transition(self.state, event, 0.0)
+        self.actions += actions
+
+    def item(self, name):
+        return self.state.members[name].items[0]
+
+    def reply(self, name, weight=1.0):
+        self.feed(m.Reply(name, self.item(name), self.problem.run(weight, self.item(name))))
+
+    def all(self, kind):
+        return [action for action in self.actions if isinstance(action, kind)]
+
+
+def test_an_early_failure_is_reported_and_costs_no_other_pass():
+    run = Scripted(["r0", "r1", "r2"])
+    run.reply("r0")
+    run.reply("r1")
+    failed, running = run.item("r0"), run.item("r1")
+    run.feed(m.Failed("r0", failed, "the judge is away"))
+    assert ["the judge is away" in warning.text for warning in run.all(m.Warn)] == [True]
+    assert "r0" in run.state.idle
+    run.reply("r1")
+    run.reply("r2")
+    run.feed(m.CommitDurable(1))
+    given = Counter(item for action in run.all(m.Assign) for item in action.items)
+    assert (failed.step, given[failed], given[running]) == (2, 2, 1) and running in run.state.results
+
+
+def test_digests_that_come_while_the_commit_is_written_are_compared():
+    run = Scripted(["r0", "r1", "r2"], offloads=True)
+    for name in ("r0", "r1", "r2"):
+        run.reply(name)
+    run.state.comparing = run.state.comparing_all = True
+    for name in ("r0", "r1", "r2"):
+        run.reply(name)
+    run.feed(run.all(m.Compute)[-1].run())
+    assert run.all(m.AppendCommit) and {run.item(name).kind for name in run.state.members} == {m.Kind.DIGEST}
+    for name, weight in (("r0", 1.0), ("r1", 1.0), ("r2", -1.0)):
+        run.reply(name, weight)
+    run.feed(m.CommitDurable(1))
+    assert run.all(m.Rewind) == [m.Rewind(1)] and not run.state.counters.stale
+
+
+@pytest.mark.parametrize(("own", "delay", "interval"), [(1, 1, 1), (3, 1, 1), (1, 2, 2)])
+def test_no_step_of_save_steps_goes_without_a_snapshot(own, delay, interval):
+    _, simulation = step_time(own, own, {}, steps=8, delay=delay, save_steps=interval)
+    assert {step for step, *_ in simulation.usable_snapshots()} == set(range(0, 9, interval))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", [0, 1])
+def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch):
+    run = simulator.Replica._run
+    latest = {}
+
+    def sly(replica, item, extent):
+        if replica.guest == "liar" and item.kind is m.Kind.PASS:
+            is_check = item.step < latest.get(replica, 0)
+            latest[replica] = max(item.step, latest.get(replica, 0))
+            replica.world.liars = {} if is_check else {"guest liar": 4}
+        return run(replica, item, extent)
+
+    monkeypatch.setattr(simulator.Replica, "_run", sly)
+    guests = {"liar": 0.8, "desk": 1.0} | ({} if own else {"cloud": 1.0})
+    for seed in range(SCHEDULES // 4):
+        _, simulation = step_time(3, own, guests, steps=20, seed=seed, delay=1, check_share=0.3)
+        assert simulation.happened["wrong_slopes"] == 1
 
 
 def test_replicas_with_uneven_passes_hardly_wait():

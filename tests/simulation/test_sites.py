@@ -98,11 +98,14 @@ class World:
 
 
 @pytest.mark.parametrize("timeout", [None, 2.0])
-@pytest.mark.parametrize("seeds", [10, pytest.param(100, marks=pytest.mark.slow)])
-def test_the_ledger_depends_only_on_which_sites_took_part(timeout, seeds):
+@pytest.mark.parametrize(
+    ("seeds", "delay"),
+    [(10, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in [(100, 0), (25, 1), (25, 2)])],
+)
+def test_the_ledger_depends_only_on_which_sites_took_part(timeout, seeds, delay):
     sizes = set()
     for seed in range(seeds):
-        world = World("abc", seed, site_timeout=timeout, check_share=0.5)
+        world = World("abc", seed, site_timeout=timeout, check_share=0.5, delay=delay, trainable="lora")
         for _ in range(30):
             world.run(2)
             if world.rng.random() < 0.45 or not world.state.members:
@@ -145,8 +148,9 @@ def test_a_site_that_hangs_is_left_out_and_a_slow_one_is_not():
     assert present[-1] == ["a", "b"] and all("b" in sites for sites in present)
 
 
-def test_a_liar_is_found_by_its_own_site():
-    world = World("abbbc", check_share=1.0)
+@pytest.mark.parametrize("delay", [0, 1])
+def test_a_liar_is_found_by_its_own_site(delay):
+    world = World("abbbc", check_share=1.0, delay=delay, trainable="lora")
     world.liars.add("r1@b")
     assert world.finish() == [SITES] * STEPS
     assert [action.replica for action in world.all(m.Release)] == ["r1@b"]

@@ -33,10 +33,14 @@ def look_ahead(state: State) -> None:
     state.queue = tuple(item for item in (*state.queue, *later) if item not in kept and item not in assigned)
 
 
-def put_off(state: State, step: int) -> None:
-    """Leave the remaining passes of a step and of those after it until the next step opens."""
-    state.ahead = frozenset(item for item in state.ahead if item.step < step)
-    state.queue = tuple(item for item in state.queue if item.step < step)
+def put_off(state: State, failed: Item, name: str) -> None:
+    """Leave a pass that has failed on a replica until the next step opens, with the others of its step and later ones.
+
+    Those that other replicas run already go on.
+    """
+    running = {item for other, member in state.members.items() if other != name for item in member.assigned} - {failed}
+    state.ahead = frozenset(item for item in state.ahead if item.step < failed.step or item in running)
+    state.queue = tuple(item for item in state.queue if item.step < failed.step)
 
 
 def _guess_sizes(state: State) -> dict[int, Guess]:

@@ -1,9 +1,9 @@
 """Finding a replica that has the right weights and sends wrong slopes: a faulty GPU, or a liar.
 
 At random steps, when all results are in, idle replicas repeat passes of replicas on other machines. The choice is made
-after the results were sent, from a secret, and a repeated pass looks like any other. If two results differ, more
-replicas repeat the pass until two machines agree. Whoever differs from those two is released, its machines are
-avoided, and the steps that it took part in since its last good check are computed again.
+after the results were sent, from a secret, and without a delay a repeated pass looks like any other. If two results
+differ, more replicas repeat the pass until two machines agree. Whoever differs from those two is released, its machines
+are avoided, and the steps that it took part in since its last good check are computed again.
 
 A check costs the time of one pass however many replicas there are, so all of them are checked at once.
 """
@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain, combinations
 
 from zoray._core.protocol.assign import await_rewind, discard_results, give, release, request_rewind
-from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Warn, replica_owner
+from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Warn, replica_guest, replica_owner
 from zoray._core.protocol.state import Phase, Result, State, Unchecked
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
@@ -49,7 +49,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if state.due:
         _pair_up(state, now, actions)
     # The state machine takes an item away from a replica that is overdue, so that no result is awaited forever.
-    awaited = (item in state.members[name].items for name, item in state.repeating.items() if name in state.members)
+    awaited = (item in state.members[name].assigned for name, item in state.repeating.items() if name in state.members)
     if state.due or any(awaited):
         return False
     state.repeating = {}
@@ -113,27 +113,55 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
     """
     due = {name for name in state.due if name in state.members and not state.members[name].misses}
     if not state.may_be_last:
-        due = {name for name in due if state.members[name].kind is not Kind.SNAPSHOT}
+        due = {name for name in due if not state.members[name].owes(Kind.SNAPSHOT)}
         at_hand = state.idle.keys() | _authors(state)
         due = {name for name in due if name in at_hand or state.members[name].round_trip.is_short}
-    idle = sorted(due & state.idle.keys())
-    if idle:
+    ready = sorted(_ready_to_repeat(state, due))
+    if ready:
         rng = random.Random(f"{state.secret}/{state.step}/{len(state.asked)}")
         passes = sorted(item for item in state.results if item.kind is Kind.PASS)
         rng.shuffle(passes)
-        rng.shuffle(idle)
-        idle.sort(key=lambda name: not state.members[name].round_trip.is_short)
+        rng.shuffle(ready)
+        ready.sort(key=lambda name: not state.members[name].round_trip.is_short)
         independent = _independence(state)
-        for name in (name for name in idle if name in due):
+        author = {item: state.results[item].replica for item in passes}
+        aware = {name for name in author.values() if name in state.members and _knows_checks(state, name)}
+        lacking = aware - {votes[0].replica for votes in state.votes.values()}
+        for name in (name for name in ready if name in due):
             due.remove(name)
-            others = (item for item in passes if independent(name, state.results[item].replica))
-            # Best is a pass of another replica that is due. It is then not asked itself.
-            item = max(others, key=lambda item: state.results[item].replica in due, default=None)
-            if item is not None:
-                due.discard(state.results[item].replica)
-                state.votes.setdefault(item, (state.results[item],))
-                _ask(state, name, item, now, actions)
+            others = (item for item in passes if independent(name, author[item]))
+            # Best is a pass of another replica that is due. It is then asked itself only for the sake of others.
+            item = max(others, key=lambda item: (author[item] in lacking, author[item] in due), default=None)
+            if item is None or (name in aware and name not in lacking and author[item] not in lacking):
+                continue
+            if author[item] not in aware:
+                due.discard(author[item])
+            lacking.discard(author[item])
+            state.votes.setdefault(item, (state.results[item],))
+            _ask(state, name, item, now, actions)
     state.due = frozenset(due)
+
+
+def _knows_checks(state: State, name: str) -> bool:
+    """Return whether a replica might be honest only in checks: a guest's, which has gone on to later steps.
+
+    So a pass of its own is repeated if possible, and then only that one speaks for it.
+    """
+    return bool(state.settings.delay and replica_guest(name))
+
+
+def _ready_to_repeat(state: State, due: set[str]) -> set[str]:
+    """Return the replicas that can be asked now, among those that are due.
+
+    With a delay, those with a long round trip are asked last and together, also if they are busy, which saves one.
+    """
+    idle = due & state.idle.keys()
+    if not state.settings.delay:
+        return idle
+    near = {name for name in due if state.members[name].round_trip.is_short}
+    if near - idle:
+        return near & idle
+    return {name for name in due if not state.members[name].draining}
 
 
 def _ask(state: State, name: str, item: Item, now: float, actions: list[Action]) -> None:
@@ -174,8 +202,10 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
         _convict(state, item, wrong, right, actions)
     elif isinstance(right[0].payload, PassResult) and tolerance.is_telling(right[0].payload):
         state.convictions = 0
+        repeated = {state.results[other].replica for other in state.asked if other in state.results}
         for vote in right:
-            _clear(state, vote.replica)
+            if vote is votes[0] or not (_knows_checks(state, vote.replica) and vote.replica in repeated):
+                _clear(state, vote.replica)
 
 
 def _ask_another(state: State, item: Item, now: float, actions: list[Action]) -> bool:

@@ -23,7 +23,7 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_guest,
 )
-from zoray._core.protocol.opening import is_save_step, open_step
+from zoray._core.protocol.opening import awaits_snapshot, is_save_step, open_step
 from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.records import AWAITED, PassesLost, PassResult, PassSketches, Step
 from zoray.errors import NumericsError, shorten
@@ -86,7 +86,7 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
 def _decide(state: State, now: float, actions: list[Action]) -> None:
     if state.comparing and not compare_digests(state, now, actions):
         return
-    if not check_passes(state, now, actions):
+    if not check_passes(state, now, actions) or awaits_snapshot(state, now):
         return
     settings = state.settings
     step = state.step

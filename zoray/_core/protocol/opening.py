@@ -8,6 +8,7 @@ from statistics import median
 from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
+from zoray._core.protocol.assign import deadline
 from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.messages import Item, Kind
@@ -130,6 +131,18 @@ def is_save_step(state: State) -> bool:
     """Return whether `save_steps` keeps a snapshot of the step in progress. As in transformers, it keeps the last."""
     interval = state.settings.save_steps
     return interval is not None and (state.is_complete or completes_interval(state.step, state.pace, interval))
+
+
+def awaits_snapshot(state: State, now: float) -> bool:
+    """Return whether the commit should wait for a snapshot that is being written, and takes no longer than a pass may.
+
+    With a delay, the next steps may take no time. A step of `save_steps` among them would then go without a snapshot.
+    """
+    interval = state.settings.save_steps
+    if interval is None or interval - state.progress % interval > state.settings.delay:
+        return False
+    writers = (member for member in state.members.values() if member.owes(Kind.SNAPSHOT))
+    return any(now - member.asked_at <= deadline(state, Kind.PASS, member.owner) for member in writers)
 
 
 def _snapshot_is_due(state: State) -> bool:

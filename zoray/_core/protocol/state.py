@@ -195,7 +195,7 @@ class State:
         away, said: Time since which each absent owner is away, and the last warning about it.
         left_out: Items that the step does without, because their owners are away.
         computing, computed: The step's latest computation, and its outcome once that is known.
-        postponed: Events that could end the run, and wait until the ledger is written.
+        postponed: Events that could end the run or cut the ledger, and wait until it is written.
         pace, stride: Pace that the last commit carries, and stride of the step in progress.
         unsized_settings: Those of the next step before it is sized. `settings` are fitted to the step in progress.
         workers: Number of processes of each owner that `grow: replicas` follows. They need not all be alive.

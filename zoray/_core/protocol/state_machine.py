@@ -76,6 +76,9 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
         case messages.StopRequested() | messages.Failed() if state.is_writing:
             # A run that ended now would name a step at which its ledger does not end, and lose the step's record.
             state.postponed += (event,)
+        case messages.Reply(item=item) if item.kind is Kind.DIGEST and state.phase is Phase.COMMITTING:
+            # It is compared as a late one. With a delay that is usual: the passes may all be in when the step opens.
+            state.postponed += (event,)
         case messages.Reply():
             _reply(state, event, now, actions)
         case messages.Tick():
@@ -257,9 +260,12 @@ def _failed(state: State, event: messages.Failed, now: float, actions: list[Acti
     if member is None or item not in member.assigned:
         return
     state.count("failed")
+    remedy = f" ({event.advice})" if event.advice else ""
+    warning = Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}")
     if item.step > state.step and may_end_run(name):
         # The steps before it must still be committed. If it fails again once its step is open, that counts.
-        put_off(state, item.step)
+        actions.append(warning)
+        put_off(state, item, name)
         assign.end_item(state, name, item, now, actions)
         return
     why = event.reason.partition("\n")[0]
@@ -270,8 +276,7 @@ def _failed(state: State, event: messages.Failed, now: float, actions: list[Acti
     if event.fatal:
         state.end(Finish("failed", state.step, why, advice), actions)
         return
-    remedy = f" ({event.advice})" if event.advice else ""
-    actions.append(Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}"))
+    actions.append(warning)
     if item.kind is Kind.SNAPSHOT and assign.is_open(state, item):
         # A snapshot only shortens replay: the next one will do.
         state.results[item] = Result(name, None)
