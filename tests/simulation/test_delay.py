@@ -182,6 +182,25 @@ def test_digests_that_come_while_the_commit_is_written_are_compared():
     assert run.all(m.Rewind) == [m.Rewind(1)] and not run.state.counters.stale
 
 
+@pytest.mark.parametrize(("own", "guests"), [(2, ()), (1, ("desk",)), (0, ("desk", "cloud"))])
+def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, guests):
+    faults = Faults(own, guests=guests, longest_start=5.0, delay=0.0)
+    simulation = Simulation(0, Problem(settings(2, 40, save_steps=100, delay=1)), faults)
+    simulation.speeds = dict.fromkeys(("r0", "r1", *guests), 1.0)
+    simulation.spread = 0.02
+    found = []
+
+    def watch(process, action):
+        if isinstance(action, m.AppendCommit) and action.commit.step == 5 and not simulation.wrong:
+            simulation.corrupt = {max(process.state.members, key=m.replica_guest): 7}
+        if isinstance(action, m.Release) and action.fault:
+            found.append(process.state.step)
+
+    simulation.before_action = watch
+    simulation.run()
+    assert found[0] < 25
+
+
 @pytest.mark.parametrize(("own", "delay", "interval"), [(1, 1, 1), (3, 1, 1), (1, 2, 2)])
 def test_no_step_of_save_steps_goes_without_a_snapshot(own, delay, interval):
     _, simulation = step_time(own, own, {}, steps=8, delay=delay, save_steps=interval)

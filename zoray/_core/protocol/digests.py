@@ -25,7 +25,7 @@ _MAX_DISAGREEMENTS = 3
 
 def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
     """Find replicas with wrong weights. Return whether the step can go on as it is."""
-    if _snapshot_needs_digests(state, now):
+    if _snapshot_needs_digests(state, now) or _dispute_needs_digests(state, now):
         return False
     if not state.digests:
         return True
@@ -57,6 +57,15 @@ def compare_late_digests(state: State, step: int, actions: list[Action]) -> None
         _undo(state, step, wrong, len(right), actions)
 
 
+def disputing(state: State) -> list[str]:
+    """Return the live replicas of the last comparison if their digests differ: late ones had no majority."""
+    for digests in reversed(state.late_digests.values()):
+        names = [name for name in digests if name in state.members]
+        if len(names) > 1:
+            return names if len({digests[name] for name in names}) > 1 else []
+    return []
+
+
 def awaits_digest(state: State, name: str) -> bool:
     """Return whether the run waits for a live replica's digest in this step, if all are asked.
 
@@ -81,6 +90,14 @@ def _snapshot_needs_digests(state: State, now: float) -> bool:
     expected = sum(not (member.draining or is_late(state, member, now)) for member in awaited(state.members).values())
     lacks_trusted = expected > 0 and not has_trusted_digest(state.members, state.digests)
     return saving and (len(state.digests) < min(2, expected) or lacks_trusted)
+
+
+def _dispute_needs_digests(state: State, now: float) -> bool:
+    """Return whether a replica in a dispute has yet to give its digest. Only those that come in time settle one."""
+    if not state.comparing_all:
+        return False
+    members = (state.members[name] for name in disputing(state) if name not in state.digests)
+    return any(not (member.draining or member.misses or is_late(state, member, now)) for member in members)
 
 
 def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:

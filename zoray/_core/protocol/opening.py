@@ -9,6 +9,7 @@ from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
 from zoray._core.protocol.assign import deadline
+from zoray._core.protocol.digests import disputing
 from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.messages import Item, Kind
@@ -76,7 +77,7 @@ def set_out_work(state: State, now: float) -> None:
         items += [Item(Kind.PASS, step, number) for number in range(len(settings.committer.passes))]
     state.phase = Phase.CLOSING if closing else Phase.PROBING
     # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
-    state.comparing_all = closing or saving or _comparison_is_due(state, now)
+    state.comparing_all = closing or saving or _comparison_is_due(state, now) or bool(disputing(state))
     state.comparing = state.comparing_all or has_newcomers(state)
     state.agreed = None
     state.update = None
