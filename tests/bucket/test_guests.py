@@ -19,7 +19,7 @@ from tests.bucket import seaweed
 from tests.bucket.machine import Machine, is_allowed
 from tests.commands import ZORAY
 from tests.unit.run_builder import write_config
-from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter
+from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, follow_a_cut
 from zoray._core.ledger.commits import make_commit
 from zoray._core.run.folder import RunFolder
 from zoray._core.store import bucket_lock, lock, mail
@@ -218,3 +218,10 @@ def test_a_run_outlives_its_lead_and_writes_the_ledger_of_one_replica(seaweed_po
     subprocess.run([*ZORAY, "train", path, f"max_steps={steps()}"], check=True)
     alone, joined = ((tmp_path / "runs" / name / "ledger" / "commits.bin").read_bytes() for name in ("tiny", "joined"))
     assert alone == joined
+
+
+def test_a_commit_that_was_read_ahead_and_then_cut_reaches_no_replica(runs, monkeypatch):
+    monkeypatch.setattr("zoray._core.transport.mail.HEARTBEAT", 0.1)
+    lead, guest = (RunFolder(f"{runs}/tiny").store for _ in range(2))
+    with lead.create_ledger({}) as ledger:
+        asyncio.run(follow_a_cut(Visit(lead, 2 << 20, delay=1, guest_store=guest), ledger))

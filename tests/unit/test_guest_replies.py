@@ -5,16 +5,18 @@ import secrets
 import threading
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from actors._internal.guests.link import most_pass_bytes
 from actors._internal.guests.uploads import Replies
-from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, fingerprint, until
+from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, fingerprint, follow_a_cut, until
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.mail import MAX_SESSIONS, FolderMailboxes, MailError
 from zoray._core.transport import mail, records
+from zoray.errors import ResourceError
 
 WEIGHTS = 2 << 20
 """A pass has 540 kB."""
@@ -303,3 +305,110 @@ def test_the_lead_deletes_what_dead_guests_have_left_and_nothing_behind_a_link(s
     asyncio.run(run())
     assert outside.exists() and not visit.reception.journal.warn.called
     assert [boxes.read(name.replace("desk", guest), 10) for guest in ("linked", "half")] == [b"", b""]
+
+
+@pytest.mark.slow
+def test_a_reply_that_an_earlier_lead_has_deleted_costs_no_more_than_its_replica(store):
+    visit = Visit(store, WEIGHTS)
+
+    async def run():
+        async with visit.joined() as link:
+            read = visit.lead_boxes.read
+
+            def after_a_sweep(name, size):
+                visit.boxes.remove([name] if "/replies/" in name else [])
+                return read(name, size)
+
+            visit.lead_boxes.read = after_a_sweep
+            with pytest.raises(ResourceError, match="missing"):
+                await visit.work(link, 0, 1)
+            visit.lead_boxes.read = read
+            assert visit.are_right(await visit.work(link, 0, 1))
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_a_guest_can_leave_while_only_its_uploads_fail(store, monkeypatch):
+    monkeypatch.setattr("actors._internal.guests.host._FAREWELL_TIMEOUT", 0.5)
+    visit = Visit(store, WEIGHTS)
+    refused = []
+
+    async def run():
+        async with visit.joined() as link:
+            write = visit.guest_boxes.write
+
+            def within_quota(name, data):
+                if "/replies/" in name:
+                    refused.append(name)
+                    raise MailError("Disk quota exceeded")
+                write(name, data)
+
+            visit.guest_boxes.write = within_quota
+            task = visit.work(link, 0, 1)
+            await until(lambda: refused)
+            visit.host.leave("bye")
+            await asyncio.wait_for(asyncio.shield(visit.running), 10)
+            with pytest.raises(ConnectionError):
+                await task
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_replies_that_the_lead_may_not_delete_are_named_and_keep_no_others(store, monkeypatch):
+    visit = Visit(store, WEIGHTS)
+    kept = mail.reply_of(KEY.replace("desk", "alice"), 5, 0)
+    for name in (kept, mail.reply_of(KEY, 5, 0)):
+        visit.boxes.write(name, b"used")
+    unlink = Path.unlink
+
+    def as_another_user(path, **options):
+        if "alice" in path.parts:
+            raise PermissionError(13, "Permission denied", str(path))
+        unlink(path, **options)
+
+    monkeypatch.setattr(Path, "unlink", as_another_user)
+
+    async def run():
+        async with visit.joined():
+            await asyncio.wait_for(until(lambda: visit.reception.journal.warn.called), 10)
+            assert [f"guests/{name}" for name in visit.stored()] == [kept]
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_a_commit_that_was_read_ahead_and_then_cut_reaches_no_replica(store, monkeypatch):
+    monkeypatch.setattr(mail, "HEARTBEAT", 0.1)
+    with store.create_ledger({}) as ledger:
+        asyncio.run(follow_a_cut(Visit(store, WEIGHTS, delay=1), ledger))
+
+
+@pytest.mark.slow
+def test_a_replica_whose_machine_is_taken_away_delivers_its_last_pass(store):
+    visit = Visit(store, WEIGHTS)
+    may_upload = threading.Event()
+    may_download = threading.Event()
+
+    def held(function, allowed):
+        return lambda name, argument: ("/replies/" not in name or allowed.wait()) and function(name, argument)
+
+    async def run():
+        async with visit.joined() as link:
+            visit.guest_boxes.write = held(visit.guest_boxes.write, may_upload)
+            visit.lead_boxes.read = held(visit.lead_boxes.read, may_download)
+            task = visit.work(link, 0, 1)
+            try:
+                await until(lambda: visit.begun)
+                await visit.host._replicas._drain(link.own_name)
+                await until(lambda: visit.fleet.receive.call_count == 2)  # the lead has read a later outbox
+                may_upload.set()
+                await until(lambda: not _orders(visit))
+            finally:
+                may_upload.set()
+                may_download.set()
+            assert visit.are_right(await task)
+            await asyncio.wait_for(until(lambda: visit.fleet.end.called), mail.HEARTBEAT / 2)
+
+    asyncio.run(run())

@@ -192,3 +192,25 @@ async def carry_large_adapter(visit, ledger, passes):
         assert uploads == downloads == [1] * passes
         while await asyncio.to_thread(visit.stored):
             await asyncio.sleep(0.05)
+
+
+async def follow_a_cut(visit, ledger):
+    """Let a busy guest read a commit ahead, which is then replaced. Its replica must get only the new ones."""
+    first = Item(Kind.PASS, 0)
+    visit.held[first] = asyncio.Event()
+    async with visit.joined() as link:
+        commits = visit.host._replicas._commits
+        commits.read = Mock(wraps=commits.read)
+        running = visit.work(link, 0, 1)
+        await until(lambda: visit.begun)
+        withdrawn = visit.work(link, 2, 1, await asyncio.to_thread(visit.commit, ledger))
+        await until(lambda: commits.read.called)
+        await asyncio.wrap_future(visit.host._replicas._reader.submit(int))  # that read has ended
+        withdrawn.cancel()
+        await asyncio.to_thread(ledger.cut, 0)
+        new = [await asyncio.to_thread(visit.commit, ledger) for _ in range(2)]
+        following = visit.work(link, 3, 1, new[-1])
+        await until(lambda: commits.read.call_count == 2)
+        visit.held[first].set()
+        assert visit.are_right([*await running, *await following])
+        assert [item.step for item in visit.begun] == [0, 3] and visit.received == [fingerprint(b"".join(new))]

@@ -92,6 +92,7 @@ class Host:
         self._replies: dict[int, Replies] = {}  # to the orders that run
         self._parcels: dict[str, asyncio.Task[bytes]] = {}
         self._answers: dict[int, Answer] = {}
+        self._offered: dict[str, int] = {}
         self._sequence = 0
         self._written_size = 0
         self._farewell = ""
@@ -253,6 +254,8 @@ class Host:
             del self._running[task]
         if answer is None:
             self._begun.pop(order.number, None)
+            if order.replica not in self._replicas.offer:
+                self._changed.set()
             self._woken.set()
             return
         self._answers[order.number] = answer
@@ -273,9 +276,8 @@ class Host:
         def is_asked() -> bool:
             return order.number in self._asked
 
-        def is_wanted() -> bool:
-            is_cut_off = time.monotonic() - self._failing_since > _FAREWELL_TIMEOUT
-            return is_asked() and not (self._replicas.is_leaving and is_cut_off)
+        def is_wanted(seconds: float) -> bool:
+            return is_asked() and not (self._replicas.is_leaving and seconds > _FAREWELL_TIMEOUT)
 
         replies = Replies(partial(self._uploads.store, order.number, is_wanted=is_wanted), self._held_bytes)
         self._replies[order.number] = replies
@@ -337,9 +339,12 @@ class Host:
             if size + answer.size <= 0.9 * mail.MAX_OUTBOX:
                 answers.append(answer)
                 size += answer.size
+        # The lead drops the orders of a replica that is not listed, and one that has ended may still upload a pass.
+        owing = {order.replica for order in self._running.values()}
+        self._offered = {name: width for name, width in self._offered.items() if name in owing} | self._replicas.offer
         self._sequence += 1
         self._written_size = size if len(answers) == len(self._answers) else 2 * mail.MAX_OUTBOX
-        outbox = Outbox(self._sequence, self._replicas.offer, tuple(answers), farewell, self._replicas.progress)
+        outbox = Outbox(self._sequence, self._offered, tuple(answers), farewell, self._replicas.progress)
         await asyncio.to_thread(self._mailboxes.write, mail.outbox_of(self._key), records.write_reply(outbox))
 
     def _note_outage(self, error: MailError) -> None:

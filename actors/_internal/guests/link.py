@@ -60,6 +60,7 @@ class Mailbox(Protocol):
         Raises:
             ConnectionError: The guest is gone.
             MalformedRecord: Its stored replies are too many or too large, or are not as it says.
+            ResourceError: One of them is missing.
         """
 
     def dismiss(self, replica: str, reason: str, fault: bool) -> None:

@@ -9,10 +9,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes, MailError
+from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes, MailDenied, MailError
 from zoray._core.transport import mail
 from zoray._core.transport.mail import Answer
 from zoray._core.transport.records import MalformedRecord
+from zoray.errors import ResourceError
 
 _LARGE_READS = 8
 """Replies that are read at a time. The other connections are left to outboxes and commits."""
@@ -25,11 +26,13 @@ class Parcels:
 
     Args:
         call: Function that calls one which waits for the store.
+        warn: Function that shows a warning once.
     """
 
-    def __init__(self, mailboxes: Mailboxes, call: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, mailboxes: Mailboxes, call: Callable[..., Awaitable[Any]], warn: Callable[[str], None]) -> None:
         self._mailboxes = mailboxes
         self._call = call
+        self._warn = warn
         self._requests: set[str] = set()
         self._storing = asyncio.Lock()
         self._reads = asyncio.Semaphore(_LARGE_READS)
@@ -52,6 +55,7 @@ class Parcels:
 
         Raises:
             MalformedRecord: They are larger, or not as the answer says.
+            ResourceError: One is missing. A lead that does not know yet that it has lost the run may have deleted it.
             ConnectionError: They are given up.
         """
         if (total := sum(answer.stored.values())) > most_bytes:
@@ -62,8 +66,10 @@ class Parcels:
             name = mail.reply_of(guest, answer.number, index)
             async with self._reads:
                 reply = await self._repeated(is_wanted, self._mailboxes.read, name, size)
-            if reply is None or len(reply) != size:
-                raise MalformedRecord(f"{name} is missing, or does not have {size:,} bytes.")
+            if reply is None:
+                raise ResourceError(f"its reply {name} is missing")
+            if len(reply) != size:
+                raise MalformedRecord(f"{name} does not have {size:,} bytes.")
             replies[index] = reply
 
         reads = [asyncio.create_task(read(*entry)) for entry in answer.stored.items()]
@@ -82,8 +88,13 @@ class Parcels:
         """
         places = ((name, mail.stored_reply(name)) for name in listed)
         if names := [f"{GUESTS}/{name}" for name, place in places if place and place not in awaited]:
-            with suppress(MailError):  # the next listing has them again
+            try:
                 await self._call(self._mailboxes.remove, names)
+            except MailDenied:
+                what = f"the lead may not delete what guests store in {GUESTS}/, so their passes fill the store"
+                self._warn(f"{what}: allow that. In a shared folder, give all users one group and `umask 002`")
+            except MailError:
+                pass  # the next listing has them again
 
     async def remove_all(self) -> None:
         """Delete all requests and replies, once no order is open. Raise `MailError` if the store fails."""

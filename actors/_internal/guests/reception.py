@@ -87,7 +87,7 @@ class Reception:
         self.journal = journal
         self.mailboxes = mailboxes
         self.numbers = count(secrets.randbits(62))
-        self.parcels = Parcels(mailboxes, self.call)
+        self.parcels = Parcels(mailboxes, self.call, journal.warn)
         self._status = status
         self._guests: dict[str, _Guest] = {}
         self._refusals: dict[str, str] = {}
@@ -242,6 +242,7 @@ class _Guest:
         self._version = ""  # of its outbox in the last listing
         self._is_unread = False
         self._links: dict[str, GuestLink] = {}
+        self._lost: set[str] = set()  # replicas that its last message lacks
         self._dismissed: dict[str, str] = {}
         self._strikes: list[float] = []
         self._progress: dict[str, tuple[int, str]] = {}
@@ -402,8 +403,9 @@ class _Guest:
         self._dismissed = {name: why for name, why in self._dismissed.items() if name in outbox.replicas}
         if outbox.farewell:
             return
-        for replica in self._links.keys() - outbox.replicas.keys():
-            await self._end(replica, "its guest has lost it", fault=True)
+        self._lost = self._links.keys() - outbox.replicas.keys()
+        for replica in tuple(self._lost):
+            await self._end_if_lost(replica)
         for replica, width in outbox.replicas.items():
             if replica not in self._links and replica not in self._dismissed and not self._is_gone:
                 self._seat(replica, width)
@@ -431,7 +433,14 @@ class _Guest:
             pending.outcome = await parcels.fetch(self.key, answer, pending.most_bytes, lambda: not self._is_gone)
         except Exception as error:
             pending.outcome = error
+        pending.fetching = None  # or `exchange` would cancel this task
         self._move_on(pending.order.replica)
+        await self._end_if_lost(pending.order.replica)
+
+    async def _end_if_lost(self, replica: str) -> None:
+        """End a replica that its guest no longer has, unless its last replies are still being fetched."""
+        if replica in self._lost and not any(pending.fetching for pending in self._orders_of(replica)):
+            await self._end(replica, "its guest has lost it", fault=True)
 
     def _move_on(self, replica: str) -> None:
         """Give a replica's link the answers that wait for no earlier one, and expect its next."""

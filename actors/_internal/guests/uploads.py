@@ -42,12 +42,17 @@ class Uploads:
         self._threads = ThreadPoolExecutor(_PARALLEL, "upload")
         self._has_stored = False
 
-    async def store(self, order: int, index: int, reply: bytes, is_wanted: Callable[[], bool]) -> bool:
-        """Store a reply, and try again while it is wanted. Return whether it is stored."""
+    async def store(self, order: int, index: int, reply: bytes, is_wanted: Callable[[float], bool]) -> bool:
+        """Store a reply, and return whether it is stored.
+
+        Args:
+            is_wanted: Function from the seconds since the first attempt to whether there is another.
+        """
         name = mail.reply_of(self._key, order, index)
         self._has_stored = True
-        warn_at = time.monotonic() + _WARN_AFTER
-        while is_wanted():
+        began = time.monotonic()
+        warn_at = began + _WARN_AFTER
+        while is_wanted(time.monotonic() - began):
             try:
                 await asyncio.get_running_loop().run_in_executor(self._threads, self._mailboxes.write, name, reply)
             except MailError as error:

@@ -129,10 +129,16 @@ class FolderMailboxes(Mailboxes):
                 draft.unlink(missing_ok=True)
 
     def remove(self, names: list[str]) -> None:
-        with _as_mail_error():
-            for name in names:
+        faults: list[OSError] = []
+        for name in names:  # one guest's folder may be closed to this user
+            try:
                 if not self._is_behind_link(name) and not _is_folder(self._run / name):
                     (self._run / name).unlink(missing_ok=True)
+            except OSError as fault:
+                faults.append(fault)
+        if faults:
+            with _as_mail_error():
+                raise faults[0]
 
     def _is_behind_link(self, name: str) -> bool:
         """Return whether a guest's folder on the way to a file is a link."""
