@@ -79,3 +79,14 @@ def longer(first, second, folder):
 async def ranking(completions, folder):
     note(folder, "call")
     return sorted(range(len(completions)), key=completions.__getitem__)
+
+
+async def blocking(answers, folder):
+    """Hold up the event loop at `block`, while any other call awaits."""
+    if answers[0] == "block":
+        note(folder[0], "begun")
+        time.sleep(2.2)
+        note(folder[0], "slept")
+    while not noted(folder[0], "begun"):
+        await asyncio.sleep(0.01)
+    return 1

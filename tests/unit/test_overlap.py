@@ -185,3 +185,24 @@ def test_what_an_error_or_a_crash_costs_does_not_depend_on_the_order_of_ends(tmp
     assert rewards(["a", "bb"], [0, 1]) == [1, 2]
     assert rewards(["a", "raise", "ccc"], [2, 1, 0]) == [1, None, 3]
     assert rewards(["a", "exit", "ccc"], [2, 1, 0]) == rewards(["a", "exit", "ccc"], [0, 1, 2]) == [1, None, 3]
+
+
+def test_an_async_call_that_blocks_beyond_its_timeout_costs_the_same_however_long_the_others_sample(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("zoray._core.user_code.rewards._GRACE_SECONDS", 0.5)
+    task = task_of(
+        tmp_path, [{"prompt": "Go.", "folder": str(tmp_path)}], reward=f"{FUNCTIONS}:blocking", reward_timeout=1
+    )
+    (scorer,) = task.objective.scoring.scorers
+    scorer.process.takes_one = True
+    scorer.process.awaits_batch = False
+
+    def engine(contexts):
+        yield {0: "wait"}
+        yield {1: "block"}
+        yield from until(lambda: noted(tmp_path, "slept"))
+        yield {2: "done"}
+
+    _, rewards = play(task, engine, 3)
+    assert [None if reward != reward else reward for reward in rewards] == [1, None, 1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
@@ -14,6 +15,9 @@ _runner = asyncio.Runner()
 
 _begun: dict[int, asyncio.Task[Any]] = {}
 """The `async` calls of `begin_call` that `ended_calls` has not returned yet, by their numbers."""
+
+_MOST_OVERRUN = 1.0
+"""Seconds by which an `async` call may outlast its timeout. A later one shows that the event loop was blocked."""
 
 
 class _CallTimeoutError(Exception):
@@ -49,7 +53,12 @@ def begin_call(number: int, call: Callable[[], Any], seconds: float, slots: asyn
 
     async def in_slot(awaitable: Awaitable[Any]) -> Any:
         async with slots:
-            return (await _gather([awaitable], seconds))[0]
+            due = time.monotonic() + seconds
+            (outcome,) = await _gather([awaitable], seconds)
+        # Between requests nothing else times a call that blocks, and which others it has made late is chance.
+        if time.monotonic() > due + _MOST_OVERRUN:
+            raise _CallTimeoutError("a call has blocked the event loop")
+        return outcome
 
     try:
         result = call()
@@ -62,7 +71,11 @@ def begin_call(number: int, call: Callable[[], Any], seconds: float, slots: asyn
 
 
 def ended_calls() -> dict[int, Any]:
-    """Wait until one of the `async` calls of `begin_call` has ended. Return what each such call returns or raises."""
+    """Wait until one of the `async` calls of `begin_call` has ended. Return what each such call returns or raises.
+
+    Raises:
+        Exception: A call has blocked the event loop beyond a timeout, so that no result can be trusted.
+    """
     _runner.run(asyncio.wait(_begun.values(), return_when=asyncio.FIRST_COMPLETED))
     ended = [number for number, task in _begun.items() if task.done()]
     return {number: _begun.pop(number).result() for number in ended}

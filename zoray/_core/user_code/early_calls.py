@@ -1,8 +1,8 @@
 """Calls of a reward function or a judge that are made while the model still samples other completions.
 
 They are the calls that would be made afterwards, and a result serves only a call with the same arguments. If the
-process is lost, all results are dropped, and the calls are made in the usual way. So what a hang or a crash costs never
-depends on the order in which completions end.
+process is lost or blocked, all results are dropped, and the calls are made in the usual way. So what a hang or a crash
+costs never depends on the order in which completions end.
 """
 
 from __future__ import annotations
