@@ -167,6 +167,9 @@ def test_each_way_out_of_an_error_of_the_schema_gives_a_run(run, wrong, folder):
         (GRPO, {"per_device_train_batch_size": 8, "gradient_accumulation_steps": 8, "num_processes": 4}, 32, 8),
         (GRPO, {"per_device_train_batch_size": 12, "num_processes": 2}, 3, 2),
         (GRPO, {"per_device_train_batch_size": 16}, 2, 2),
+        (GRPO, {"per_device_train_batch_size": 16, "gradient_accumulation_steps": 4, "deepspeed": "zero3.json"}, 8, 2),
+        (GRPO, {"per_device_train_batch_size": 16, "gradient_accumulation_steps": 4, "fsdp": "full_shard"}, 8, 2),
+        (GRPO, {"per_device_train_batch_size": 16, "gradient_accumulation_steps": 4, "deepspeed": "zero2.json"}, 8, 8),
     ],
 )
 def test_a_step_keeps_its_size(run, theirs, step, a_pass, folder):

@@ -23,6 +23,7 @@ from zoray.errors import RunError
 
 SPSA = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}
 GRPO = SPSA | {"optimizer": "adamw", "batch_size": 16}
+VLLM = SPSA | {"task": SPSA["task"] | {"engine": "vllm"}, "trainable": {"lora": {"r": 16}}}
 
 
 @pytest.mark.parametrize(
@@ -47,6 +48,7 @@ GRPO = SPSA | {"optimizer": "adamw", "batch_size": 16}
         (SPSA | {"directions": 1024}, 32),
         (SPSA | {"memory": {"max_tokens": 4096}}, 8),
         (SPSA | {"gpus_per_replica": 0}, 8),
+        (VLLM | {"replicas": 1, "directions": 256}, 16),
     ],
 )
 def test_the_default(keys, size):

@@ -17,6 +17,9 @@ PASS_SIZE_KEYS = {"backprop": "per_pass_batch_size", "spsa": "directions_per_pas
 _MOST_ROWS = 256
 """Limit of the completions of a default pass. vLLM runs as many at once by default, and each episode has a process."""
 
+_MOST_VLLM_DIRECTIONS = 16
+"""Limit of the directions of a default pass. At its start, vLLM takes GPU memory for two adapters for each."""
+
 
 @versioned("config.data_rules", rules_4="_pass_size:as_on_cpus")
 def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
@@ -32,7 +35,10 @@ def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
         return {}
     rows = config.task.rows_per_example * (2 * config.per_direction_batch_size if is_spsa else 1)
     sharing = max(config.replicas, 2 if config.grow == "noise" else 1)  # noise is measured between passes
-    rounds = math.ceil(size / (sharing * max(1, _MOST_ROWS // rows)))
+    largest = max(1, _MOST_ROWS // rows)
+    if is_spsa and config.task.engine_name == "vllm":
+        largest = min(largest, _MOST_VLLM_DIRECTIONS)
+    rounds = math.ceil(size / (sharing * largest))
     share = math.ceil(size / (sharing * rounds))
     key = PASS_SIZE_KEYS[config.estimator]
     return {key: share} if share > getattr(config, key) else {}

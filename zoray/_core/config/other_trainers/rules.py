@@ -149,12 +149,23 @@ def batch(value: Any, source: Source) -> Advice:
         return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
     examples = math.ceil(in_step / group)
     # GRPO samples a device's share of a step in one call. A pass does too, and splits only its backward pass.
-    in_pass = math.ceil(examples / (devices or 1)) if source.method.generates else rows
+    # Shards cannot split a pass that does not fit.
+    is_whole_share = source.method.generates and not _is_sharded(source)
+    in_pass = math.ceil(examples / (devices or 1)) if is_whole_share else max(1, rows // group)
     write = {"batch_size": examples, "per_pass_batch_size": in_pass}
     if devices:
         return Advice(write, f"{note} together.")
     what = f"{note} together: if the other trainer ran on several GPUs, multiply it by their number."
     return Advice(write, what, "to do")
+
+
+def _is_sharded(source: Source) -> bool:
+    """Return whether the run gets `memory.kind: zero3`, by a key of ours or of theirs."""
+    if "memory" in source.data:
+        return mapping(source.data["memory"]).get("kind") == "zero3"
+    advised = [deepspeed(source.get("deepspeed"), source)]
+    advised += [sharding(source.get(name), source) for name in ("fsdp", "fsdp_config")]
+    return any(advice.write for advice in advised)
 
 
 def eps(value: Any, source: Source) -> Advice:
