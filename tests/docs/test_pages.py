@@ -19,7 +19,8 @@ README = ROOT / "README.md"
 ROW = "a step on one row of 2,048 tokens / TRL's"
 ROW_MEMORY = "row, one step, with TRL's default gradient checkpointing: peak memory / TRL's"
 COMPLETIONS = "a step of 8 completions of up to 128 tokens / TRL's"
-SLOW_LINK = "a step of {}, at 10 Mbit/s / without a limit"
+SLOW_LINK = "8 workers at 10 Mbit/s each, steps of 4 s, r = 8: a step {} / DDP's in float16"
+DELAYED_LINK = SLOW_LINK.format("with `delay: 1`")
 SCALED = "passes that sleep 2 s, and then compute; examples a second of 16 replicas after `--grow` / of 2 before"
 GROWN = "TREC with MiniLM, three seeds, {}: loss; after the change"
 LEAD = "the lead is killed: time to the next commit, of which 10 s are passes; models loaded again"
@@ -34,7 +35,7 @@ HEADLINES = [
     ([(ROW, 1)], [(ROW, 2)]),
     ([(ROW_MEMORY, 1)], [(ROW_MEMORY, 2)]),
     ([(COMPLETIONS, 1)], [(COMPLETIONS, 2)]),
-    ([(SLOW_LINK.format("`adamw`"), 0)], [(SLOW_LINK.format("DDP on the same adapter, sending float16"), 0)]),
+    ([(DELAYED_LINK, 1), (SLOW_LINK.format("without a delay"), 1)], [(DELAYED_LINK, 2)]),
     ([(SCALED, 1)], [(SCALED, 2)]),
     ([(GROWN.format("8 become 128, by AdaScale's gain"), 0)], [(GROWN.format("a fixed batch of 8"), 0)]),
     ([(LEAD, 0)], []),
