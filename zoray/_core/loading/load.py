@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from torch import nn
 
 from zoray._core.batches import Batches
 from zoray._core.data.base import Task
-from zoray._core.directions import Directions
+from zoray._core.directions import Directions, make_layout, trainable_parameters
 from zoray._core.engines import make_engine
 from zoray._core.forward.objective import Objective
 from zoray._core.loading.check import Reference
@@ -127,10 +127,22 @@ def load_placed(
     if memory.kind == "zero3":
         from zoray._core.memory.zero3 import Zero3
 
-        return model, partial(Zero3, offload=memory.offload == "cpu")
+        return model, _made_once(partial(Zero3, offload=memory.offload == "cpu"))
     if memory.kind == "streamed":
-        return model, partial(Streamed, device=keys.device)
+        return model, _made_once(partial(Streamed, device=keys.device))
     return model if keys.device == "cpu" else model.to(keys.device), Resident
+
+
+def _made_once(make: MakeMemory) -> MakeMemory:
+    """Let the replica get the store that `make_trainable_file` has made, if it has. A store's hooks are permanent."""
+    stores: list[WeightStore] = []
+
+    def store_of(model: nn.Module, directions: Directions) -> WeightStore:
+        if not stores:
+            stores.append(make(model, directions))
+        return stores[0]
+
+    return store_of
 
 
 def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractContextManager[None]]:
@@ -160,19 +172,34 @@ def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractConte
         yield loading_to_device(keys.device)
 
 
-def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
+def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory: MakeMemory | None = None) -> bytes:
     """Return the run's core.safetensors, or empty if its trainable has none.
+
+    Args:
+        memory: What `load_placed` has returned with the model, if that has loaded it.
 
     Raises:
         ZorayError: The model or the data do not suit the trainable.
     """
     engine = make_engine(config)
-    file = make_trainable(config).make_file(lambda: engine.runnable_model(model), task)
+    trainable = make_trainable(config)
+    needs_store = trainable.needs_store and config.memory.kind != "resident"
+    with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext():
+        file = trainable.make_file(lambda: engine.runnable_model(model), task)
     if file:
         # An external engine starts next, and needs the memory.
         gc.collect()
         torch.cuda.empty_cache()
     return file
+
+
+@contextmanager
+def _in_store(model: nn.Module, memory: MakeMemory, seed: int) -> Iterator[None]:
+    """Let a streamed or sharded model run during the block. Afterwards its weights can be written."""
+    store = memory(model, Directions(make_layout(trainable_parameters(model)), seed))
+    with store.forwards(first=True):
+        yield
+    store.free_copies()
 
 
 def make_replica(

@@ -32,6 +32,7 @@ TASKS = Registry(
 TRAINABLES = Registry(
     full="zoray._core.trainables.weights:Weights",
     lora="zoray._core.trainables.lora:Lora",
+    calibrated="zoray._core.trainables.calibrated:Calibrated",
     head="zoray._core.trainables.head:Head",
     subspace="zoray._core.trainables.subspace:Subspace",
 )
@@ -47,6 +48,7 @@ ESTIMATOR_VARIANTS = Registry(
     two_sided="zoray._core.recipe:TwoSidedRecipes",
     two_sided_with_curvature="zoray._core.recipe:CurvatureRecipes",
     one_sided="zoray._core.recipe:OneSidedRecipes",
+    grouped="zoray._core.recipe:GroupedRecipes",
 )
 """Values of `Method.estimator`."""
 

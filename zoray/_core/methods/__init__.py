@@ -6,6 +6,7 @@
 | `mezo` | Malladi et al. 2023 | SGD; the rate must be tuned |
 | `fzoo` | Dang et al. 2025 | SGD on slopes divided by their deviation |
 | `evolution` | Qiu et al. 2025 | steps of one length, whatever the scale of the losses |
+| `grouped` | | the same, with one loss for each direction, and one batch for each pass |
 | `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
 
 docs/learning.md compares them. They are for SPSA. To add one, write a `Method` with `coefficients`, and add it here.
@@ -16,7 +17,7 @@ from __future__ import annotations
 from zoray._core.lookup.registry import Registry
 from zoray._core.methods.base import Method as Method
 from zoray._core.methods.curvature import Curvature
-from zoray._core.methods.descent import BoldDriver, Evolution, Fzoo, Mezo
+from zoray._core.methods.descent import BoldDriver, Evolution, Fzoo, Grouped, Mezo
 
 METHODS = Registry(
     curvature=Curvature(),
@@ -24,5 +25,6 @@ METHODS = Registry(
     fzoo=Fzoo(),
     bold_driver=BoldDriver(),
     evolution=Evolution(),
+    grouped=Grouped(),
 )
 """The values of the configuration's key `method`."""

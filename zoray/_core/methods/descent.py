@@ -6,6 +6,7 @@ import math
 
 from zoray._core.ledger.commits import float32
 from zoray._core.methods.base import Method, Slopes, State, mean, mean_square, total
+from zoray._core.methods.curvature import LossHistory, add_loss
 
 _FASTER = 1.1
 """Growth of `BoldDriver`'s factor. Runs end alike from any first rate from 0.1 to 2. 1.5 is unstable on TREC."""
@@ -50,6 +51,23 @@ class Evolution(Method):
         """Divide the slopes by their root mean square. The result is zeros if no direction makes a difference."""
         size = math.sqrt(mean_square(slopes.values))
         return [slope / size if size else 0.0 for slope in slopes.values], ()
+
+
+class Grouped(Evolution):
+    """`Evolution` on one-sided slopes, where the directions of a pass share a batch (`gradients.groups`).
+
+    As with `Curvature`, steps are halved if the loss rises by more than chance.
+    """
+
+    estimator = "grouped"
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        history = add_loss(LossHistory(*state), slopes.loss, slopes.gain)
+        coefficients, _ = super().coefficients(slopes, ())
+        return [history.factor * coefficient for coefficient in coefficients], tuple(history)
+
+    def step_factor(self, state: State) -> float:
+        return LossHistory(*state).factor
 
 
 class BoldDriver(Method):

@@ -196,7 +196,7 @@ def check_hidden_data(given: Mapping[str, Any], task: TaskSection, trainable: Tr
     why = f"With {hiding_key(given)}"
     is_private_probe = trainable.is_linear_probe and given["privacy"] is not None  # its file comes from no row
     if trainable.has_file and not trainable.files and not is_private_probe:
-        kind = "linear probe without privacy" if trainable.is_linear_probe else "new subspace adapter"
+        kind = "linear probe without privacy" if trainable.is_linear_probe else "adapter that is made from the data"
         what = f"{why}, there is no {kind}: the run would store features of rows."
         raise invalid("trainable", what, "Set trainable to lora.")
     if isinstance(task, LabelWordsTask) and task.examples:

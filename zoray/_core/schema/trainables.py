@@ -58,6 +58,21 @@ class TrainableLora(Section):
     lora: LoraConfig = key(..., "Low-rank adapters; a new classification head is trained too.", fixed=True)
 
 
+class CalibratedConfig(Section):
+    """LoRA whose factor A comes from the layers' inputs, by forward passes. SPSA trains only B."""
+
+    r: int = key(8, "Rank of the adapters. Raise it if there are more classes than that.", fixed=True, ge=1, le=512)
+    examples: int = key(
+        128, "Most training examples that A comes from. Fewer are read if they have 512 labels.", fixed=True, ge=1
+    )
+
+
+class TrainableCalibrated(Section):
+    """`trainable: {calibrated: {...}}`."""
+
+    calibrated: CalibratedConfig = key(..., "Calibrated low-rank adapters.", fixed=True)
+
+
 class SubspaceConfig(Section):
     """Subspace adapters (LoRA-XS, LoRA-SB): a weight W becomes W + U R V, and only the small matrix R is trained."""
 
@@ -121,7 +136,7 @@ def _parse(value: Any) -> Any:
 
 
 TrainableConfig = Annotated[
-    str | TrainableLora | TrainableSubspace | TrainableCore,
+    str | TrainableLora | TrainableCalibrated | TrainableSubspace | TrainableCore,
     PlainValidator(_parse, json_schema_input_type=str | dict[str, Any]),
     PlainSerializer(lambda value: value.model_dump() if isinstance(value, Section) else value),
 ]

@@ -4,6 +4,7 @@
 |---|---|---|
 | `full`, `bias_and_norm`, a pattern | `weights.Weights` | the model's own weights |
 | `lora` | `lora.Lora` | low-rank adapters |
+| `calibrated` | `calibrated.Calibrated` | low-rank adapters whose A comes from the layers' inputs |
 | `head` | `head.Head` | a linear probe |
 | `subspace` | `subspace.Subspace` | small matrices between fixed bases |
 """

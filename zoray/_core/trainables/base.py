@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys, TrainableKeys
@@ -30,7 +30,12 @@ class Trainable(TrainableRules[RunConfig]):
 
     A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.
     `config` has all keys, for `check` and for a user's subclass. Zoray's own kinds read only `_keys` on a replica.
+
+    Attributes:
+        needs_store: Whether `make_file` runs the model in any weight store. `attach` must then add no parameter.
     """
+
+    needs_store: ClassVar[bool] = False
 
     @cached_property
     def _keys(self) -> TrainableKeys:

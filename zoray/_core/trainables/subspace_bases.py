@@ -52,8 +52,8 @@ _MAX_EXTRA_ROUNDS = 7
 _EPSILON = 0.1
 """Size of the perturbations that measure the scale."""
 
-_TARGET_SLOPE = 100.0
-"""What `_typical_slope` gives after scaling. With it, epsilon and learning rates are like those of full fine-tuning."""
+TARGET_SLOPE = 100.0
+"""What `typical_slope` gives after scaling. With it, epsilon and learning rates are like those of full fine-tuning."""
 
 _RIDGE = 1e-4
 """Share of the inputs' variance above which whitening shrinks a direction."""
@@ -93,11 +93,11 @@ def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> B
         for name, rank in ranks.items():
             bases[f"{name}.U"] = candidates[name].u[:, :rank]
             bases[f"{name}.V"] = candidates[name].v[:rank]
-        slope = _typical_slope(loss, task, bases, scale_examples)
+        slope = typical_slope(loss, task, bases, scale_examples)
     if not 0 < slope < torch.inf:
         raise task.no_gradient()
     for name in ranks:
-        bases[f"{name}.U"] = bases[f"{name}.U"] * (_TARGET_SLOPE / slope)
+        bases[f"{name}.U"] = bases[f"{name}.U"] * (TARGET_SLOPE / slope)
     return {key: basis.contiguous() for key, basis in bases.items()}
 
 
@@ -354,7 +354,7 @@ def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[s
     return ranks
 
 
-def _typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
+def typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
     """Return the RMS slope along random signs of a token's loss, or with rewards of a whole completion's."""
     add_subspaces(loss.model, bases)
     matrices = [adapter.R.weight for adapter in subspaces_of(loss.model).values()]

@@ -1,0 +1,294 @@
+"""Finds the factors A of `trainable: calibrated`, by forward passes. One replica does this before the first step.
+
+The gradient of a linear layer's weight lies in the span of its inputs, so the rows of A do too (EVA, arXiv 2410.07170).
+
+1. It records each layer's inputs at the positions whose prediction is trained, with their labels.
+2. It finds the directions in which those inputs differ most between labels.
+3. It sizes each layer's A so that all change the hidden state by a like share.
+4. It scales all of them by the measured slope of the loss, so that one learning rate suits any model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils._pytree import tree_leaves
+
+from zoray._core.data.base import Task
+from zoray._core.forward.batch import IGNORED, Batch, are_tokens
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import linear_shape
+from zoray._core.forward.self_check.loss import find_loss
+from zoray._core.models.outputs import moved
+from zoray._core.trainables.subspace_bases import TARGET_SLOPE, typical_slope
+from zoray.errors import DataError
+
+Factors = dict[str, torch.Tensor]
+"""The factor A (r, in) of each layer, by the layer's name."""
+
+_BATCH_SIZE = 4
+
+_TOKENS_PER_EXAMPLE = 32
+
+_TOKENS = 512
+"""Number of recorded tokens after which no further batch is read."""
+
+_FEWEST_SCALE_EXAMPLES = 16
+_MOST_SCALE_EXAMPLES = 32
+
+_RIDGE = 1.0
+"""Whitening shrinks the directions whose sum of squares exceeds this many squared norms of a typical input."""
+
+_UNLABELED = 0.2
+"""Size of the inputs' leading direction if it says nothing about the labels, where one that decides them has 1."""
+
+_SHIFT = 0.4
+"""Size of the row that moves all examples alike, relative to the others together. It has the most curvature."""
+
+_NEGLIGIBLE = 1e-4
+"""Share of the inputs' size below which a difference between them may be rounding."""
+
+_HEAD_SIZE = 3.0
+"""Change of a classifier's logits that stands beside a change of the hidden state by its own size."""
+
+
+class Target(NamedTuple):
+    """A linear layer that gets a factor, and its block. The head of a classifier has none."""
+
+    layer: nn.Module
+    block: nn.Module | None
+
+
+@dataclass
+class _Recording:
+    """What the examples have shown of a layer: inputs (tokens, in), their labels (tokens, n), and typical sizes."""
+
+    inputs: list[torch.Tensor] = field(default_factory=list)
+    labels: list[torch.Tensor] = field(default_factory=list)
+    sizes: list[float] = field(default_factory=list)
+
+
+@torch.no_grad()
+def find_factors(
+    model: Any, targets: Mapping[str, Target], task: Task, *, rank: int, examples: int, seed: int, for_spsa: bool
+) -> Factors:
+    """Return the factors for a model whose adapters are still 0.
+
+    Args:
+        examples: Most examples that the factors come from.
+        for_spsa: Whether to scale them for SPSA. Otherwise their outputs are as large as those of `peft`'s random A.
+
+    Raises:
+        DataError: The examples give no factors.
+    """
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        order = torch.randperm(task.train_size).numpy()
+        batches = _batches(model, task, order[:examples])
+        first = next(batches)
+        loss = find_loss(model, _shortest_row(first))
+        recordings, read = _record(loss, targets, chain([first], batches))
+        factors = {name: _factor(targets[name], recording, rank, for_spsa) for name, recording in recordings.items()}
+        if not any(factor.any() for factor in factors.values()):
+            raise _no_factors("the layers' inputs are 0, or not finite")
+        if not for_spsa:
+            return factors
+        # The factors fit the examples that they come from, and would seem larger on those.
+        count = min(max(read // 4, _FEWEST_SCALE_EXAMPLES), _MOST_SCALE_EXAMPLES)
+        others = np.resize(np.roll(order, -examples), count)
+        slope = _slope(loss, targets, factors, task, others)
+    if not 0 < slope < math.inf:
+        raise _no_factors("their loss does not change, or is not finite")
+    return {name: factor * (TARGET_SLOPE / slope) for name, factor in factors.items()}
+
+
+def _no_factors(why: str) -> DataError:
+    what = f"The first examples cannot calibrate the adapters: {why}."
+    return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
+
+
+def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Batch]:
+    """Yield the examples on the model's device. A task with rewards samples its completions when they are needed."""
+    at_once = 4 * _BATCH_SIZE
+    for start in range(0, len(ids), at_once):
+        part = ids[start : start + at_once]
+        whole_batches = np.resize(part, _BATCH_SIZE * math.ceil(len(part) / _BATCH_SIZE))
+        for batch, _ in task.gradient_batches(model, whole_batches, _BATCH_SIZE):
+            yield moved(batch, model.device)
+
+
+def _shortest_row(batch: Batch) -> Batch:
+    """Return the last row of a batch. Finding a model's loss takes all logits, which no pass needs room for."""
+    return {name: tensor[-1:] if tensor.dim() else tensor for name, tensor in batch.items()}
+
+
+# 1. Recording
+
+
+def _record(
+    loss: ModelLoss, targets: Mapping[str, Target], batches: Iterator[Batch]
+) -> tuple[dict[str, _Recording], int]:
+    """Read batches until there are enough tokens. Return what each layer has shown, and the number of rows."""
+    recordings = {name: _Recording() for name in targets}
+    gains: dict[nn.Module, list[float]] = defaultdict(list)
+
+    def on_layer(name: str, _: nn.Module, args: tuple[torch.Tensor, ...], output: torch.Tensor) -> None:
+        # `positions` and `labels` are those of the loop below.
+        inputs = args[0].flatten(0, -2)
+        if len(inputs) == positions.numel():
+            inputs = inputs[positions.flatten()]
+        elif targets[name].block is not None or len(inputs) != len(labels):
+            return  # it gets only some of the tokens
+        recordings[name].inputs.append(inputs.to("cpu", torch.bfloat16))
+        recordings[name].labels.append(labels.cpu())
+        recordings[name].sizes.append(_typical_size(output))
+
+    def on_block(block: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+        before = args[0] if args else kwargs["hidden_states"]
+        after = tree_leaves(output)[0]
+        change = _typical_size(after - before) if after.shape == before.shape else 0.0
+        gains[block].append(_typical_size(before) / change if change else 1.0)
+
+    tokens = 0
+    rows = 0
+    with ExitStack() as hooks:
+        for name, target in targets.items():
+            hooks.enter_context(target.layer.register_forward_hook(partial(on_layer, name)))
+        for block in {target.block for target in targets.values() if target.block is not None}:
+            hooks.enter_context(block.register_forward_hook(on_block, with_kwargs=True))
+        for batch in batches:
+            positions, labels = _trained_positions(loss, batch)
+            loss(batch)
+            tokens += len(labels)
+            rows += len(positions)
+            if tokens >= _TOKENS:
+                break
+    # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
+    for name, (_, block) in targets.items():
+        recording = recordings[name]
+        if block is None:
+            recording.sizes = [_HEAD_SIZE]
+        elif recording.sizes:
+            recording.sizes = [float(np.median(recording.sizes) * np.median(gains[block]) / math.sqrt(len(targets)))]
+    return recordings, rows
+
+
+def _typical_size(values: torch.Tensor) -> float:
+    """Return the median over tokens of their RMS. A few tokens, such as the first, can be 1,000 times as large."""
+    return float(values.float().square().mean(-1).sqrt().median())
+
+
+def _trained_positions(loss: ModelLoss, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the positions to record, bool (rows, length), and the label of each, (tokens, n)."""
+    labels = batch["labels"]
+    if not are_tokens(labels):
+        mask = batch["attention_mask"]
+        places = torch.arange(mask.shape[1], device=mask.device)
+        # A classifier over a decoder reads the last token, and one over an encoder the first.
+        reads_last = hasattr(loss.model, "score") or loss.model.config.is_encoder_decoder
+        pooled = (mask * places).argmax(1) if reads_last else mask.argmax(1)
+        return places == pooled[:, None], labels.reshape(len(labels), -1)
+    if loss.shifted:
+        labels = functional.pad(labels[:, 1:], (0, 1), value=IGNORED)
+    positions = labels != IGNORED
+    if "correct" in batch:  # the rows of wrong choices have labels too
+        positions &= batch["correct"][:, None] != 0
+    stride = (positions.sum(1, keepdim=True) / _TOKENS_PER_EXAMPLE).ceil().clamp(min=1)
+    positions &= (positions.cumsum(1) - 1) % stride == 0
+    return positions, labels[positions][:, None]
+
+
+# 2. Directions, and 3. sizes
+
+
+def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool) -> torch.Tensor:
+    """Return a layer's A. Rows are 0 beyond the number of directions that its inputs have."""
+    factor = torch.zeros(rank, _shape(target)[1])
+    inputs = torch.cat([factor[:0], *recording.inputs]).float()
+    if not (inputs.any() and inputs.isfinite().all()):
+        return factor
+    rows, sizes = input_directions(inputs, torch.cat(recording.labels), rank)
+    # The entries of a random A have the variance 1 / (3 in).
+    sizes = sizes * recording.sizes[0] if for_spsa else torch.full_like(sizes, _typical_size(inputs) / math.sqrt(3))
+    factor[: len(rows)] = rows * sizes[:, None]
+    return factor
+
+
+def input_directions(inputs: torch.Tensor, labels: torch.Tensor, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return up to `rank` rows whose products with the inputs have an RMS of 1, and the size that each deserves.
+
+    The last row is the mean input, which shifts all outputs alike. The others are at a right angle to it. They are
+    those of a regularized linear discriminant analysis, whose classes are the labels, and then principal components.
+    It works on a tokens x tokens matrix, however wide the layer.
+
+    Args:
+        inputs: Inputs of a layer, (tokens, in).
+        labels: Their labels, (tokens, n). Equal rows are a class.
+    """
+    mean = inputs.mean(0)
+    shift = functional.normalize(mean, dim=0)
+    centered = inputs - mean
+    centered -= torch.outer(centered @ shift, shift)
+
+    squares, axes = torch.linalg.eigh(centered @ centered.t())
+    kept = squares > _NEGLIGIBLE**2 * inputs.square().sum() + _NEGLIGIBLE * squares[-1]
+    squares = squares[kept]
+    axes = axes[:, kept]
+    if rank == 1 or not len(squares):
+        return _with_unit_outputs(shift[None], inputs), torch.ones(1)
+    damped = squares + _RIDGE * squares.sum() / len(inputs)
+
+    classes = functional.one_hot(labels.unique(dim=0, return_inverse=True)[1]).float()
+    class_means = (classes / classes.sum(0).sqrt()).t() @ axes * (squares / damped).sqrt()
+    scatter = class_means.t() @ class_means + torch.diag(_UNLABELED**2 * squares / squares[-1])
+    worth, mixtures = torch.linalg.eigh(scatter)
+    worth = worth.flip(0)[: rank - 1].clamp(min=0)
+    mixtures = mixtures.flip(1)[:, : rank - 1]
+
+    rows = (mixtures.t() / (squares * damped).sqrt()) @ axes.t() @ centered
+    sizes = functional.pad((worth / worth.sum()).sqrt(), (0, 1), value=_SHIFT)
+    return _with_unit_outputs(torch.cat([rows, shift[None]]), inputs), sizes
+
+
+def _with_unit_outputs(rows: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
+    sizes = (rows @ inputs.t()).square().mean(1, keepdim=True).sqrt()
+    return rows / sizes.where(sizes > 0, 1.0)
+
+
+def _shape(target: Target) -> tuple[int, int]:
+    shape = linear_shape(target.layer)
+    assert shape is not None
+    return shape
+
+
+# 4. Scale
+
+
+def _slope(
+    loss: ModelLoss, targets: Mapping[str, Target], factors: Factors, task: Task, ids: npt.NDArray[np.int64]
+) -> float:
+    """Return the RMS slope of a token's loss along SPSA's directions, with another direction for each example."""
+    examples = task.gradient_batches(loss.model, ids, 1)
+    paths = {module: path for path, module in loss.model.named_modules()}
+    squares = []
+    for batch, weights in examples:
+        # A direction a b^T of B changes the weight by a (b^T A), which is a subspace adapter of rank 1.
+        bases = {}
+        for name, factor in factors.items():
+            path = paths[targets[name].layer]
+            bases[f"{path}.U"] = torch.randn(_shape(targets[name])[0], 1).sign()
+            bases[f"{path}.V"] = torch.randn(1, len(factor)).sign() @ factor
+        squares.append(typical_slope(loss, task, bases, [(moved(batch, loss.model.device), weights)]) ** 2)
+    return math.sqrt(sum(squares) / len(squares))
