@@ -7,6 +7,7 @@ part `trl` needs an idle machine: it times two whole commands, which evaluate no
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from zoray._core.schema import RunConfig
 SEEDS = (0, 1, 2)
 FIRST_STEPS = 16
 SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
+SPSA_STEPS = 6
 
 
 def configure(example: str, *keys: str) -> RunConfig:
@@ -71,10 +73,43 @@ def with_seeds(example: str, target: float) -> list[Row]:
     return [Row(f"`{example}`: held-out reward, three seeds", text, f"≥ {target}", min(rewards) >= target)]
 
 
-def spsa() -> list[Row]:
-    """Train the quickstart by SPSA, for about the CPU time of its policy gradients."""
-    reward, _, spent = train(configure("quickstart", *SPSA, "per_direction_batch_size=2", "max_steps=6"))
-    return [Row("`quickstart` by SPSA", f"{reward:.3f}; 6 steps in {spent:.0f} CPU s", "reported", None)]
+def spsa(*keys: str) -> list[Row]:
+    """Train the quickstart by SPSA, with LoRA of rank 1 and with calibrated adapters, on as many completions.
+
+    Args:
+        keys: Overrides for both sides, for a trial.
+    """
+    configs = [
+        configure("quickstart", *SPSA, "per_direction_batch_size=2", f"max_steps={SPSA_STEPS}", f"seed={seed}", *keys)
+        for seed in SEEDS
+    ]
+    completions = configs[0].max_steps * completions_per_step(configs[0])
+    start, _ = held_out(LocalRun(configs[0]))
+    lora, _, spent = zip(*map(train, configs), strict=True)
+    calibrated = [with_calibration(completions, f"seed={seed}", *keys) for seed in SEEDS]
+    rises = [fmean(rewards) - start for rewards in (calibrated, lora)]
+    ratio = rises[0] / rises[1] if rises[1] > 0 else math.nan
+    ends = " / ".join(", ".join(f"{reward:.3f}" for reward in rewards) for rewards in (calibrated, lora))
+    figure = "the quickstart's reward by SPSA, at equal completions: its rise with `calibrated` / with LoRA of rank 1"
+    text = f"{ratio:.2f}; from {start:.3f} to {ends}; at most {completions} completions, with those of the calibration"
+    with_lora = f"{lora[0]:.3f}; {configs[0].max_steps} steps in {spent[0]:.0f} CPU s"
+    return [Row("`quickstart` by SPSA", with_lora, "reported", None), Row(figure, text, "≥ 1.5", ratio >= 1.5)]
+
+
+def completions_per_step(config: RunConfig) -> int:
+    return 2 * config.plan.examples * config.task.rows_per_example
+
+
+def with_calibration(completions: int, *keys: str) -> float:
+    """Return the reward of `trainable: calibrated` at its defaults, after as many steps as the completions allow."""
+    of_recipe = ["optimizer=null", "trainable=calibrated", *keys]
+    run = LocalRun(configure("quickstart", *of_recipe))
+    left = completions - run.task.objective.report().answers
+    run.config = configure("quickstart", *of_recipe, f"max_steps={left // completions_per_step(run.config)}")
+    list(run.steps())
+    reward, _ = held_out(run)
+    print("calibrated", run.config.seed, run.config.max_steps, reward, flush=True)
+    return reward
 
 
 def with_trl(folder: Path) -> tuple[float, float]:

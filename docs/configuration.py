@@ -17,7 +17,7 @@ from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.sites import SiteConfig
 from zoray._core.schema.tasks.base import PromptTask, TaskSection
-from zoray._core.schema.trainables import LoraConfig, SubspaceConfig
+from zoray._core.schema.trainables import CalibratedConfig, LoraConfig, SubspaceConfig
 
 _HEAD = """# Configuration
 
@@ -41,9 +41,11 @@ Some defaults of SPSA depend on [what is trained](trainable.md):
 
 | | `method` | `epsilon` | `directions` | `directions_per_pass` | `per_direction_batch_size` |
 |---|---|---|---|---|---|
+| `trainable: calibrated` | `grouped` | 0.001 | 32 | 8 | 2 |
 | `trainable: head` | `bold_driver` | 0.01 | 256 | 32 | 256 |
 | `trainable: subspace` | `evolution` | 0.001 | 16 | 2; 8 with GPUs | 4 |
 | rewards | `evolution` | 0.001; 0.01 with `subspace`; 0.02 with LoRA | 32 | 8 | 4 |
+| rewards, with `calibrated` | `evolution` | 0.01 | 16 | 8 | 2 |
 
 A key that is "for `spsa`" or "for `backprop`" is refused in a run of the other estimator.
 """
@@ -60,6 +62,7 @@ _SECTIONS: dict[str, tuple[str, type[BaseModel]]] = {
     "`task` with `kind: multiple_choice`": ("task.", TASKS["multiple_choice"]),
     "`task` with `kind: generation`": ("task.", TASKS["generation"]),
     "`task` with `kind: reward`": ("task.", TASKS["reward"]),
+    "`trainable: {calibrated: {...}}`": ("trainable.calibrated.", CalibratedConfig),
     "`trainable: {subspace: {...}}`": ("trainable.subspace.", SubspaceConfig),
     "`trainable: {lora: {...}}`": ("trainable.lora.", LoraConfig),
     "`sites`": ("sites.NAME.", SiteConfig),

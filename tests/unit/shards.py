@@ -29,7 +29,7 @@ from tests.unit.test_quantized_stores import quantized_config, trained
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
-from zoray._core.loading.load import load_model, load_placed, make_replica
+from zoray._core.loading.load import load_model, load_placed, make_replica, make_trainable_file
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
 from zoray._core.models.bnb import quantized_layers
@@ -219,6 +219,22 @@ def check_quantized(folder: Path, bits: int, optimizer: str) -> None:
     assert trained(config, model, memory) == trained(resident, *load_placed(resident))
 
 
+def check_calibration(folder: Path, **keys: Any) -> None:
+    """The shards find the factors that a resident replica does, and then have its weights and its slopes."""
+    keys |= {"trainable": {"calibrated": {"examples": 8}}, "method": None, "gpus_per_replica": int(DEVICE == "cuda")}
+    path = write_config(folder.parent / f"calibrated-{RANK}", base=str(folder), dtype="float32", **keys)
+    resident = LocalRun(load_config(path), device=DEVICE)
+    task = resident.task
+    config = load_config(path, [f"memory={{kind: zero3, shards: {SIZE}}}"])
+    model, memory = load_placed(config, num_labels=task.num_labels, id2label=task.id2label)
+    assert make_trainable_file(config, model, task, memory) == resident.trainable_file
+    replica = make_replica(config, model, resident.trainable_file, task.objective, memory)
+    sharded = Worker(make_recipe(config), replica, resident.batches)
+    sharded.follow(sharded.prepare())
+    assert replica.base_digest() == resident.replica.base_digest()
+    assert repr(sharded.run_pass(0, RANK)) == repr(resident.worker.run_pass(0, RANK))
+
+
 def check_fault_of_one_process(folder: Path) -> None:
     """If one process fails at something, all raise, and none waits for another."""
     replica = Replica(load(folder), 7, memory=Zero3)
@@ -305,6 +321,8 @@ def main() -> None:
     check_quantized(folder / "llama", 4, "adamw")
     check_quantized(folder / "gpt2", 4, "spsa")
     check_quantized(folder / "llama", 8, "adamw")
+    check_calibration(folder / "llama", quantization={"bits": 4})
+    check_calibration(folder / "gpt2", kind="classification")
     check_fault_of_one_process(folder / "gpt2")
     check_order_of_modules()
     if DEVICE == "cpu":

@@ -95,6 +95,14 @@ def test_subspace_adapters(family: str, tmp_path: Path) -> None:
     assert "down_proj" in changed_tensors(run)
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("family", [family for family in FAMILIES if family != "Mamba"])
+def test_calibrated_adapters(family: str, tmp_path: Path) -> None:
+    keys = {"trainable": {"calibrated": {"examples": 8}}, "method": None, "learning_rate": None}
+    run = build_run(tmp_path, base=make_family(family, tmp_path), **keys, **SHORT)
+    assert not re.search(f"{TOWERS}|{ROUTERS}", changed_tensors(run))
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilities(family, tmp_path):
     task = {

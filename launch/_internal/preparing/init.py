@@ -47,6 +47,7 @@ EXAMPLES: dict[str, Callable[[str, str], dict[str, Any]]] = {
     "classification": lambda team, message: {"text": message, "label": team},
     "reward": lambda team, message: {"message": message},
     "agent": lambda order, city: {"order": order, "city": city},
+    "spsa": lambda team, message: {"text": message, "label": team},
 }
 """For each example, the function that makes a row of its data from the cells of a line of its table."""
 

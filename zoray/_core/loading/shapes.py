@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from zoray._core.models.source import cached_commit, find, has_remote_code
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
+from zoray._core.schema.trainables import BIAS_AND_NORM, LoraConfig, TrainableCalibrated, TrainableLora
 
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
@@ -229,6 +229,8 @@ def trained_weights(config: RunConfig, shapes: Shapes) -> int:
     if (counted := ModelShapes.of(shapes).trained) is not None:
         return counted
     trainable = config.trainable
+    if isinstance(trainable, TrainableCalibrated):  # it has adapters on fewer layers than these
+        trainable = TrainableLora(lora=LoraConfig(r=trainable.calibrated.r))
     if not isinstance(trainable, TrainableLora):
         pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
         return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))

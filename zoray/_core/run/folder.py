@@ -2,7 +2,7 @@
 
 config.yaml      the configuration as resolved
 ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshot that they begin at
-core.safetensors the scale of a linear probe, or the bases of subspace adapters
+core.safetensors the scale of a linear probe, or what adapters take from the data
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 inputs/          the rows and the code that `zoray.train` was given as objects

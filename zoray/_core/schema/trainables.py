@@ -62,8 +62,12 @@ class CalibratedConfig(Section):
     """LoRA whose factor A comes from the layers' inputs, by forward passes. SPSA trains only B."""
 
     r: int = key(8, "Rank of the adapters. Raise it if there are more classes than that.", fixed=True, ge=1, le=512)
-    examples: int = key(
-        128, "Most training examples that A comes from. Fewer are read if they have 512 labels.", fixed=True, ge=1
+    examples: int | None = key(
+        None,
+        "Most training examples that A comes from; fewer are read once they have 512 labeled tokens. Default: 128; "
+        "with rewards, 32 sampled completions.",
+        fixed=True,
+        ge=1,
     )
 
 

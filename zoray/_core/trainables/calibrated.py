@@ -22,14 +22,17 @@ if TYPE_CHECKING:
 _LORA_ALPHA = 16
 """As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
 
-_DIRECTIONS = 32
+_DEFAULTS = {"method": "grouped", "directions": 32, "directions_per_pass": 8, "per_direction_batch_size": 2}
+"""SPSA's defaults. Those of a task with rewards win over them."""
 
-_WITH_A_LOSS = {"method": "grouped", "directions": _DIRECTIONS, "directions_per_pass": 8, "per_direction_batch_size": 2}
 _RATE = 1e-2
 """The rate for any model, in a run with no more steps than a step has directions. The noise of more steps adds up."""
 
-_WITH_REWARDS = {"epsilon": 1e-2}
-_RATE_WITH_REWARDS = 4e-2
+_RATE_WITH_REWARDS = 3e-2
+
+_EXAMPLES = 128
+_COMPLETIONS = 32
+"""Defaults of `examples`, with labels and with rewards."""
 
 
 class Calibrated(Trainable):
@@ -45,12 +48,12 @@ class Calibrated(Trainable):
         """Return SPSA's defaults: steps of a fixed length, with the learning rate rounded to two digits."""
         if rules_for(given).backpropagates:
             return {}
-        has_targets = section_of(given.get("task")).has_targets
+        task = section_of(given.get("task"))
         directions = given.get("directions")
         if type(directions) is not int or directions < 1:  # the key's own check reports it
-            directions = _DIRECTIONS
-        rate = (_RATE if has_targets else _RATE_WITH_REWARDS) * noise_factor(given.get("max_steps"), directions)
-        return {**(_WITH_A_LOSS if has_targets else _WITH_REWARDS), "learning_rate": float(f"{rate:.2g}")}
+            directions = (_DEFAULTS | task.defaults("calibrated"))["directions"]
+        rate = (_RATE if task.has_targets else _RATE_WITH_REWARDS) * noise_factor(given.get("max_steps"), directions)
+        return {**_DEFAULTS, "learning_rate": float(f"{rate:.2g}")}
 
     @property
     def settings(self) -> CalibratedConfig:
@@ -102,7 +105,7 @@ class Calibrated(Trainable):
             calibration_targets(model),
             task,
             rank=self.settings.r,
-            examples=self.settings.examples,
+            examples=self.settings.examples or (_EXAMPLES if task.settings.has_targets else _COMPLETIONS),
             seed=self._keys.seed,
             for_spsa=self._is_for_spsa,
         )

@@ -63,6 +63,12 @@ _NEGLIGIBLE = 1e-4
 _HEAD_SIZE = 3.0
 """Change of a classifier's logits that stands beside a change of the hidden state by its own size."""
 
+_LEAST_SLOPE = 0.5
+"""Floor of the measured slope. At it, the default epsilon changes the hidden state by a fifth.
+
+A loss is flat where a model is sure of its answers, and larger steps would wreck that model.
+"""
+
 
 class Target(NamedTuple):
     """A linear layer that gets a factor, and its block. The head of a classifier has none."""
@@ -111,7 +117,7 @@ def find_factors(
         slope = _slope(loss, targets, factors, task, others)
     if not 0 < slope < math.inf:
         raise _no_factors("their loss does not change, or is not finite")
-    return {name: factor * (TARGET_SLOPE / slope) for name, factor in factors.items()}
+    return {name: factor * (TARGET_SLOPE / max(slope, _LEAST_SLOPE)) for name, factor in factors.items()}
 
 
 def _no_factors(why: str) -> DataError:
