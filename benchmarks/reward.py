@@ -97,6 +97,7 @@ def spsa(*keys: str) -> list[Row]:
 
 
 def completions_per_step(config: RunConfig) -> int:
+    """Return the completions of a step of two-sided SPSA."""
     return 2 * config.plan.examples * config.task.rows_per_example
 
 

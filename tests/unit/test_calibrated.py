@@ -1,4 +1,4 @@
-"""Calibrated adapters: their factor A, what they learn without a backward pass, and the LoRA adapter that they leave."""
+"""Calibrated adapters: their factor A, what they learn without a backward pass, and the adapter that they leave."""
 
 from __future__ import annotations
 
@@ -145,7 +145,10 @@ def test_a_run_learns_without_a_backward_pass_and_leaves_an_ordinary_adapter(
     rows = [{"text": text, "label": "good" if "good" in text else "bad"} for text in SENTENCES[4:6]]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows * 4))
     task = {"train": str(data), "eval": str(data), **task}
-    run = build_run(tmp_path, model, kind, task=task, **SHORT | {"directions": 16, "max_steps": 4})
+    base = None
+    if model == "roberta":  # with smaller random weights, the first token hardly sees the others
+        base = str(make_model(model, tmp_path, head="classification", initializer_range=0.3))
+    run = build_run(tmp_path, model, kind, base=base, task=task, **SHORT | {"directions": 16, "max_steps": 4})
     assert run.evaluations[4].loss < run.evaluations[0].loss and run.replica.self_check.by_row
     assert all(".lora_B." in name or name.endswith(".B.weight") for name in trained(run.model))
     verify("tiny", run.output_dir)

@@ -28,7 +28,7 @@ _DEFAULTS = {"method": "grouped", "directions": 32, "directions_per_pass": 8, "p
 _RATE = 1e-2
 """The rate for any model, in a run with no more steps than a step has directions. The noise of more steps adds up."""
 
-_RATE_WITH_REWARDS = 3e-2
+_RATE_WITH_REWARDS = 2e-2
 
 _EXAMPLES = 128
 _COMPLETIONS = 32

@@ -57,8 +57,11 @@ _UNLABELED = 0.2
 _SHIFT = 0.4
 """Size of the row that moves all examples alike, relative to the others together. It has the most curvature."""
 
-_NEGLIGIBLE = 1e-4
+_NEGLIGIBLE = 1e-3
 """Share of the inputs' size below which a difference between them may be rounding."""
+
+_EIGH_ERROR = 1e-4
+"""Share of the largest eigenvalue below which others may be rounding."""
 
 _HEAD_SIZE = 3.0
 """Change of a classifier's logits that stands beside a change of the hidden state by its own size."""
@@ -249,7 +252,7 @@ def input_directions(inputs: torch.Tensor, labels: torch.Tensor, rank: int) -> t
     centered -= torch.outer(centered @ shift, shift)
 
     squares, axes = torch.linalg.eigh(centered @ centered.t())
-    kept = squares > _NEGLIGIBLE**2 * inputs.square().sum() + _NEGLIGIBLE * squares[-1]
+    kept = squares > _NEGLIGIBLE**2 * inputs.square().sum() + _EIGH_ERROR * squares[-1]
     squares = squares[kept]
     axes = axes[:, kept]
     if rank == 1 or not len(squares):
