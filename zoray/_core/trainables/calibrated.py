@@ -22,7 +22,12 @@ if TYPE_CHECKING:
 _LORA_ALPHA = 16
 """As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
 
-_DEFAULTS = {"method": "grouped", "directions": 32, "directions_per_pass": 8, "per_direction_batch_size": 2}
+_DEFAULTS: dict[str, Any] = {
+    "method": "grouped",
+    "directions": 32,
+    "directions_per_pass": 8,
+    "per_direction_batch_size": 2,
+}
 """SPSA's defaults. Those of a task with rewards win over them."""
 
 _RATE = 1e-2

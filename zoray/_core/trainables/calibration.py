@@ -27,7 +27,7 @@ from torch.nn import functional
 from torch.utils._pytree import tree_leaves
 
 from zoray._core.data.base import Task
-from zoray._core.forward.batch import IGNORED, Batch, are_tokens
+from zoray._core.forward.batch import IGNORED, Batch, are_tokens, cut_rows
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import linear_shape
 from zoray._core.forward.self_check.loss import find_loss
@@ -39,6 +39,8 @@ Factors = dict[str, torch.Tensor]
 """The factor A (r, in) of each layer, by the layer's name."""
 
 _BATCH_SIZE = 4
+
+_TRIAL_TOKENS = 256
 
 _TOKENS_PER_EXAMPLE = 32
 
@@ -107,7 +109,7 @@ def find_factors(
         order = torch.randperm(task.train_size).numpy()
         batches = _batches(model, task, order[:examples])
         first = next(batches)
-        loss = find_loss(model, _shortest_row(first))
+        loss = find_loss(model, _trial_row(first, task))
         recordings, read = _record(loss, targets, chain([first], batches))
         factors = {name: _factor(targets[name], recording, rank, for_spsa) for name, recording in recordings.items()}
         if not any(factor.any() for factor in factors.values()):
@@ -138,9 +140,10 @@ def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Bat
             yield moved(batch, model.device)
 
 
-def _shortest_row(batch: Batch) -> Batch:
-    """Return the last row of a batch. Finding a model's loss takes all logits, which no pass needs room for."""
-    return {name: tensor[-1:] if tensor.dim() else tensor for name, tensor in batch.items()}
+def _trial_row(batch: Batch, task: Task) -> Batch:
+    """Return one short row of a batch. Finding a model's loss takes all logits, which no pass needs room for."""
+    row = {name: tensor[-1:] if tensor.dim() else tensor for name, tensor in batch.items()}
+    return cut_rows(row, _TRIAL_TOKENS) if task.settings.architecture == "causal" else row
 
 
 # 1. Recording
@@ -206,7 +209,8 @@ def _trained_positions(loss: ModelLoss, batch: Batch) -> tuple[torch.Tensor, tor
         mask = batch["attention_mask"]
         places = torch.arange(mask.shape[1], device=mask.device)
         # A classifier over a decoder reads the last token, and one over an encoder the first.
-        reads_last = hasattr(loss.model, "score") or loss.model.config.is_encoder_decoder
+        model: Any = loss.model
+        reads_last = hasattr(model, "score") or model.config.is_encoder_decoder
         pooled = (mask * places).argmax(1) if reads_last else mask.argmax(1)
         return places == pooled[:, None], labels.reshape(len(labels), -1)
     if loss.shifted:
@@ -259,7 +263,7 @@ def input_directions(inputs: torch.Tensor, labels: torch.Tensor, rank: int) -> t
         return _with_unit_outputs(shift[None], inputs), torch.ones(1)
     damped = squares + _RIDGE * squares.sum() / len(inputs)
 
-    classes = functional.one_hot(labels.unique(dim=0, return_inverse=True)[1]).float()
+    classes = functional.one_hot(torch.unique(labels, dim=0, return_inverse=True)[1]).float()
     class_means = (classes / classes.sum(0).sqrt()).t() @ axes * (squares / damped).sqrt()
     scatter = class_means.t() @ class_means + torch.diag(_UNLABELED**2 * squares / squares[-1])
     worth, mixtures = torch.linalg.eigh(scatter)
@@ -289,15 +293,15 @@ def _slope(
     loss: ModelLoss, targets: Mapping[str, Target], factors: Factors, task: Task, ids: npt.NDArray[np.int64]
 ) -> float:
     """Return the RMS slope of a token's loss along SPSA's directions, with another direction for each example."""
-    examples = task.gradient_batches(loss.model, ids, 1)
-    paths = {module: path for path, module in loss.model.named_modules()}
+    model: Any = loss.model
+    paths = {module: path for path, module in model.named_modules()}
     squares = []
-    for batch, weights in examples:
+    for batch, weights in task.gradient_batches(model, ids, 1):
         # A direction a b^T of B changes the weight by a (b^T A), which is a subspace adapter of rank 1.
         bases = {}
         for name, factor in factors.items():
             path = paths[targets[name].layer]
             bases[f"{path}.U"] = torch.randn(_shape(targets[name])[0], 1).sign()
             bases[f"{path}.V"] = torch.randn(1, len(factor)).sign() @ factor
-        squares.append(typical_slope(loss, task, bases, [(moved(batch, loss.model.device), weights)]) ** 2)
+        squares.append(typical_slope(loss, task, bases, [(moved(batch, model.device), weights)]) ** 2)
     return math.sqrt(sum(squares) / len(squares))
