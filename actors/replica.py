@@ -200,7 +200,7 @@ class ReplicaActor:
         from zoray._core.loading.load import make_trainable_file
 
         with self._redaction.errors(), self._explained("preparing the trained parameters"):
-            return make_trainable_file(self.config, self._model, self.task)
+            return make_trainable_file(self.config, self._model, self.task, self._make_memory)
 
     def handshake(
         self, trainable_file: bytes, by_row: bool = False, base_digests: Mapping[str, str] | None = None

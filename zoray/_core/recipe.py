@@ -21,6 +21,7 @@ from zoray._core.engines import make_engine
 from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
+from zoray._core.gradients.groups import GroupedSpsa, GroupPlan
 from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
@@ -290,6 +291,13 @@ class SpsaRecipes(Recipes):
         return config.estimator == "spsa"
 
     @classmethod
+    def warnings(cls, config: RunConfig) -> list[str]:
+        """Name the better choice in a run on all weights, unless its data are hidden from a calibration."""
+        if config.trainable != "full" or config.hides_data:
+            return []
+        return ["SPSA learns slowly on all weights: `trainable: calibrated` is made for it (docs/learning.md)"]
+
+    @classmethod
     def check(cls, config: RunConfig) -> None:
         """Refuse a method that lacks something it needs."""
         method = config.method_rule
@@ -362,6 +370,13 @@ class OneSidedRecipes(TwoSidedRecipes):
 
     plan_class = SharedBatchPlan
     spsa = Spsa(one_sided=True)
+
+
+class GroupedRecipes(TwoSidedRecipes):
+    """One loss for each direction, on the batch of its pass."""
+
+    plan_class = GroupPlan
+    spsa = GroupedSpsa()
 
 
 def _per_step(config: RunConfig) -> str:

@@ -1,6 +1,6 @@
 """A replica whose model runs in vLLM: its passes and evaluations, and the placeholders that it has for the weights.
 
-Only to find the bases of subspace adapters does it load the weights itself, before vLLM starts.
+Only to calibrate adapters or to find their bases does it load the weights itself, before vLLM starts.
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
         if model(torch.zeros(1, 1, dtype=torch.long, device=model.device)).logits.isnan().any():
             raise ModelError("Its output is NaN.")
     except Exception as error:
-        what = f"To find the bases, Zoray must run the model once without vLLM: {reason(error)}."
-        advice = "Give trainable.subspace.file from a run on the unquantized model, or use trainable: lora."
+        what = f"To prepare the adapters, Zoray must run the model once without vLLM: {reason(error)}."
+        advice = "Use trainable: lora, or give trainable.subspace.file from a run on the unquantized model."
         raise ModelError(what, where="trainable", advice=advice) from error
     return cast(nn.Module, model)
 

@@ -100,7 +100,7 @@ class TopLevelKeys(Section):
         "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
         "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
         "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a "
-        "classification without a prompt (docs/privacy.md).",
+        "classification without a prompt (docs/privacy.md). For SPSA, choose `calibrated` adapters.",
         fixed=True,
     )
     trainable_tokens: list[str] | None = key(
@@ -178,12 +178,14 @@ class TopLevelKeys(Section):
         "curvature",
         "For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning. "
         "`mezo`: plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `bold_driver` "
-        "and `evolution`: the defaults of `head`, and of `subspace` and rewards.",
+        "and `evolution`: the defaults of `head`, and of `subspace` and rewards. `grouped`, the default of "
+        "`calibrated`: `evolution` with one loss for each direction, and one batch for each pass.",
         fixed=True,
     )
     learning_rate: float | None = key(
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
+        "`calibrated` has 0.01, or 0.02 with rewards, and less in a run with more steps than a step has directions. "
         "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
         "is the size of a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is "
         "torch's, and the default follows from the model's hidden size (docs/adamw.md).",

@@ -325,7 +325,7 @@ def vllm(value: Any, source: Source) -> Advice:
 
 def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") -> Advice:
     trainable = source.data.get("trainable")
-    if isinstance(trainable, str) and trainable not in ("lora", "head", "core", "subspace"):
+    if isinstance(trainable, str) and trainable not in ("lora", "calibrated", "head", "core", "subspace"):
         return Advice({}, "It needs adapters, and trainable names weights of the model itself.", "differs")
     if trainable is None and not source.optimizer.on_adapters:
         write["trainable.lora.r"] = source.lora_rank

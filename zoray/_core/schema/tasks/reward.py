@@ -35,6 +35,7 @@ _ADAMW = {"adam_beta1": 0.5}
 
 _DEFAULTS_BY_TRAINABLE = {
     "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
+    "calibrated": {"epsilon": 1e-2, "directions": 16, "per_direction_batch_size": 2},
     "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
 }
 """Sizes that change some completions, or all slopes would be 0. Three times LoRA's epsilon breaks them all."""
