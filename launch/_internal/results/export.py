@@ -98,7 +98,7 @@ def _export(
     for note in (*exporter.notes, *tokenizer_notes):
         plain_console(stderr=True).print(f"note: {note}")
     if has_base:
-        _report(comparison, merged=config.has_adapter and not adapter)
+        _report(comparison, merged=exporter.merges_adapter)
     else:
         plain_console().print("the replay gives the run's recorded digest, and peft loads every tensor of the adapter")
         plain_console().print("not checked: the base model's weights, and the export's logits (--check-base)")

@@ -311,7 +311,7 @@ class Headroom:
     def __init__(self, model: nn.Module, is_lean: bool = False) -> None:
         blocks = list(listed_modules(model))
         features = sum(_features(module) for block in blocks for module in block.modules())
-        number_bytes = max(parameter.element_size() for parameter in model.parameters())
+        number_bytes = max(p.element_size() for p in model.parameters() if p.is_floating_point())
         head = getattr(model, "get_output_embeddings", lambda: None)()
         kept = 1 if is_lean else _KEPT_PER_FEATURE
         self._token_bytes = kept * features * number_bytes + 8 * getattr(head, "out_features", 0)

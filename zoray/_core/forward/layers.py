@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 from zoray._core.directions import ParamSpec, shape_of
 from zoray._core.forward.modules import is_conv1d
 from zoray._core.forward.rows import RowsInFront, RowsUnclear
+from zoray._core.forward.scaled import CHANGE, UNIT, ScaledForward, scaled_forward
 from zoray._core.forward.slots import Slots
 from zoray._core.memory.base import gathered
 
@@ -135,6 +136,25 @@ class LinearLayer(Layer):
         return (matrix, base, b, a) if transposed else (matrix, base, a, b)
 
 
+class ScaledLayer(Layer):
+    """A layer in 4 bits whose scales are trained. Its codes are looked up once, and get the scales of each slot."""
+
+    def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs, forward: ScaledForward) -> None:
+        super().__init__(slots, module, name, specs)
+        self._forward = forward
+
+    def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Return the output, shape (..., out), for an input of shape (..., in)."""
+        (x,), _ = self.with_rows((*args, *kwargs.values()), {})
+        base = self._forward.base(x.device)
+        scales = self._forward.scales(base, self.module.get_parameter(CHANGE).detach())[None]
+        for spec in self.to_perturb().values():
+            a, b = (factor.float() for factor in self.slots.factors(spec))
+            # After the rounding, which may be coarser than epsilon.
+            scales = (a[:, :, None] * b[:, None]).view(-1, *base.shape).mul_(base * UNIT).add_(scales)
+        return self._forward.product(x, scales)
+
+
 class CopiedModule(Layer):
     """Any module. It runs with perturbed copies of its parameters."""
 
@@ -223,6 +243,8 @@ def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Laye
     another library has given a `forward`.
     """
     own = {name: parameter for name, parameter in module._parameters.items() if parameter is not None}
+    if (scaled := scaled_forward(module)) and specs.keys() == {own.get(CHANGE)}:
+        return ScaledLayer(slots, module, name, specs, scaled)
     if "forward" in module.__dict__ or not specs.keys() <= set(own.values()) or [*module.children()]:
         return CopiedModule(slots, module, name, specs)
     weight = own.get("weight")

@@ -24,11 +24,13 @@ BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
 _SMALL_WEIGHTS = 1 << 29
 """Number of weights up to which a model is loaded about as fast as torch is imported."""
 
-_BNB_BITS = {4: 4 + 32 / 64, 8: 8.0}
-"""Bits of a weight in bitsandbytes. In 4 bits, each block of 64 has a float32 scale."""
+_BNB_BLOCK = 64
+
+_BNB_BITS = {4: 4 + 32 / _BNB_BLOCK, 8: 8.0}
+"""Bits of a weight in bitsandbytes. In 4 bits, each block has a float32 scale."""
 
 _DEQUANTIZED = ("fp8", "mxfp4", "compressed-tensors")
-"""Formats that torch computes with in `dtype`. The last is unpacked by its first forward."""
+"""Formats that torch computes with in `dtype`. The last is unpacked by its first forward, unless scales are trained."""
 
 
 class Packing(NamedTuple):
@@ -110,7 +112,8 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
     in_blocks = attends_in_blocks(model.config, config.model_rules) and config.task.max_length > WHOLE_ROW
     has_experts = bool(experts_to_quantize(config, model))
     stored = _stored_packing(scheme)
-    packing = None if scheme.get("quant_method") in _DEQUANTIZED else stored
+    is_dequantized = scheme.get("quant_method") in _DEQUANTIZED and not config.trainable_rule.trains_scales
+    packing = None if is_dequantized else stored
     if config.quantization and not packing:
         has_linear = not (has_experts and has_only_experts_quantized(model))
         packing = Packing(_BNB_BITS[config.quantization.bits], (), has_experts, has_linear)
@@ -228,6 +231,8 @@ def trained_weights(config: RunConfig, shapes: Shapes) -> int:
     """Return how many weights LoRA adapters have, or a pattern selects. Without a dry run it is an estimate."""
     if (counted := ModelShapes.of(shapes).trained) is not None:
         return counted
+    if config.trainable_rule.trains_scales:
+        return _scale_count(shapes)
     trainable = config.trainable
     if not isinstance(trainable, TrainableLora):
         pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
@@ -244,6 +249,12 @@ def trained_weights(config: RunConfig, shapes: Shapes) -> int:
         except re.error:  # adding the adapters reports it
             return 0
     return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
+
+
+def _scale_count(shapes: Shapes) -> int:
+    """Return the scales among the shapes of a quantized checkpoint's files, or else those of bitsandbytes' blocks."""
+    stored = sum(prod(shape) for name, shape in shapes.items() if name.endswith((".weight_scale", ".weight.absmax")))
+    return stored or sum(ceil(prod(shape) / _BNB_BLOCK) for name, shape in shapes.items() if _is_linear(name, shape))
 
 
 def weight_counts(shapes: Shapes) -> dict[str, int]:

@@ -69,6 +69,21 @@ def _unquantized_modules(config: ModelKeys) -> list[str] | None:
     return _HEADS if config.task.architecture == "classifier" else None
 
 
+@versioned("config.model_rules", rules_3="_quantized:keep_stored_dtype")
+def use_dtype(model: Any, config: ModelKeys) -> None:
+    """Give a model that comes in bitsandbytes the run's dtype. transformers leaves it that of its files."""
+    layers: dict[str, Any] = quantized_layers(model)
+    if not layers or not model.hf_quantizer.pre_quantized:
+        return
+    dtype = getattr(torch, config.dtype)
+    stored = model.get_input_embeddings().weight.dtype
+    for name, parameter in model.named_parameters():
+        if type(parameter) is nn.Parameter and parameter.dtype == stored and not name.endswith(SCALES):
+            parameter.data = parameter.data.to(dtype)
+    for layer in layers.values():
+        layer.compute_dtype = dtype
+
+
 def identify_by_checkpoint(model: nn.Module, config: ModelKeys) -> None:
     """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently."""
     salt = int.from_bytes(b"nf4") if four_bit_type(config) == "nf4" else 0  # the same files give another model

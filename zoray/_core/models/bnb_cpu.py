@@ -138,7 +138,7 @@ def _pieces(packed: torch.Tensor, state: Any, inputs: torch.Tensor) -> Iterator[
     """Yield some rows of the weight at a time, dequantized. With many tokens, a product needs more rows to be fast."""
     height, width = state.shape
     count = max(1, min(max(_PIECE, len(inputs) * width), _LARGEST_PIECE) // width)
-    table = _level_table(state.quant_type)
+    table = level_table(state.quant_type)
     quadruples = packed.view(height, -1).view(torch.uint16)
     scales = state.absmax.view(height, -1, 1)
     buffer = table.new_empty(count * width // 4)
@@ -150,7 +150,7 @@ def _pieces(packed: torch.Tensor, state: Any, inputs: torch.Tensor) -> Iterator[
 
 
 @cache
-def _level_table(kind: str) -> torch.Tensor:
+def level_table(kind: str) -> torch.Tensor:
     """Return the four float32 levels of each two bytes, as one number: torch looks those up faster than rows."""
     packed = torch.arange(1 << 16, dtype=torch.int32).to(torch.uint16).view(torch.uint8)
     count = 2 * len(packed)

@@ -20,6 +20,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from zoray._core.directions import shape_of
 from zoray._core.forward.experts import quantized_experts
+from zoray._core.forward.scaled import scaled_forwards
 from zoray._core.lookup.versions import versioned
 from zoray._core.models import bnb_cpu
 from zoray._core.models.bnb import SCALES, quantized_layers
@@ -60,6 +61,10 @@ def count_weights(model: nn.Module) -> int:
         sizes[layer.weight] = layer.in_features * layer.out_features
         if hasattr(layer, SCALES):
             del sizes[getattr(layer, SCALES)]
+    for forward in scaled_forwards(model).values():
+        first, *others = (value for name, value in forward.layer.named_parameters() if name != "bias")
+        sizes |= dict.fromkeys(others, 0)
+        sizes[first] = math.prod(forward.shape)
     for name, packing in quantized_experts(model).items():
         sizes[model.get_parameter(name)] = math.prod(packing.shape)
     return sum(sizes.values())

@@ -16,7 +16,7 @@ from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
-from zoray._core.models.bnb import identify_by_checkpoint
+from zoray._core.models.bnb import identify_by_checkpoint, use_dtype
 from zoray._core.models.bnb_cpu import quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
@@ -26,6 +26,7 @@ from zoray._core.models.heads import HeadChoice, choose_head, default_names, out
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
 from zoray._core.models.quiet import quiet
+from zoray._core.models.scales import fit_scheme, keep_packed, why_no_scales
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
@@ -68,10 +69,12 @@ def load_checkpoint(
     labels: dict[str, Any] = {} if num_labels is None else {"num_labels": num_labels}
     if id2label is not None:
         labels |= {"id2label": dict(id2label), "label2id": {name: i for i, name in id2label.items()}}
+    stays_packed = config.trainable_rule.trains_scales and not why_no_scales(config)
     with _explained(config), quantizing_in_pieces() if config.quantization else nullcontext():
         settings = _settings(config, source, labels)
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
+        scheme = fit_scheme(config, settings, lambda: meta_model(config)) if stays_packed else {}
         with quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
             model, report = from_pretrained(
                 auto,
@@ -87,10 +90,13 @@ def load_checkpoint(
     require_weights(config, model, sorted(new))
     if replaces_head:
         new.update(output_parameters(model))
+    use_dtype(model, config)
+    if stays_packed:
+        keep_packed(model, config, scheme, new)
+    elif config.quantization:
+        replace_forwards(model, config)
     _make_portable(model, new, config)
     _keep_4_bit_weights_as_loaded(model)
-    if config.quantization:
-        replace_forwards(model, config)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
     return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, report["unexpected_keys"]))
@@ -121,9 +127,10 @@ def load_export(config: ModelKeys, folder: Path) -> nn.Module:
             folder,
             config=settings,
             rules=config.model_rules,
-            dtype="auto",
+            dtype=config.dtype if config.trainable_rule.trains_scales else "auto",  # its files may have a smaller one
             trust_remote_code=config.trust_remote_code,
         )
+    use_dtype(model, config)
     _keep_4_bit_weights_as_loaded(model)
     return model
 

@@ -26,6 +26,7 @@ from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
 from zoray._core.models.placeholders import load_placeholders
 from zoray._core.models.quiet import quiet
+from zoray._core.models.scales import use_checkpoint_dtype
 from zoray._core.models.source import find, read_config
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
@@ -90,6 +91,11 @@ class Export:
         self._batch = sample_batch(self._keys, tokenizer, self._trainable.inner_model(base))
         self._base_logits = self._logits(base) if self._can_run else None
 
+    @property
+    def merges_adapter(self) -> bool:
+        """Return whether an adapter is added to the weights, which `--adapter` would write as it is."""
+        return self._trainable.is_adapter and not self._trainable.trains_scales and not self._adapter
+
     def write(self, model: Any, folder: Path) -> None:
         """Save the trained model into a folder. The model is changed, and of no use afterwards.
 
@@ -110,7 +116,9 @@ class Export:
                 dequantize_experts(model)
                 model = self._merged(model)
                 _restore_settings(model, self._keys)
-                self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
+                self._weights = _digests(_weights_of(model))
+                if self._trainable.trains_scales:
+                    use_checkpoint_dtype(model, self._keys)
                 self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)
         copy_processor(self._keys, folder)
@@ -187,7 +195,7 @@ class Export:
 
         if not self._adapter:
             model = load_export(self._keys, folder)
-            return model, dict(model.named_parameters(remove_duplicate=False))
+            return model, _weights_of(model)
         weights = load_file(folder / "adapter_model.safetensors")
         if not self._can_run:
             return None, self._as_peft_loads(folder, weights)
@@ -226,12 +234,20 @@ class Export:
 
     def _refusal(self, fault: str) -> NumericsError:
         advice = "check the disk, and report this"
-        if self._trainable.is_adapter and not self._adapter:
+        if self.merges_adapter:
             advice = "add --adapter, which merges nothing"
         elif self._adapter and self._can_run:
             advice = "leave --adapter out: a whole model is loaded without peft"
         what = f"The export is not the trained model, and was deleted: {fault}."
         return NumericsError(what, where="--to", advice=advice)
+
+
+def _weights_of(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return a model's parameters, and the scales that bitsandbytes keeps beside them."""
+    weights: dict[str, torch.Tensor] = dict(model.named_parameters(remove_duplicate=False))
+    for name, layer in quantized_layers(model).items():
+        weights |= {key: value for key, value in layer.state_dict(prefix=f"{name}.").items() if key.endswith("absmax")}
+    return weights
 
 
 def _digests(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
@@ -245,7 +261,14 @@ def _restore_settings(model: Any, config: ModelKeys) -> None:
     base = AutoConfig.from_pretrained(**find(config))
     if format_of(base) == "mxfp4" and not getattr(model, "is_quantized", False):
         model._weight_conversions = []  # or transformers saves the dequantized experts under the names of packed ones
+    if format_of(base) == "bitsandbytes":  # transformers cannot reverse its reading of that format, and need not
+        conversions = getattr(model, "_weight_conversions", None) or ()
+        model._weight_conversions = [entry for entry in conversions if not _reads_quantized(entry)]
     for settings, original in ((model.config, base), (model.config.get_text_config(), base.get_text_config())):
         for name in ("use_cache", "output_router_logits"):
             if hasattr(original, name):
                 setattr(settings, name, getattr(original, name))
+
+
+def _reads_quantized(conversion: object) -> bool:
+    return any(hasattr(operation, "hf_quantizer") for operation in getattr(conversion, "operations", ()))

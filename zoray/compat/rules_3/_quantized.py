@@ -8,3 +8,7 @@ from zoray._core.schema.replica_keys import ModelKeys
 def multiplies_in_pieces(config: ModelKeys) -> bool:
     """Leave the products to bitsandbytes, which rounds the dequantized weights to the run's dtype."""
     return False
+
+
+def keep_stored_dtype(model: object, config: ModelKeys) -> None:
+    """Leave a checkpoint of bitsandbytes the dtype that transformers has given it."""

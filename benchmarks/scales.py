@@ -1,0 +1,185 @@
+"""What the scales of a 4-bit model learn: python -m benchmarks.scales DATA FOLDER [options].
+
+DATA is that of benchmarks.learning. The model is quantized to NF4 as it loads. Every run has the default rates, and is
+a new process on one core, without Ray. FOLDER keeps its result, so a second call runs only what is missing.
+
+- E2E with `adamw`: the fall of the eval loss, beside that of LoRA on all linear layers, at the better of two ranks.
+- SST-2 with SPSA, and no backward pass: the accuracy before and after, on the same examples.
+- The peak resident memory of two such steps, after loading, beside that of inference on the same examples. It has as
+  many rows at a time, and Zoray's products, which take less memory than those of bitsandbytes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import multiprocessing
+import os
+import statistics
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.common import MODEL, Row, peak_memory, reset_peak_memory, write_section
+from tests.local_run import LocalRun
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.forward.batch import join_batches
+from zoray._core.loading.load import load_model, make_batches
+from zoray._core.models.checkpoint import load_checkpoint
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+
+SHARE_OF_LORA = 0.85
+MEMORY = 1.1
+STANDARD_ERRORS = 2
+"""By how many of them the accuracy must rise."""
+
+RANKS = (2, 8)
+MEMORY_STEPS = 2
+
+_TASKS = {
+    "e2e": ["task.kind=causal_lm", "task.prompt={facts}\nText:", "optimizer=adamw", "batch_size=8"],
+    "sst2": ["task.template=sst2"],
+}
+
+
+def configure(data: Path, task: str, keys: list[str]) -> RunConfig:
+    """The run of a task, whose folder under `data` has train.jsonl and validation.jsonl."""
+    folder = (data / task).resolve()
+    files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
+    model = [f"model={MODEL}", "quantization.bits=4", "trainable=scales"]
+    return load(Path(__file__).with_name("learning.yaml"), [*model, *files, *_TASKS[task], *keys])
+
+
+def losses(data: Path, keys: list[str]) -> dict[str, float]:
+    """The eval loss of E2E before and after a run, and the number of trained weights."""
+    run = LocalRun(configure(data, "e2e", keys))
+    before = run.evaluate().loss
+    list(run.steps())
+    return {"before": before, "after": run.evaluate().loss, "trained": run.replica.layout.numel}
+
+
+def predictions(data: Path, keys: list[str]) -> dict[str, Any]:
+    """Which held-out examples of SST-2 are right before and after a run, and its forward passes of an example."""
+    run = LocalRun(configure(data, "sst2", keys))
+
+    def are_right() -> list[int]:
+        batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
+        return torch.cat([run.replica.evaluate(batch).correct for batch in batches]).int().tolist()
+
+    before = are_right()
+    steps = len(list(run.steps()))
+    return {"before": before, "after": are_right(), "examples": steps * run.config.plan.examples}
+
+
+def training_peak(data: Path, keys: list[str]) -> float:
+    """Peak MiB of a replica's self-check and its steps."""
+    config = configure(data, "sst2", keys)
+    task = load_task(config, load_tokenizer(config))
+    model = load_model(config)
+    reset_peak_memory()
+    list(LocalRun(config, task, model).steps())
+    return peak_memory()
+
+
+def inference_peak(data: Path, keys: list[str]) -> float:
+    """Peak MiB of predicting the next token for the rows of those steps, with a model that has nothing to train."""
+    config = configure(data, "sst2", [*keys, "trainable=lora"])
+    task = load_task(config, load_tokenizer(config))
+    model = load_checkpoint(config.model_keys).model
+    batches = make_batches(config, task, model)
+    reset_peak_memory()
+    for step in range(config.max_steps):
+        for number in range(len(config.passes)):
+            rows = join_batches(2 * batches.of_pass(step, number))
+            with torch.no_grad():
+                model(rows["input_ids"], attention_mask=rows["attention_mask"], logits_to_keep=1)
+    return peak_memory()
+
+
+Measure = Callable[[Callable[[Path, list[str]], Any], list[str]], Any]
+
+
+def remembering(data: Path, folder: Path) -> Measure:
+    """Return what calls one of the functions above in a new process, unless the folder has its result."""
+
+    def measure(function: Callable[[Path, list[str]], Any], keys: list[str]) -> Any:
+        path = folder / f"{' '.join([function.__name__, *keys])}.json"
+        if not path.exists():
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                result = pool.apply(function, (data, keys))
+            path.write_text(json.dumps(result))
+        return json.loads(path.read_text())
+
+    return measure
+
+
+def beside_lora(measure: Measure, steps: int, examples: int) -> Row:
+    """The row of E2E."""
+    keys = [f"max_steps={steps}", f"max_eval_samples={examples}"]
+    ours = measure(losses, keys)
+    by_rank = {rank: measure(losses, [*keys, f"trainable={{lora: {{r: {rank}}}}}"]) for rank in RANKS}
+    rank, lora = min(by_rank.items(), key=lambda entry: entry[1]["after"])
+    ratio = (ours["before"] - ours["after"]) / (lora["before"] - lora["after"])
+    value = (
+        f"{ratio:.2f}; from {ours['before']:.3f} to {ours['after']:.3f} with {ours['trained']:,} scales, "
+        f"and to {lora['after']:.3f} with {lora['trained']:,} weights at rank {rank}"
+    )
+    figure = f"`adamw` on E2E, {steps} steps of 8 examples: fall of the eval loss / LoRA's on the same 4-bit model"
+    return Row(figure, value, f"≥ {SHARE_OF_LORA}", ratio >= SHARE_OF_LORA)
+
+
+def accuracy(measure: Measure, steps: int, examples: int) -> Row:
+    """The row of SST-2. The rise has the standard error of paired differences."""
+    result = measure(predictions, [f"max_steps={steps}", f"max_eval_samples={examples}"])
+    before, before_error = _percent(result["before"])
+    after, after_error = _percent(result["after"])
+    rise, error = _percent([new - old for old, new in zip(result["before"], result["after"], strict=True)])
+    value = f"from {before:.1f} ± {before_error:.1f} % to {after:.1f} ± {after_error:.1f} %"
+    value += f"; {rise:+.1f} ± {error:.1f} points"
+    figure = (
+        f"SPSA on SST-2, {steps} steps on {result['examples']:,} examples in all: accuracy on {len(result['after'])}"
+    )
+    return Row(figure, value, f"rises by over {STANDARD_ERRORS} standard errors", rise > STANDARD_ERRORS * error)
+
+
+def _percent(values: list[int]) -> tuple[float, float]:
+    return 100 * statistics.mean(values), 100 * statistics.stdev(values) / math.sqrt(len(values))
+
+
+def memory(measure: Measure, steps: int) -> Row:
+    """The row of SPSA's memory."""
+    training, inference = (measure(peak, [f"max_steps={steps}"]) for peak in (training_peak, inference_peak))
+    value = f"{training / inference:.2f}; {training:,.0f} MiB / {inference:,.0f} MiB"
+    return Row("SPSA on SST-2: peak memory / inference in 4 bits", value, f"≤ {MEMORY}", training <= MEMORY * inference)
+
+
+def main() -> None:
+    """Write the section `scales` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--adamw-steps", type=int, default=100)
+    parser.add_argument("--spsa-steps", type=int, default=100)
+    parser.add_argument("--memory-steps", type=int, default=MEMORY_STEPS)
+    parser.add_argument("--e2e-examples", type=int, default=200, help="held-out ones")
+    parser.add_argument("--sst2-examples", type=int, default=872, help="held-out ones")
+    args = parser.parse_args()
+    args.folder.mkdir(parents=True, exist_ok=True)
+    os.environ["OMP_NUM_THREADS"] = "1"
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for both sides
+    measure = remembering(args.data, args.folder)
+    rows = [
+        beside_lora(measure, args.adamw_steps, args.e2e_examples),
+        accuracy(measure, args.spsa_steps, args.sst2_examples),
+        memory(measure, args.memory_steps),
+    ]
+    write_section("scales", "Trained scales", "python -m benchmarks.scales", rows)
+
+
+if __name__ == "__main__":
+    main()
