@@ -29,7 +29,7 @@ from tests.unit.test_dpo import configure as configure_pairs
 from tests.unit.test_quantized_stores import checked_and_trained
 from zoray._core.config.load import load
 from zoray._core.forward import scaled
-from zoray._core.forward.scaled import CHANGE, UNIT, scaled_forwards
+from zoray._core.forward.scaled import CHANGE, scaled_forwards
 from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.load import load_model
 from zoray._core.loading.memory_plan import needs
@@ -40,8 +40,8 @@ from zoray._core.models.scale_formats import Bitsandbytes
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ModelError, NumericsError, RunError
 
-ADAMW = {"optimizer": "adamw", "learning_rate": 1e-2}
-SPSA = {"learning_rate": 1e-1}
+ADAMW = {"optimizer": "adamw", "learning_rate": 5e-2}
+SPSA = {"learning_rate": 10.0}
 TOKENS = torch.arange(4, 20).view(2, 8)
 
 
@@ -60,7 +60,7 @@ def moved_run(config: RunConfig) -> LocalRun:
     run = LocalRun(config)
     generator = torch.Generator().manual_seed(0)
     for change in run.replica.memory.parameters.values():
-        change.data.normal_(std=0.1 / UNIT, generator=generator)
+        change.data.normal_(std=0.1, generator=generator)
     return run
 
 
@@ -94,21 +94,21 @@ def test_both_estimators_measure_the_gradient_of_the_dequantized_model(tmp_path:
         name = spec.name.removesuffix(f".{CHANGE}")
         gradient = plain.get_submodule(name).weight.grad
         by_weight = (gradient.t() if family == "gpt2" else gradient) * of_base[name]
-        expected.append(UNIT * by_weight.reshape(spec.numel, -1).sum(1))
+        expected.append(by_weight.reshape(spec.numel, -1).sum(1))
     batch = {"input_ids": TOKENS, "attention_mask": torch.ones_like(TOKENS), "labels": TOKENS}
     ranks = [(spec.rows, spec.cols) for spec in replica.layout.specs]
     losses, taps = replica.backward_runner(batch).backward(0, batch, ranks)
-    assert torch.allclose(taps.sketches / losses.counts.sum(), torch.cat(expected), rtol=1e-3, atol=1e-6)
+    assert torch.allclose(taps.sketches / losses.counts.sum(), torch.cat(expected), rtol=1e-3, atol=1e-7)
 
     # The rounding of most formats is coarser than this epsilon.
-    probes = replica.run_pass(0, [0, 1], [batch, batch], epsilon=3e-4)
+    probes = replica.run_pass(0, [0, 1], [batch, batch], epsilon=2e-3)
     assert replica.self_check.by_row
     slots = replica._prober.model.slots
     slots.write([((0, 0), 1), ((0, 1), 1)], 1.0, 2, torch.device("cpu"))
     factors = [slots.factors(spec) for spec in replica.layout.specs]
     directions = torch.cat([(a[:, :, None] * b[:, None]).flatten(1) for a, b in factors], 1)
     slopes = (directions @ torch.cat(expected)).tolist()
-    assert [probe.slope for probe in probes] == pytest.approx(slopes, rel=0.02, abs=2e-3)
+    assert [probe.slope for probe in probes] == pytest.approx(slopes, rel=0.02, abs=3e-4)
 
 
 def test_a_backward_pass_keeps_no_dequantized_weight(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 from zoray._core.directions import ParamSpec, shape_of
 from zoray._core.forward.modules import is_conv1d
 from zoray._core.forward.rows import RowsInFront, RowsUnclear
-from zoray._core.forward.scaled import CHANGE, UNIT, ScaledForward, scaled_forward
+from zoray._core.forward.scaled import CHANGE, ScaledForward, scaled_forward
 from zoray._core.forward.slots import Slots
 from zoray._core.memory.base import gathered
 
@@ -151,7 +151,7 @@ class ScaledLayer(Layer):
         for spec in self.to_perturb().values():
             a, b = (factor.float() for factor in self.slots.factors(spec))
             # After the rounding, which may be coarser than epsilon.
-            scales = (a[:, :, None] * b[:, None]).view(-1, *base.shape).mul_(base * UNIT).add_(scales)
+            scales = (a[:, :, None] * b[:, None]).view(-1, *base.shape).mul_(base).add_(scales)
         return self._forward.product(x, scales)
 
 

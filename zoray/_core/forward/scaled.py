@@ -19,10 +19,7 @@ import torch
 from torch import nn
 
 CHANGE = "scale_change"
-"""Name of a layer's trained parameter, float32."""
-
-UNIT = 10.0
-"""A scale is its base times 1 + `UNIT` * change. So the rates and the epsilon of other weights suit it too."""
+"""Name of a layer's trained parameter, float32. A scale is its base times 1 + change."""
 
 CODES_PER_ENTRY = 4
 """Codes in the two bytes by which a table of levels is indexed."""
@@ -117,7 +114,7 @@ class ScaledForward(ABC):
 
 def changed(base: torch.Tensor, change: torch.Tensor) -> torch.Tensor:
     """Return the trained scales before they are rounded, with the same bits on every device."""
-    return base * (change * UNIT + 1)
+    return base * (change + 1)
 
 
 def scaled_forward(module: nn.Module) -> ScaledForward | None:

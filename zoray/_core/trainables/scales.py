@@ -7,7 +7,7 @@ has the arithmetic, and `zoray._core.models.scales` the checkpoint and the expor
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema.section import invalid
@@ -18,6 +18,14 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray._core.data.base import Task
+
+_EPSILON = 1e-2
+"""With SmolLM2-135M, it moves the difference of two label words' logits by about 0.1."""
+
+_EPSILON_IN_16_BITS = 3e-2
+
+_EVOLUTION_RATE = 6e-2
+"""The best of three rates in a linearized simulation of 50 steps on SST-2. `curvature` does as well at its own."""
 
 _FORMATS = (
     "Name an unquantized model and add `quantization: {bits: 4}`, or name one in 4 bits of bitsandbytes or "
@@ -31,6 +39,14 @@ class Scales(Trainable):
     is_adapter = True
     trains_scales = True
     compiles = False
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return SPSA's sizes. They are relative to a scale, and so larger than those for a weight."""
+        defaults = {"epsilon": _EPSILON_IN_16_BITS if given["dtype"] in ("bfloat16", "float16") else _EPSILON}
+        if given.get("method") == "evolution":
+            return {**defaults, "method": "evolution", "learning_rate": _EVOLUTION_RATE}
+        return defaults
 
     def check(self) -> None:
         """Refuse 8 bits, and shards."""
