@@ -164,7 +164,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--adamw-steps", type=int, default=100)
-    parser.add_argument("--spsa-steps", type=int, default=100)
+    parser.add_argument("--spsa-steps", type=int, default=50)
     parser.add_argument("--memory-steps", type=int, default=MEMORY_STEPS)
     parser.add_argument("--e2e-examples", type=int, default=200, help="held-out ones")
     parser.add_argument("--sst2-examples", type=int, default=872, help="held-out ones")

@@ -25,7 +25,9 @@ from tests.conftest import make_model
 from tests.local_run import LocalRun
 from tests.unit.four_bits import model_keys
 from tests.unit.run_builder import build_run, write_config
+from tests.unit.test_delay import BY_SPSA, check_passes_at_each_step
 from tests.unit.test_dpo import configure as configure_pairs
+from tests.unit.test_policy_gradient import start as start_with_rewards
 from tests.unit.test_quantized_stores import checked_and_trained
 from zoray._core.config.load import load
 from zoray._core.forward import scaled
@@ -38,10 +40,11 @@ from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.bnb_layers import count_weights
 from zoray._core.models.scale_formats import Bitsandbytes
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ModelError, NumericsError, RunError
+from zoray.errors import ModelError, NumericsError, RunError
 
 ADAMW = {"optimizer": "adamw", "learning_rate": 5e-2}
 SPSA = {"learning_rate": 10.0}
+RUN = {"model": "m", "trainable": "scales", "max_steps": 1, "task": {"kind": "causal_lm", "train": "t"}}
 TOKENS = torch.arange(4, 20).view(2, 8)
 
 
@@ -196,7 +199,10 @@ def test_an_export_that_lost_its_scales_is_refused(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("form", "keys"), [("at load", {**ADAMW, "dtype": "bfloat16"}), ("groups", SPSA)])
+@pytest.mark.parametrize(
+    ("form", "keys"),
+    [("at load", {**ADAMW, "dtype": "bfloat16"}), pytest.param("groups", SPSA, marks=pytest.mark.release)],
+)
 def test_a_stored_run_is_verified_evaluated_served_and_loaded(tmp_path: Path, form: str, keys: dict[str, Any]) -> None:
     run = build_run(tmp_path, trainable="scales", max_steps=3, snapshots=(2,), **model_keys(form, tmp_path), **keys)
     assert len(set(run.digests.values())) == 4
@@ -213,7 +219,11 @@ def test_a_stored_run_is_verified_evaluated_served_and_loaded(tmp_path: Path, fo
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "on_disk", "keys"),
-    [("at load", True, ADAMW), ("double", False, SPSA), ("rows with zeros", True, {"estimator": "backprop"})],
+    [
+        ("at load", True, ADAMW),
+        pytest.param("double", False, SPSA, marks=pytest.mark.release),
+        ("rows with zeros", True, {"estimator": "backprop"}),
+    ],
 )
 def test_streamed_weights_give_the_ledger_of_resident_ones(
     tmp_path: Path, form: str, on_disk: bool, keys: dict[str, Any]
@@ -224,7 +234,10 @@ def test_streamed_weights_give_the_ledger_of_resident_ones(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("form", "family"), [("at load", "bert"), ("double", "llama"), ("groups", "llama")])
+@pytest.mark.parametrize(
+    ("form", "family"),
+    [pytest.param("at load", "bert", marks=pytest.mark.release), ("double", "llama"), ("groups", "llama")],
+)
 def test_a_classifier_gets_a_head_that_is_not_quantized(tmp_path: Path, form: str, family: str) -> None:
     keys = model_keys(form, tmp_path) if family == "llama" else {"model": family, "quantization": {"bits": 4}}
     head = {"model": family, "kind": "classification"}
@@ -250,6 +263,17 @@ def test_the_reference_of_dpo_has_the_base_scales(tmp_path: Path) -> None:
     first, *_ = run.steps()
     held_out = run.evaluate()
     assert first.loss == pytest.approx(math.log(2)) and held_out.loss < first.loss and held_out.accuracy == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [pytest.param({"beta": 0.1, "batch_size": 2, "per_pass_batch_size": 2}, marks=pytest.mark.release), BY_SPSA],
+    ids=str,
+)
+def test_rewards_train_them_also_with_a_delay(tmp_path: Path, keys: dict[str, Any]) -> None:
+    keys = keys | {"trainable": "scales", "quantization": {"bits": 4}, "delay": 1, "max_steps": 2}
+    check_passes_at_each_step(start_with_rewards(tmp_path, **keys))
 
 
 @pytest.mark.slow
@@ -292,6 +316,14 @@ def test_other_formats_are_refused_before_any_weight_is_read(tmp_path: Path, sch
         check_inputs(load(write_config(tmp_path, base=str(base), trainable="scales")))
 
 
+@pytest.mark.parametrize(
+    ("keys", "epsilon", "rate"), [({}, 1e-2, None), ({"dtype": "bfloat16", "method": "evolution"}, 3e-2, 6e-2)]
+)
+def test_spsa_has_relative_sizes(keys: dict[str, Any], epsilon: float, rate: float | None) -> None:
+    config = RunConfig.model_validate(RUN | keys)
+    assert (config.epsilon, config.learning_rate) == (epsilon, rate)
+
+
 def test_experts_are_refused_before_any_weight_is_read(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="experts"):
         check_inputs(load(write_config(tmp_path, "mixtral", trainable="scales", quantization={"bits": 4})))
@@ -306,13 +338,11 @@ def test_experts_are_refused_before_any_weight_is_read(tmp_path: Path) -> None:
         ({"task": {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:valid_json", "engine": "vllm"}}, "vLLM"),
     ],
 )
-def test_keys_that_do_not_fit(tmp_path: Path, keys: dict[str, Any], words: str) -> None:
-    run = {"model": "m", "trainable": "scales", "max_steps": 1, "task": {"kind": "causal_lm", "train": "t"}}
-    with pytest.raises((ValueError, ConfigError), match=words):
-        RunConfig.model_validate(run | keys)
+def test_keys_that_do_not_fit(keys: dict[str, Any], words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        RunConfig.model_validate(RUN | keys)
 
 
 @pytest.mark.parametrize("rules", [1, 2, 3])
 def test_in_older_runs_the_word_is_a_pattern(rules: int) -> None:
-    run = {"model": "m", "trainable": "scales", "max_steps": 1, "task": {"kind": "causal_lm", "train": "t"}}
-    assert RunConfig.model_validate(run | {"model_rules": rules}).trainable_name == "full"
+    assert RunConfig.model_validate(RUN | {"model_rules": rules}).trainable_name == "full"
