@@ -29,9 +29,11 @@ from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.forward.batch import join_batches
 from zoray._core.loading.load import load_model, make_batches
-from zoray._core.models.checkpoint import load_checkpoint
+from zoray._core.models.checkpoint import align, load_checkpoint
+from zoray._core.models.quiet import quiet
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.system.devices import trim_heap
 
 SHARE_OF_LORA = 0.85
 MEMORY = 1.1
@@ -81,6 +83,7 @@ def training_peak(data: Path, keys: list[str]) -> float:
     config = configure(data, "sst2", keys)
     task = load_task(config, load_tokenizer(config))
     model = load_model(config)
+    trim_heap()
     reset_peak_memory()
     list(LocalRun(config, task, model).steps())
     return peak_memory()
@@ -90,8 +93,11 @@ def inference_peak(data: Path, keys: list[str]) -> float:
     """Peak MiB of predicting the next token for the rows of those steps, with a model that has nothing to train."""
     config = configure(data, "sst2", [*keys, "trainable=lora"])
     task = load_task(config, load_tokenizer(config))
-    model = load_checkpoint(config.model_keys).model
+    with quiet():
+        model = load_checkpoint(config.model_keys).model
+    align(model)  # as a replica does: it drops the mapping of the checkpoint
     batches = make_batches(config, task, model)
+    trim_heap()
     reset_peak_memory()
     for step in range(config.max_steps):
         for number in range(len(config.passes)):
