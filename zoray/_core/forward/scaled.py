@@ -61,6 +61,8 @@ class ScaledForward(ABC):
         is_off: Whether it computes with the base scales.
     """
 
+    scale_shape: tuple[int, ...]
+
     def __init__(self, layer: Any, shape: tuple[int, int], block: int) -> None:
         self.layer = layer
         self.shape = shape

@@ -68,7 +68,7 @@ def _fault_of_group(group: Mapping[str, Any], scheme: Mapping[str, Any]) -> str 
 def block_size(config: ModelKeys) -> int | None:
     """Return the least number of weights that share a scale, or None if a whole row does."""
     groups = _groups(stored_scheme(config))
-    sizes = [(group.get("weights") or {}).get("group_size") or 0 for group in groups]
+    sizes: list[int] = [(group.get("weights") or {}).get("group_size") or 0 for group in groups]
     return min((size for size in sizes if size > 0), default=None) if groups else BLOCK
 
 
