@@ -46,8 +46,9 @@ from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
+from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.settled import settled_step
-from zoray._core.protocol.state import State, initial_state
+from zoray._core.protocol.state import State
 from zoray._core.protocol.state_machine import transition
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.folder import RunFolder, storage_error
@@ -57,10 +58,14 @@ from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
+from zoray._core.transport.split_sum import SplitSum
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 _GC_THRESHOLD = 100_000
 """Allocations between two garbage collections. At Python's 700 they slow a coordinator of many replicas."""
+
+_KEPT_READS = 3
+"""Runs of commits that stay in memory. With a delay, replicas lack different ones at the same time."""
 
 
 class Coordinator:
@@ -74,6 +79,8 @@ class Coordinator:
     Attributes:
         grow: What the batch follows now. `scale` changes it, and leaves `config` as it is.
     """
+
+    _summers: SplitSum | None = None  # the fleet's, once the ledger says that the sum can be split
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
         self.config = config
@@ -113,6 +120,8 @@ class Coordinator:
         ticking = asyncio.create_task(self._tick())
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
+        was_frozen = gc.get_freeze_count() > 0
+        gc.freeze()  # Ray asks for full collections while its store is busy, and they would visit every module
         try:
             finish = await self._loop(time.monotonic)
             if finish.reason == "done" and self.ledger is not None:
@@ -120,6 +129,8 @@ class Coordinator:
             return finish
         finally:
             gc.set_threshold(*thresholds)
+            if not was_frozen:
+                gc.unfreeze()
             ticking.cancel()
             self._cancel_computation()
             self._thread.shutdown(wait=False)
@@ -139,6 +150,8 @@ class Coordinator:
                     self.events.put_nowait(event)  # behind the end of the write, so that its step is reported
                     continue
                 self.state, actions = transition(self.state, event, clock())  # decide
+                if self._summers is not None:
+                    self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
                 for action in actions:
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
@@ -160,6 +173,8 @@ class Coordinator:
                 self.term.check()
                 await self._in_store(self.ledger.append, commit)
                 self.events.put_nowait(messages.CommitDurable(commit.step))
+                if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
+                    self._summers.spread(await self._commits(commit.step, commit.step + 1))
             case messages.Report(record):
                 await self.report(record)
             case messages.Rewind(step):
@@ -195,7 +210,9 @@ class Coordinator:
             return b""
         place = (first, stop, self.ledger.head)
         if place not in self._last_read:
-            self._last_read = {place: await self._in_store(self.ledger.records, first, stop)}
+            others = [(other, data) for other, data in self._last_read.items() if other[2] == self.ledger.head]
+            self._last_read = dict(others[1 - _KEPT_READS :])
+            self._last_read[place] = await self._in_store(self.ledger.records, first, stop)
         return self._last_read[place]
 
     def _compute(self, request: messages.Compute) -> None:
@@ -396,7 +413,9 @@ class Coordinator:
 
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
-        of_run = protocol_settings(self.config.model_copy(update={"grow": self.grow}), eval_batches, ledger.header)
+        config = self.config.model_copy(update={"grow": self.grow})
+        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers)
+        self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
         state = initial_state(

@@ -21,7 +21,8 @@ from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.guests import has_stand_in, has_unfit_figures, may_end_run, round_trip_of, trusted
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
-from zoray._core.protocol.state import Phase, Result, State, has_newcomers, open_step, set_out_work
+from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
+from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.records import PassResult
 
 _OVERDUE_FACTOR = 2.0
@@ -305,7 +306,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
             actions.append(Warn(f"the {member.items[0]} is given up, and the weights of {name} are not compared"))
             assign.release(state, name, "the run stops", actions)
             continue
-        if member.kind is None or now - member.since <= _overdue_after(state, member, ending):
+        if not assign.is_late(state, member, now) or now - member.since <= _overdue_after(state, member, ending):
             continue
         state.count("overdue")
         state.members[name] = replace(member, misses=member.misses + 1, silent_since=member.asked_at)
