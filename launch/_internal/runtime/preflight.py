@@ -55,7 +55,8 @@ def check_inputs(config: RunConfig) -> None:
         _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
-    if shapes := small_shapes(config.model_keys):
+    # Only a dry run tells whether a model has scales to train.
+    if not config.trainable_rule.trains_scales and (shapes := small_shapes(config.model_keys)):
         _check_disk(config, shapes)
     elif not why_no_dry_run(config):
         _check_disk(config, dry_run(config))

@@ -15,6 +15,7 @@ import torch
 from torch.nn import functional
 
 from zoray._core.directions import ParamSpec, shape_of
+from zoray._core.forward.scaled import CHANGE
 from zoray._core.ledger.commits import BYTES_PER_SKETCH, MAX_SKETCH, Ranks
 from zoray._core.memory.base import WeightStore, own_part
 from zoray.errors import ConfigError
@@ -102,6 +103,8 @@ def _magnitudes(replica: Replica) -> Mapping[str, float]:
     for layer in replica.model.modules():
         if "token_rows" in dict(layer.named_children()):
             magnitudes[layer.token_rows.change.weight] = _NEW_TOKEN_FACTOR * _magnitude(memory, layer.weight)
+        if CHANGE in layer._parameters:
+            magnitudes[layer._parameters[CHANGE]] = 1.0  # it is relative already
         for adapter, down in layer.lora_A.items() if hasattr(layer, "lora_A") else ():
             up = layer.lora_B[adapter].weight
             if down.weight in magnitudes and up in magnitudes:

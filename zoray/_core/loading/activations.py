@@ -136,7 +136,8 @@ def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
     prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
     of_prompts = prompts * _cache_bytes(config, shapes)
     of_rows = rows * task.sampled_tokens * _cache_bytes(config, shapes)
-    can_merge = config.has_adapter and config.memory.kind == "resident" and config.quantization is None
+    is_packed = config.quantization is not None or config.trainable_rule.trains_scales
+    can_merge = config.has_adapter and config.memory.kind == "resident" and not is_packed
     merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), BYTES_PER_NUMBER[config.dtype] == 4) else 0
     of_layer = of_rows // max(1, len(blocks))  # a layer's keys are copied, to float32 or into more room
     waiting = of_rows if getattr(task, "has_turns", False) else 0  # a copy of each row that waits for its next turn

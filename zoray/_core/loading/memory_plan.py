@@ -158,6 +158,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     computing["activations"] = max(activations, logits, head_slice_bytes(config, shapes))
     if isinstance(config.trainable, TrainableLora):
         computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
+    if config.trainable_rule.trains_scales:
+        (need.host if offloaded else computing)["changes of the scales"] = 4 * trained_weights(config, shapes)
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
     if config.delay:
@@ -191,7 +193,8 @@ def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
 def _latest_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the trained weights and the optimizer's moments."""
     moments = getattr(make_recipe(config).optimizer, "moments", ())
-    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * len(moments))
+    width = 4 if config.trainable_rule.trains_scales else BYTES_PER_NUMBER[config.dtype]
+    return trained_weights(config, shapes) * (width + 4 * len(moments))
 
 
 def _delay_bytes(config: RunConfig, shapes: Shapes, shards: int = 1, spare: int = 0) -> int:

@@ -35,6 +35,7 @@ TRAINABLES = Registry(
     calibrated="zoray._core.trainables.calibrated:Calibrated",
     head="zoray._core.trainables.head:Head",
     subspace="zoray._core.trainables.subspace:Subspace",
+    scales="zoray._core.trainables.scales:Scales",
 )
 """Values of `trainable`. Any other text selects weights, as `full` does."""
 

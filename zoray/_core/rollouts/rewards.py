@@ -15,6 +15,7 @@ from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import zeroed
 from zoray._core.forward.objective import Losses, Objective
+from zoray._core.forward.scaled import scaled_forwards
 from zoray._core.models.generator import Completion, Generator
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch, as_scored
 from zoray._core.rollouts.player import Player
@@ -163,6 +164,6 @@ def _indices(losses: RowLosses) -> list[int]:
 
 
 def _as_base(model: nn.Module) -> AbstractContextManager[None]:
-    if hasattr(model, "peft_config"):
+    if hasattr(model, "peft_config") or scaled_forwards(model):
         return without_adapter(model)
     return zeroed(parameter for parameter in model.parameters() if parameter.requires_grad)  # subspace adapters

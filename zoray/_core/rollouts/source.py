@@ -80,7 +80,13 @@ def reference_losses(replica: Replica, batch: Batch) -> RowLosses:
 
 @contextmanager
 def without_adapter(model: nn.Module) -> Iterator[None]:
-    """Let a `PeftModel` compute as its base model during the block."""
+    """Let a `PeftModel`, or a model with trained scales, compute as its base model during the block."""
+    from zoray._core.forward.scaled import base_scales, scaled_forwards
+
+    if scaled_forwards(model):
+        with base_scales(model):
+            yield
+        return
     trained = {parameter: parameter.requires_grad for parameter in model.parameters()}
     tuner = cast("LoraModel", model.base_model)
     tuner.disable_adapter_layers()

@@ -90,13 +90,14 @@ class TopLevelKeys(Section):
         ge=1,
     )
     quantization: QuantizationConfig | None = key(
-        None, "Quantize the frozen weights: `{bits: 4}`. For `head` and adapters.", fixed=True
+        None, "Quantize the frozen weights: `{bits: 4}`. For `head`, adapters and `scales`.", fixed=True
     )
     trust_remote_code: bool = key(False, "Run Python code that comes with the model.")
     trainable: TrainableConfig = key(
         "full",
         "What is trained: `full`; `bias_and_norm`; a regular expression for names of parameters; `lora` or "
-        "`subspace` adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear "
+        "`subspace` adapters, also with settings: `{lora: {r: 8}}`; the `scales` of a 4-bit model; "
+        "or `head`, which in a classification is a linear "
         "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
         "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
         "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a "

@@ -189,6 +189,7 @@ class TrainableRules(Generic[_Config]):
         takes_seq2seq: Whether it works with encoder-decoder models.
         few_shot_examples: Default of `task.examples`.
         trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
+        trains_scales: Whether it changes the scales of 4-bit weights, which stay packed from checkpoint to export.
     """
 
     section: ClassVar[type[Section] | None] = None
@@ -199,6 +200,7 @@ class TrainableRules(Generic[_Config]):
     takes_seq2seq: ClassVar[bool] = True
     few_shot_examples: ClassVar[int] = 0
     trains_tokens: ClassVar[bool] = False
+    trains_scales: ClassVar[bool] = False
 
     def __init__(self, config: _Config) -> None:
         self.config = config

@@ -417,7 +417,7 @@ class RunConfig(TopLevelKeys):
     def _weights_can_be_placed(self) -> Self:
         if self.quantization and not self.has_adapter:
             what = "Quantized weights cannot be trained."
-            raise invalid("quantization", what, "Set trainable to {lora: {r: 8}}, or leave quantization out.")
+            raise invalid("quantization", what, "Set trainable to lora or scales, or leave quantization out.")
         if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")

@@ -104,7 +104,7 @@ class TrainableCore(Section):
     core: SubspaceConfig = key(..., "The same as `subspace`.", fixed=True)
 
 
-@versioned("model_rules", rules_1="_models:trainable_name")
+@versioned("model_rules", rules_1="_models:trainable_name", rules_3="_models:trainable_name")
 def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 3) -> str:
     """Return the entry of `TRAINABLES` that a value of `trainable` means.
 

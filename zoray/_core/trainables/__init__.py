@@ -7,6 +7,7 @@
 | `calibrated` | `calibrated.Calibrated` | low-rank adapters whose A comes from the layers' inputs |
 | `head` | `head.Head` | a linear probe |
 | `subspace` | `subspace.Subspace` | small matrices between fixed bases |
+| `scales` | `scales.Scales` | the scales of 4-bit weights |
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from zoray._core.models.hub_kernels import DEQUANTIZED, ONLY_WITH_KERNELS, format_of, no_downloads
+from zoray._core.schema import trainables
 from zoray._core.schema.replica_keys import ModelKeys
 
 
@@ -27,3 +28,8 @@ def quantizes_no_experts(config: ModelKeys) -> bool:
 def never_in_blocks(settings: Any, rules: int) -> bool:
     """Keep eager attention whole: blocks change the last bits of a long row."""
     return False
+
+
+def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
+    """Return the kind of trainable, where `scales` is a pattern like any other."""
+    return "full" if value == "scales" else trainables.trainable_name(value, classifies=classifies)

@@ -37,6 +37,7 @@ _DEFAULTS_BY_TRAINABLE = {
     "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
     "calibrated": {"epsilon": 1e-2, "directions": 16, "per_direction_batch_size": 2},
     "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
+    "scales": {"epsilon": 3e-2, "learning_rate": 6e-2},
 }
 """Sizes that change some completions, or all slopes would be 0. Three times LoRA's epsilon breaks them all."""
 
