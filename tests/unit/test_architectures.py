@@ -92,7 +92,7 @@ MORE_MODELS: dict[str, tuple[Callable[[], Any], bool, bool]] = {
         False,
     ),
     "mpnet": (lambda: hf.MPNetForSequenceClassification(hf.MPNetConfig(**SIZE, num_labels=3, **TEXT)), False, False),
-    "bert-mlm": (lambda: hf.BertForMaskedLM(hf.BertConfig(**SIZE, **TEXT)), False, True),
+    "bert-mlm": (lambda: hf.BertForMaskedLM(hf.BertConfig(**SIZE, **TEXT)), True, True),
     "roberta": (
         lambda: hf.RobertaForSequenceClassification(
             hf.RobertaConfig(**SIZE, num_labels=3, max_position_embeddings=66, **TEXT)

@@ -275,6 +275,10 @@ class _Preview:
             offset = sum(example["length"][:right])
             tokens = tokens[offset : offset + example["length"][right]]
             boundaries = [boundaries[right]]
+            if self._encoder.masked:
+                word = example["words"][right]
+                labels = [word if position in boundaries else _IGNORED for position in range(len(tokens))]
+                return _ModelInput(tokens, labels, self._decode([word]), cut)
         if self._encoder.seq2seq:
             source = tokens[: boundaries[0]]
             target = tokens[boundaries[0] :]

@@ -20,6 +20,7 @@ from launch._internal.serving.request import RequestError, parse
 from zoray._core.data.prompting import with_stops
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.checkpoint import load_checkpoint, load_export
+from zoray._core.models.masked import is_masked
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
@@ -87,7 +88,7 @@ class Generator:
 
     def __init__(self, exported: Exported) -> None:
         config = exported.config
-        if config.task.architecture != "causal":
+        if config.task.architecture != "causal" or is_masked(config.model_keys):
             raise RunError("This run's model is a classifier, and generates no text.", advice="use run.model()")
         self._model = exported.model()
         self._tokenizer = load_tokenizer(config.model_keys)

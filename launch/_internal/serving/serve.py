@@ -18,10 +18,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from actors._internal.worker.yielding import serving_request
+from launch._internal.serving.masked import ServedMaskedModel
 from launch._internal.serving.replies import EVENTS, error_reply, event, model_card
 from launch._internal.serving.request import RequestError
 from launch._internal.serving.served import Pieces, Served, ServedClassifier, VllmServedModel
 from launch._internal.terminal.console import plain_console
+from zoray._core.models.masked import is_masked
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray.errors import LedgerError, ResourceError
@@ -40,14 +42,17 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
     """Serve a run until Ctrl-C.
 
     Raises:
-        RunError: There is no such run, or it is a linear probe on label words.
+        RunError: There is no such run, or it is a linear probe on a decoder's label words.
         ResourceError: The port is taken, or the host is not this machine.
     """
     _listen(host, port).close()  # report a wrong address before the model is loaded
-    task = RunFolder.find(run, output_dir).config(list(overrides)).task
+    config = RunFolder.find(run, output_dir).config(list(overrides))
+    task = config.task
     served_class = VllmServedModel if task.engine_name == "vllm" else Served
     if isinstance(task, ClassificationTask):
         served_class = ServedClassifier
+    elif is_masked(config.model_keys):
+        served_class = ServedMaskedModel
     plain_console().print(f"loading the model of {run} with its updates")  # it can take a minute on busy CPUs
     with closing(served_class(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))

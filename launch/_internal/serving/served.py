@@ -31,6 +31,7 @@ from zoray._core.data.encoders.supervised import tokenize_texts
 from zoray._core.data.prompting import for_request, own_template, with_stops
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.ledger.header import Prompting
+from zoray._core.models.masked import is_masked
 from zoray._core.models.source import load_tokenizer
 from zoray._core.pacing.pace import pace_before, progress_at
 from zoray._core.run.snapshot import load_floor
@@ -59,7 +60,8 @@ class Served:
 
     def __init__(self, run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
         self._folder, config, ledger = open_run(run, output_dir, overrides=overrides)
-        if self._generates and (config.task.architecture != "causal" or config.trainable_rule.is_linear_probe):
+        is_classifier = config.task.architecture != "causal" or is_masked(config.model_keys)
+        if self._generates and (is_classifier or config.trainable_rule.is_linear_probe):
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
         is_finished = progress_at(ledger.next_step, pace_before(ledger)) >= config.max_steps

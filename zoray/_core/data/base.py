@@ -303,6 +303,8 @@ class Task(ABC, Generic[_Section]):
         keys = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
         keys |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         keys |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq}
+        if self.encoder.masked:
+            keys["masked"] = True
         keys["eos_tokens"] = template_inputs(self._config, self.tokenizer)
         keys["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
         for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):

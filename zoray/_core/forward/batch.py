@@ -30,6 +30,9 @@ A multi-label classification has labels (rows, classes), float32.
 TEMPERATURE = "_temperature"
 """Name of a batch's scalar that divides the logits. Names that begin with `_` do not reach the model."""
 
+MASKED = "_masked"
+"""Name of a scalar that only the batches of a masked language model have, whose labels stand at their masks."""
+
 IGNORED = -100
 """Label of rows and tokens that are no targets, as in `torch` and `transformers`."""
 
@@ -104,10 +107,10 @@ def resize_batch(batch: Batch, count: int) -> Batch:
 def cut_rows(batch: Batch, width: int) -> Batch:
     """Return a causal model's batch with only the first tokens of its rows. One that loses all labels gets a new one.
 
-    A batch with other inputs than text stays whole, since tokens may refer to those.
+    A batch with other inputs than text stays whole, since tokens may refer to those. So does one with masks.
     """
     others = {name for name, tensor in batch.items() if tensor.dim() > 1} - {*_OF_TOKENS, *_NOT_OF_TOKENS}
-    if others or not batch.keys() >= _OF_TOKENS or batch["input_ids"].shape[1] <= width:
+    if others or MASKED in batch or not batch.keys() >= _OF_TOKENS or batch["input_ids"].shape[1] <= width:
         return batch
     cut = {name: batch[name][:, :width].clone() for name in _OF_TOKENS}
     has_none = (cut["labels"][:, 1:] == IGNORED).all(1)
@@ -150,6 +153,18 @@ def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Bat
 def are_tokens(labels: torch.Tensor) -> bool:
     """Return whether labels are tokens, and not classes or numbers."""
     return labels.dim() == 2 and not labels.is_floating_point()
+
+
+def at_masks(tokens: torch.Tensor, positions: torch.Tensor, words: torch.Tensor) -> dict[str, torch.Tensor]:
+    """Return the `labels` of a masked language model, and `MASKED`. Each row has one position, and one word."""
+    labels = torch.full_like(tokens, IGNORED).scatter_(1, positions[:, None], words[:, None])
+    return {"labels": labels, MASKED: tokens.new_ones(())}
+
+
+def predicts_label(batch: Batch) -> torch.Tensor:
+    """Return where a language model predicts a label: before it, or at its mask; bool (rows, length)."""
+    is_label = batch["labels"] != IGNORED
+    return is_label if MASKED in batch else functional.pad(is_label[:, 1:], (0, 1))
 
 
 def _concatenate(name: str, tensors: list[torch.Tensor], padding: int) -> torch.Tensor:

@@ -42,7 +42,7 @@ class PerturbedModel:
         self.layers: dict[nn.Module, Layer] = {}
         self.compiled: CompiledForward | None = None
         for name, module in model.named_modules():
-            used = [p for p in (*module._parameters.values(), *indirect.get(module, ())) if p in self.specs]
+            used = [p for p in (*_own_parameters(module), *indirect.get(module, ())) if p in self.specs]
             if used:
                 specs = {parameter: self.specs[parameter] for parameter in used}
                 self.layers[module] = make_layer(self.slots, module, name, specs)
@@ -68,3 +68,12 @@ class PerturbedModel:
             forwards[self.model] = self.compiled
         with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):
             yield
+
+
+def _own_parameters(module: nn.Module) -> list[nn.Parameter | None]:
+    """Return a module's parameters, without those that a child has too, as the head of BERT has its decoder's bias.
+
+    If the module computes with one of these itself, that is an indirect use.
+    """
+    of_children = {id(parameter) for child in module.children() for parameter in child._parameters.values()}
+    return [parameter for parameter in module._parameters.values() if id(parameter) not in of_children]

@@ -20,6 +20,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError, reason
 
+MASK = re.compile(r"<mask>|\[MASK\]")
+"""Where a masked language model predicts the label word. Either spelling stands for any model's mask token."""
+
 
 class _Missing(StrictUndefined):
     """A cell that is null, or no column at all. A condition may ask for it; everything else raises an error."""

@@ -87,7 +87,7 @@ def _require_trainable(data: dict[str, Any], old: Document) -> None:
     elif trainable.get("lora", {}).get("init_lora_weights") == "activations":
         what = "The run's adapters began as activations, which are not stored, and which today's Zoray cannot compute."
     elif "label_words" in data["task"] and "mask" in columns(data["task"]["prompt"]):
-        what = "The run trained a masked language model on label words, which today's Zoray cannot."
+        what = "The run's prompt has {mask}, which today's Zoray reads as a column. A new run takes <mask>."
         keys = ("task", "prompt")
     else:
         return

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.masked import MaskedEncoder
+from zoray._core.models.masked import check_mask, is_masked
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.user_code.functions import class_of
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
 
 def make_encoder(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
     """Return the encoder of a run's task. That of a classification with a head only reads rows."""
+    check_mask(config.model_keys)
+    if is_masked(config.model_keys):
+        return MaskedEncoder(config, tokenizer)
     encoder: Encoder = class_of(config.task.encoder)(config, tokenizer)
     return encoder
 

@@ -50,9 +50,11 @@ class Encoder(Generic[_Section]):
         task: The section `task` of the configuration.
         rules: The run's `data_rules`.
         seq2seq: Whether the model is an encoder-decoder. An example is then its source, and from `start` its target.
+        masked: Whether the model is a masked language model. An example then has its mask at `start`.
         prefix_length: Number of tokens in the few-shot prefix that all prompts share. Truncation keeps it.
     """
 
+    masked = False
     prefix_length = 0
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:

@@ -23,7 +23,8 @@ from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
 from zoray._core.lookup.versions import versioned
-from zoray._core.schema.prompt import evaluate
+from zoray._core.models.masked import is_masked
+from zoray._core.schema.prompt import MASK, evaluate
 from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
 from zoray._core.system.files import File
 from zoray.errors import DataError
@@ -66,7 +67,9 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         return not self._has_words or super().reads_all_columns
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
-        """Yield the rows, and warn of what the model does not read of preferences."""
+        """Yield the rows, and warn of a mask, and of what the model does not read of preferences."""
+        if self._has_words and not self.seq2seq and (mask := MASK.search(self._prompt_template)):
+            warn(f"{self.model} is no masked language model: it reads {mask[0]} as text, and label words come last.")
         rows = super().read(files, warn, held_out)
         return noting(rows, self._notes, warn) if self._are_answers else rows
 
@@ -327,7 +330,7 @@ def prompt_with_examples(config: DataConfig, tokenizer: PreTrainedTokenizerBase)
     """
     task = config.task
     assert isinstance(task, LabelWordsTask)
-    count = task.examples if task.examples is not None else config.trainable_rule.few_shot_examples
+    count = task.examples if task.examples is not None else default_examples(config)
     per_label = math.ceil(count / len(task.label_words))
     pools = _few_shot_pools(config, tokenizer, per_label) if count else []
 
@@ -348,6 +351,11 @@ def prompt_with_examples(config: DataConfig, tokenizer: PreTrainedTokenizerBase)
     return f"{prefix}{task.prompt}"
 
 
+def default_examples(config: DataConfig) -> int:
+    """Return the default of `task.examples`. A masked language model has no KV cache that would make them cheap."""
+    return 0 if is_masked(config.model_keys) else config.trainable_rule.few_shot_examples
+
+
 def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
     """Return for each label its training rows as prompt and label word, the shortest first."""
     task = config.task
@@ -355,14 +363,25 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
     reader = Encoder(config, tokenizer)
     rows = reader.read(find_files(task.train, rules=reader.rules), warn=lambda warning: None)
     pools: dict[str, list[str]] = {label: [] for label in task.label_words}
+    masked = is_masked(config.model_keys)
+
+    def answered(cells: Cells, place: str, word: str) -> str:
+        if not masked:
+            return join(reader.text(task.prompt, cells, place), word)
+        return word.strip().join(reader.text(side, cells, place) for side in MASK.split(task.prompt))
+
     for number, (cells, place) in enumerate(rows):
         if number >= _ROWS and all(len(pool) >= per_label for pool in pools.values()):
             break
         label = find_label(cells[task.label_column], tuple(task.label_words), reader.rules)
         if label is not None and (number < _ROWS or len(pools[label]) < per_label):
-            pools[label].append(join(reader.text(task.prompt, cells, place), task.label_words[label]) + "\n\n")
-    # A brace would be read as part of the template.
-    usable = [{text for text in pool if "{" not in text} for pool in pools.values()]
+            pools[label].append(answered(cells, place, task.label_words[label]) + "\n\n")
+
+    def is_plain(text: str) -> bool:
+        """Return whether nothing of a text would be read as part of the template."""
+        return "{" not in text and not (masked and MASK.search(text))
+
+    usable = [set(filter(is_plain, pool)) for pool in pools.values()]
     return [sorted(pool, key=lambda text: (len(text), text)) for pool in usable]
 
 

@@ -11,11 +11,12 @@ import torch
 from zoray._core.data import DataConfig
 from zoray._core.data.base import Task, score_of
 from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.encoders.supervised import GenerationEncoder, encode_texts
 from zoray._core.data.examples import Examples
 from zoray._core.data.source import Row
 from zoray._core.data.tokens import Example, common_tokens, join
-from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.forward.batch import IGNORED, Batch, at_masks
 from zoray._core.forward.objective import Candidates, Objective, Text
 from zoray._core.models.generator import Generator
 from zoray._core.schema.tasks.base import TaskSection
@@ -104,7 +105,8 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
     choice within its example, and `correct` (rows,) is 1 for right ones. Two cases need one row per example:
 
     - Label words that begin with different tokens: the row ends with the first token of the right word, `words` (rows,
-      words) are the tokens that might stand in its place, and `right` (rows,) is the number of the right one.
+      words) are the tokens that might stand in its place, and `right` (rows,) is the number of the right one. A masked
+      language model's row is its prompt, with that token as the label of the mask.
     - Training on a multiple choice minimizes the loss of the first right choice alone, as in MeZO, unless it is DPO.
     """
 
@@ -112,7 +114,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         super().__init__(config, tokenizer)
         trainable = config.trainable_rule
         wants_examples = isinstance(self.settings, LabelWordsTask) and self.settings.examples != 0
-        if trainable.few_shot_examples and wants_examples and not self.prefix_length:
+        if wants_examples and default_examples(config) and not self.prefix_length:
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         self.train_split.check_label_words(self._train.count("words"), self._train.count("start"))
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
@@ -141,7 +143,10 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         batch = self.padded([tokens[i][choice] for i, choice in rows], row_starts)
         choices = torch.tensor([choice for _, choice in rows])
         if by_first_token:
-            return {**batch, "words": examples.integers("words", ids).view(len(ids), -1), "right": choices}
+            words = examples.integers("words", ids).view(len(ids), -1)
+            if self.encoder.masked:
+                batch = {**batch, **at_masks(batch["input_ids"], row_starts.long(), words[range(len(ids)), choices])}
+            return {**batch, "words": words, "right": choices}
         return {
             **batch,
             "candidate": torch.zeros_like(choices) if only_right else choices,

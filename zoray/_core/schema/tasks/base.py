@@ -117,7 +117,7 @@ class TaskSection(Section):
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
-        """Return which model the task needs: a causal language model, or a classifier with a head."""
+        """Return which model the task needs: a language model (`model_kind` says which), or a classifier."""
         return "causal"
 
     @property
@@ -247,7 +247,8 @@ class PromptTask(TaskSection):
     prompt: str = key(
         ...,
         "What comes before the answer, with columns in braces: `{sentence} It was`. The language is Jinja's with one "
-        "brace. A space follows unless the prompt ends in white space.",
+        "brace. A space follows unless the prompt ends in white space. For a masked language model, `<mask>` marks "
+        "the label word's place.",
         fixed=True,
     )
     max_length: int = key(512, "Longest sequence, in tokens. Longer prompts lose their beginning.", fixed=True, ge=2)
