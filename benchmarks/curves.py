@@ -215,7 +215,8 @@ def passes_per_step(config: RunConfig) -> int:
         return plan.examples
     if isinstance(plan, SharedBatchPlan):
         return plan.examples + plan.rows
-    return 2 * plan.examples + plan.curvature * plan.rows
+    per_direction = (plan.perturbed_forwards - plan.curvature) / len(plan.passes[0])
+    return round(per_direction * plan.examples) + plan.curvature * plan.rows
 
 
 @dataclass(frozen=True)
