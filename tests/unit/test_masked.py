@@ -29,6 +29,7 @@ from zoray._core.data.base import Task
 from zoray._core.data.load import load_task
 from zoray._core.forward.batch import IGNORED, predicts_label
 from zoray._core.models.source import load_tokenizer
+from zoray._core.privacy.key import make_key
 from zoray.errors import ConfigError, RunError
 
 VOCABULARY = 400
@@ -199,6 +200,7 @@ RUNS = {
     "full": {"learning_rate": 0.1},
     "head": {"trainable": "head", **OWN_METHOD},
     "subspace": {"trainable": "subspace", **OWN_METHOD},
+    "calibrated": {"trainable": "calibrated", **OWN_METHOD},
     "lora": {"trainable": LORA, "learning_rate": 30.0},
     "fzoo, streamed": {"method": "fzoo", "trainable": "bias_and_norm", "memory": {"kind": "streamed"}},
     "adamw": {"optimizer": "adamw", "learning_rate": 0.05},
@@ -250,10 +252,12 @@ def test_a_private_run_trains(tmp_path: Path, keys: dict[str, Any]) -> None:
     task = {"kind": "classification", "train": rows, **TASK, "label_words": {0: "dull", 1: "good"}}
     path = private_runs.run_file(tmp_path, model=masked_model(tmp_path), max_steps=1, learning_rate=0.05, **keys)
     path.write_text(dump_yaml(yaml.safe_load(path.read_text()) | {"task": task}))
+    make_key(str(tmp_path / "key"))
     run = LocalRun(load(path))
     before = run.replica.digest()
     list(run.steps())
     assert run.replica.digest() != before
+    assert run.config.estimator == "spsa" or run.worker.recipe.estimator.together
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ class ServedMaskedModel(ServedClassifier):
         inputs = [request.input] if isinstance(request.input, str) else request.input
         if not inputs or not all(map(self._fits, inputs)):
             raise RequestError(f"The input is {json.dumps(request.input):.60}. {advice}", "input")
-        rows = [{self._columns[0]: row} if isinstance(row, str) else row for row in inputs]
+        rows: list[dict[str, Any]] = [{self._columns[0]: row} if isinstance(row, str) else row for row in inputs]
         with self._one_at_a_time:
             self._require_version(request.model, self.version)
             try:

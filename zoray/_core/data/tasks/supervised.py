@@ -145,7 +145,8 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         if by_first_token:
             words = examples.integers("words", ids).view(len(ids), -1)
             if self.encoder.masked:
-                batch = {**batch, **at_masks(batch["input_ids"], row_starts.long(), words[range(len(ids)), choices])}
+                right_words = words[torch.arange(len(ids)), choices]
+                batch = {**batch, **at_masks(batch["input_ids"], row_starts.long(), right_words)}
             return {**batch, "words": words, "right": choices}
         return {
             **batch,
