@@ -109,7 +109,7 @@ class ExamplePlan(Plan):
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
         examples = task.longest_first(self.of_step(task, self.seed, step))
-        is_balanced = self.balanced and not task.encoder.seq2seq
+        is_balanced = self.balanced and not (task.encoder.seq2seq or task.encoder.masked)
         places = _dealt(self.passes) if is_balanced else self.passes
         return step_batches(task, examples, [places[part]], step)
 

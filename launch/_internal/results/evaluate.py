@@ -18,7 +18,7 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
 from zoray._core.data.tasks.reward import rows_of
 from zoray._core.evaluation import Evaluation, Metric
-from zoray._core.forward.batch import Batch
+from zoray._core.forward.batch import MASKED, Batch
 from zoray._core.forward.loss import RowLosses, evaluate_in_parts
 from zoray._core.forward.objective import Candidates
 from zoray._core.loading.load import make_batches
@@ -159,7 +159,7 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
     """Print how the predicted label words have changed; `before` and `after` are scores (examples, words)."""
     task: Any = config.task
     words = list(task.label_words.values())
-    prompts = _prompts(tokenizer, batch, is_seq2seq(config.model_keys))
+    prompts = _prompts(tokenizer, batch, is_seq2seq(config.model_keys) or MASKED in batch)
     right = Candidates(False).score_batch(batch)["labels"].cpu()
     old = before.argmax(1).cpu()
     new = after.argmax(1).cpu()
@@ -178,7 +178,7 @@ def _prompts(tokenizer: Any, batch: Batch, is_source: bool) -> list[str]:
     """Return the prompt of each example, without the lines that all start with, such as few-shot examples.
 
     Args:
-        is_source: Whether the batch is an encoder-decoder's, whose `input_ids` have nothing but the prompts.
+        is_source: Whether the batch is an encoder's, whose `input_ids` have nothing but the prompts.
     """
     # Words that start with the same token have a row each, all with the same prompt.
     rows = batch["candidate"] == 0 if "candidate" in batch else slice(None)

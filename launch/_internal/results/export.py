@@ -21,12 +21,14 @@ from zoray._core.forward.token_rows import TokenRows
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.base_settings import save_tokenizer
 from zoray._core.models.mapped import weights_in_files
+from zoray._core.models.masked import is_masked
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import Replica
 from zoray._core.run.export import Comparison, Export
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.snapshot import replay
 from zoray._core.schema import RunConfig
+from zoray._core.schema.prompt import MASK
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system import files
 from zoray._core.trainables import make_trainable
@@ -184,7 +186,8 @@ def _prompt_of(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: 
     if stored.has_examples(config):
         # This checks that the data, and so the examples, are still the run's.
         stored.open_task(config, ledger, tokenizer, folder.address)
-    return prompt_with_examples(config, tokenizer)
+    prompt = prompt_with_examples(config, tokenizer)
+    return MASK.sub(lambda _: str(tokenizer.mask_token), prompt) if is_masked(config.model_keys) else prompt
 
 
 def _require_new(to: str) -> None:

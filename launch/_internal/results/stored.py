@@ -14,6 +14,7 @@ from launch._internal.policy import policy_of
 from launch._internal.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
+from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.load import load_task
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
@@ -170,7 +171,7 @@ def has_examples(config: RunConfig) -> bool:
     """Return whether prompts begin with few-shot examples from the training data."""
     if not isinstance(config.task, LabelWordsTask):
         return False
-    return bool(config.task.examples or config.trainable_rule.few_shot_examples)
+    return bool(config.task.examples or default_examples(config))
 
 
 def place_of(replica: Replica) -> str:

@@ -39,6 +39,7 @@ def check_inputs(config: RunConfig) -> None:
     Raises:
         ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
     """
+    from zoray._core.models.masked import check_mask
     from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray._core.models.source import find
 
@@ -47,6 +48,7 @@ def check_inputs(config: RunConfig) -> None:
     find(config.model_keys, weights=False)
     if is_seq2seq(config.model_keys):
         check_seq2seq(config.model_keys)
+    check_mask(config.model_keys)
     if isinstance(config.task, PromptTask | CausalLMTask):
         check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     policy.check_data()

@@ -19,7 +19,16 @@ from torch import nn
 
 from zoray._core.backward.fused import is_frozen_linear
 from zoray._core.backward.runner import BackwardRunner
-from zoray._core.forward.batch import IGNORED, Batch, are_tokens, batch_device, count_rows, join_batches, pad_to_width
+from zoray._core.forward.batch import (
+    IGNORED,
+    MASKED,
+    Batch,
+    are_tokens,
+    batch_device,
+    count_rows,
+    join_batches,
+    pad_to_width,
+)
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.base import WeightStore
@@ -29,7 +38,7 @@ _ROUNDING = 3e-5
 _TRIAL_TOKENS = 8
 
 _OF_TOKENS = ("input_ids", "attention_mask", "token_type_ids")
-_KNOWN = {*_OF_TOKENS, "labels", "words", "right", "candidate", "correct"}
+_KNOWN = {*_OF_TOKENS, "labels", "words", "right", "candidate", "correct", MASKED}
 """Tensors of an example that can be padded and made up. A task of the user's may have others."""
 
 

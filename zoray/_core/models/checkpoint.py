@@ -25,6 +25,7 @@ from zoray._core.models.experts import quantizing
 from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_parameters
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
+from zoray._core.models.masked import is_masked
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import fit_scheme, keep_packed, why_no_scales
 from zoray._core.models.seq2seq import is_seq2seq
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 AUTO = {
     "causal": "AutoModelForCausalLM",
     "seq2seq": "AutoModelForSeq2SeqLM",
+    "masked": "AutoModelForMaskedLM",
     "classifier": "AutoModelForSequenceClassification",
 }
 """The class of `transformers` that loads each kind of model."""
@@ -136,7 +138,9 @@ def load_export(config: ModelKeys, folder: Path) -> nn.Module:
 
 
 def model_kind(config: ModelKeys) -> str:
-    """Return `causal`, `seq2seq` or `classifier`: a key of `AUTO`."""
+    """Return `causal`, `seq2seq`, `masked` or `classifier`: a key of `AUTO`."""
+    if is_masked(config):
+        return "masked"
     return "seq2seq" if is_seq2seq(config) else config.task.architecture
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import ConfigError, ModelError, reason, shorten
@@ -25,6 +26,8 @@ def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
     """
     from transformers import AutoModelForMaskedLM
 
+    if is_masked(config):
+        return
     kind = {"causal": "causal language model", "classifier": "sequence classifier"}[config.task.architecture]
     if is_seq2seq(config):
         check_seq2seq(config)
@@ -43,7 +46,7 @@ def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
         raise ModelError(
             f"{config.model} ({settings.model_type}) is bidirectional: each token would see the one it is to predict.",
             where="model and task.kind",
-            advice="Use task.kind classification, without a prompt, or a decoder such as GPT-2.",
+            advice="Use task.kind classification, without a prompt or with a <mask> in it, or a decoder such as GPT-2.",
         )
 
 

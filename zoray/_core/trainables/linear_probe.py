@@ -23,10 +23,11 @@ from torch.nn import functional
 
 from zoray._core.data.base import Task
 from zoray._core.data.tasks.supervised import alike
-from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.forward.batch import IGNORED, MASKED, Batch, predicts_label
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
 from zoray._core.forward.modules import ordered_product, replaced_forwards
 from zoray._core.models.heads import output_layer
+from zoray._core.models.masked import peft_task
 from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
 from zoray.errors import ConfigError, DataError, ModelError
@@ -133,6 +134,8 @@ def unwrap_probe(probe: LinearProbe, *, adapter: bool) -> nn.Module:
     change[probe.words] = _portable_product(probe.contrasts, lora_a)
     # A new parameter, so that embeddings that are tied to the head stay as they are.
     head.weight = nn.Parameter(head.weight + change.to(head.weight.dtype), requires_grad=False)
+    if head._parameters.get("bias") is not None:  # without ties, BERT's head loads each name of its bias by itself
+        head.bias = nn.Parameter(head.bias.clone(), requires_grad=False)
     if not is_classifier(model):
         for settings in (model.config, model.config.get_text_config()):
             settings.tie_word_embeddings = False
@@ -157,7 +160,8 @@ def _with_head_adapter(model: Any, lora_a: torch.Tensor, lora_b: torch.Tensor) -
     head = head_of(model)
     path = next(name for name, module in model.named_modules() if module is head)
     rank = len(lora_a)
-    settings = peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=[path.rpartition(".")[2]], task_type="CAUSAL_LM")
+    targets = [path.rpartition(".")[2]]
+    settings = peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=targets, task_type=peft_task(model))
     with quiet():
         wrapped = peft.get_peft_model(model, settings)
     for module in wrapped.modules():
@@ -213,7 +217,7 @@ def measure_scale(model: nn.Module, task: Task) -> bytes:
     elif "words" in batches[0]:
         _require_plain_logits(model, batches[-1])
         words = batches[0]["words"][0]
-        prefix = common_prefix(model, batches)
+        prefix = None if MASKED in batches[0] else common_prefix(model, batches)
     else:
         what = f"The label words {' and '.join(map(repr, alike(task)))} begin with the same token."
         advice = "Choose words that the tokenizer splits differently; in most models, English ones."
@@ -326,7 +330,7 @@ def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> t
     with torch.no_grad(), replaced_forwards({head_of(model): capture}):
         model(attention_mask=batch["attention_mask"], **inputs)
     cached_tokens = input_ids.shape[1] - inputs["input_ids"].shape[1]
-    positions = _first_label_positions(batch) - cached_tokens - 1
+    positions = predicts_label(batch).int().argmax(1) - cached_tokens
     return captured[0][torch.arange(len(positions), device=positions.device), positions]
 
 

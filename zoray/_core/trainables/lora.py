@@ -88,7 +88,7 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
     """Return the model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
 
     Args:
-        architecture: `causal`, `seq2seq` or `classifier`.
+        architecture: `causal`, `seq2seq`, `masked` or `classifier`.
         rules: The run's `model_rules`.
 
     Raises:
@@ -102,7 +102,7 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
         r=lora.r,
         lora_alpha=lora.lora_alpha,
         target_modules=lora.target_modules,
-        task_type={"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}[architecture],
+        task_type={"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}.get(architecture),
         modules_to_save=sorted(heads) or None,
     )
     try:

@@ -24,7 +24,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from zoray._core.data.base import Task, WeightedBatch
-from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.forward.batch import Batch, predicts_label
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import linear_shape, replaced_forwards
 from zoray._core.forward.self_check.loss import find_loss
@@ -129,11 +129,6 @@ def _add_examples_with_gradient(examples: list[WeightedBatch], model: Any, task:
 
 
 # 1. Recording
-
-
-def predicts_label(batch: Batch) -> torch.Tensor:
-    """Return whether the next token is a label, bool (rows, length)."""
-    return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
 
 
 def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:

@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn import functional
 
 from zoray._core.forward.modules import is_conv1d, linear_shape, ordered_product
+from zoray._core.models.masked import peft_task
 from zoray._core.models.peft import merge_adapter
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK
 from zoray.errors import ConfigError
@@ -99,7 +100,7 @@ def as_lora(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
         r=rank,
         lora_alpha=rank,
         target_modules=list(adapters),
-        task_type="CAUSAL_LM",
+        task_type=peft_task(model),
         base_model_name_or_path=model.name_or_path,
         fan_in_fan_out=is_conv1d(model.get_submodule(min(adapters))),
     )
