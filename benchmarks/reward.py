@@ -34,7 +34,8 @@ SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}"
 
 
 def configure(example: str, *keys: str) -> RunConfig:
-    """Return the configuration of an example."""
+    """Return the configuration of an example, without its delay, which benchmarks.delay measures."""
+    keys = ("delay=0", *keys)
     if example == "quickstart":
         return load(ROOT / "configs" / "quickstart" / "one-word.yaml", ["max_eval_samples=200", *keys])
     return load(ROOT / "configs" / "reward" / f"{example}.yaml", keys)
