@@ -252,7 +252,8 @@ class RunKeys(TypedDict, total=False):
     """For `spsa`: examples for each direction."""
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs.
+    fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or
+    more.
     """
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of
@@ -261,7 +262,8 @@ class RunKeys(TypedDict, total=False):
     """
     per_pass_batch_size: int
     """For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards, 2.
+    fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards 2, and [on
+    GPUs](gpus.md#sampling) a replica's share of a step.
     """
     grow: Literal["replicas", "noise"] | None
     """Let `batch_size` or `directions` grow. `replicas` (or `true`): so that all replicas at work have equally many
@@ -271,6 +273,10 @@ class RunKeys(TypedDict, total=False):
     max_batch_size: int | None
     """For `grow` and `zoray scale --grow`: the batch grows to at most this many examples, at each site. With `spsa`
     they are `directions` × `per_direction_batch_size`. It does not limit a schedule.
+    """
+    delay: Literal[0, 1, 2]
+    """For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait
+    for stragglers and the network. The result still does not depend on the machines (docs/scaling.md).
     """
     bytes_per_step: int
     """For `muon`: size limit of a commit, and of each pass's message. With more, each example teaches more."""

@@ -149,12 +149,15 @@ class SplitSum:
             if lost or malformed:
                 raise PassesLost(lost, malformed)
             shares = self._plan() if is_split else {}
-            # A round costs a call to each summer. So it waits until it halves the passes that are left to add.
-            if shares and isinstance(job, Add) and sum(entry.key not in self._sent for entry in entries) < job.awaited:
+            if shares and self._can_wait(job, entries):
                 return []
             values = self._ask(job, entries, shares)
             if values is not None:
                 return cast(list[Value], values)
+
+    def _can_wait(self, job: object, entries: list[_Message]) -> bool:
+        """Return whether a job would add fewer passes than are still awaited. It costs a call to each summer."""
+        return isinstance(job, Add) and sum(entry.key not in self._sent for entry in entries) < job.awaited
 
     def _entries(self, messages: Sequence[PassSketches], keeps_others: bool) -> list[_Message]:
         """Return what is known of these messages. Forgetting the others lets their replicas free them."""
