@@ -36,7 +36,8 @@ SPSA_STEPS = 6
 
 
 def configure(example: str, *keys: str) -> RunConfig:
-    """Return the configuration of an example."""
+    """Return the configuration of an example, without its delay, which benchmarks.delay measures."""
+    keys = ("delay=0", *keys)
     if example == "quickstart":
         return load(ROOT / "configs" / "quickstart" / "one-word.yaml", ["max_eval_samples=200", *keys])
     return load(ROOT / "configs" / "reward" / f"{example}.yaml", keys)
