@@ -126,9 +126,9 @@ def test_vllm_samples_with_the_predicted_adapter(keys, tmp_path, monkeypatch):
 
         def completions(self, adapters, rows, *_, **options):
             hashes = [crc32((adapter / "adapter_model.safetensors").read_bytes()) for adapter in adapters]
-            draws = [Random(hashes[adapter] + seed) for adapter, _, seed in rows]
-            texts = ["".join(draw.choices("abcdef", k=6)) for draw in draws]
-            return [Completion(text, list(text.encode()), [-5.0] * 6, True) for text in texts]
+            for row, (adapter, _, seed) in rows.items():
+                text = "".join(Random(hashes[adapter] + seed).choices("abcdef", k=6))
+                yield {row: Completion(text, list(text.encode()), [-5.0] * 6, True)}
 
     monkeypatch.setattr("zoray._core.engines.vllm_server.VllmServer", lambda *_: Server())
     check_passes_at_each_step(test_policy_gradient.start(tmp_path, {"engine": "vllm"}, delay=1, max_steps=2, **keys))
