@@ -125,11 +125,18 @@ def test_a_changed_run_file_is_refused_when_it_is_applied(cluster: Cluster) -> N
 
 
 def test_prometheus_finds_the_run_and_every_query_has_data(cluster: Cluster, prometheus: Api) -> None:
+    """On a busy node, a scrape can time out, which ends all series until the next one. A rate needs two scrapes."""
     (head,) = map(name_of, cluster.pods("first", "head"))
+
+    def is_answered() -> bool:
+        missing = unanswered(prometheus, "first", "1m")
+        print("Queries without data:", missing)
+        return not missing
+
     with cluster.network():
-        assert [labels["pod"] for labels, _ in prometheus.now("up == 1")] == [head]
-        wait_for(lambda: prometheus.now('zoray_replicas{state="active"} == 3'), "a scrape")
-        assert unanswered(prometheus, "first", "1m") == []
+        assert [labels["pod"] for labels, _ in wait_for(lambda: prometheus.now("up == 1"), "a scrape")] == [head]
+        wait_for(lambda: prometheus.now('zoray_replicas{state="active"} == 3'), "a scrape of three replicas")
+        wait_for(is_answered, "data for every query", 2)
         assert prometheus.now('ALERTS{alertstate="firing",severity="critical"}') == []
 
 
