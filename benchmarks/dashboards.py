@@ -2,9 +2,10 @@
 
     zoray monitor                           # in another terminal, and left running
     zoray train CONFIG run_name=NAME
-    python -m benchmarks.dashboards NAME
+    python -m benchmarks.dashboards NAME [NAME ...]
 
-writes docs/monitoring-run.png: our own plot of the panels' queries without Grafana.
+writes docs/monitoring-run.png: our own plot of the panels' queries without Grafana. No run has data for all panels, so
+each shows the first of the runs that has some.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ import re
 import sys
 import urllib.parse
 import urllib.request
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray._core.run.folder import RunFolder
 
@@ -120,23 +122,45 @@ def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bo
     return missing
 
 
-def draw(path: Path, api: Api, run: str, start: float, end: float, to: Path) -> None:
-    """Draw the graphs of a dashboard that have data over a time, three to a row."""
+class Span(NamedTuple):
+    """A run, with the Unix times of its first and last step."""
+
+    run: str
+    start: float
+    end: float
+
+
+def curves(panel: Panel, api: Api, span: Span) -> list[tuple[str, list[tuple[float, float]]]]:
+    """Return the legend and the points of each curve of a graph that has a finite value."""
+    window = f"{max(20, (span.end - span.start) / 3):.0f}s"
+    found = []
+    for legend, expression in panel.queries:
+        for labels, points in api.over(expand(expression, span.run, window), span.start, span.end):
+            name = re.sub(r"\{\{(\w+)\}\}", lambda match, labels=labels: labels.get(match[1], ""), legend)
+            if any(math.isfinite(value) for _, value in points):
+                found.append((name, points))
+    return found
+
+
+def draw(path: Path, api: Api, spans: Sequence[Span], to: Path) -> None:
+    """Draw all graphs of a dashboard, four to a row.
+
+    Raises:
+        SystemExit: A graph has data in none of the runs.
+    """
     import matplotlib
 
     matplotlib.use("Agg")
     import matplotlib.pyplot as plt
 
-    graphs = [
-        panel
-        for panel in panels(path)
-        if panel.kind == "timeseries"
-        and any(api.over(expand(query, run, "1m"), start, end) for _, query in panel.queries)
-    ]
-    rows = math.ceil(len(graphs) / 3)
-    figure, axes = plt.subplots(rows, 3, figsize=(18, 3.2 * rows), layout="constrained")
-    for axis, panel in zip(axes.flat, graphs, strict=False):
-        _draw_panel(axis, panel, api, run, start, end)
+    graphs = [panel for panel in panels(path) if panel.kind == "timeseries"]
+    shown = [next((span for span in spans if curves(panel, api, span)), None) for panel in graphs]
+    if empty := [panel.title for panel, span in zip(graphs, shown, strict=True) if span is None]:
+        raise SystemExit(f"None of the runs has data for: {'; '.join(empty)}. Name further runs.")
+    rows = math.ceil(len(graphs) / 4)
+    figure, axes = plt.subplots(rows, 4, figsize=(20, 2.6 * rows), layout="constrained")
+    for axis, panel, span in zip(axes.flat, graphs, shown, strict=False):
+        _draw_panel(axis, panel, api, span)
     for axis in axes.flat[len(graphs) :]:
         axis.axis("off")
     figure.suptitle("seconds since the first step", fontsize=11)
@@ -144,27 +168,27 @@ def draw(path: Path, api: Api, run: str, start: float, end: float, to: Path) -> 
     plt.close(figure)
 
 
-def _draw_panel(axis: Any, panel: Panel, api: Api, run: str, start: float, end: float) -> None:
-    for legend, expression in panel.queries:
-        for labels, points in api.over(expand(expression, run, f"{max(20, (end - start) / 3):.0f}s"), start, end):
-            name = re.sub(r"\{\{(\w+)\}\}", lambda match, labels=labels: labels.get(match[1], ""), legend)
-            axis.plot([t - start for t, _ in points], [v for _, v in points], label=name, linewidth=1.5)
+def _draw_panel(axis: Any, panel: Panel, api: Api, span: Span) -> None:
+    for name, points in curves(panel, api, span):
+        axis.plot([t - span.start for t, _ in points], [v for _, v in points], label=name, linewidth=1.5)
     if "scaleDistribution" in panel.options.get("custom", {}):
         axis.set_yscale("log")
-    axis.set_title(f"{panel.title} [{panel.options['unit']}]", fontsize=10)
-    axis.set_xlim(0, end - start)
+    axis.set_title(f"{panel.title} [{panel.options['unit']}]", fontsize=10, loc="left")
+    axis.set_title(f"run {span.run}", fontsize=9, loc="right", color="#666666")
+    axis.set_xlim(0, span.end - span.start)
     axis.grid(alpha=0.3)
     if axis.get_legend_handles_labels()[1]:
         axis.legend(fontsize=7, ncols=2)
 
 
 def main() -> None:
-    """Draw the dashboard of the run that the command line names."""
-    run = RunFolder.find(sys.argv[1])
-    times = [row["time"] for row in run.rows("steps")]
+    """Draw the dashboard of the runs that the command line names."""
+    spans = []
+    for run in map(RunFolder.find, sys.argv[1:]):
+        times = [row["time"] for row in run.rows("steps")]
+        spans.append(Span(run.name, times[0], times[-1]))
     board = ROOT / "k8s" / "monitoring" / "zoray-run.json"
-    picture = ROOT / "docs" / "monitoring-run.png"
-    draw(board, Api("http://127.0.0.1:9090"), run.name, times[0], times[-1], picture)
+    draw(board, Api("http://127.0.0.1:9090"), spans, ROOT / "docs" / "monitoring-run.png")
 
 
 if __name__ == "__main__":
