@@ -30,7 +30,7 @@ _BNB_BITS = {4: 4 + 32 / _BNB_BLOCK, 8: 8.0}
 """Bits of a weight in bitsandbytes. In 4 bits, each block has a float32 scale."""
 
 _DEQUANTIZED = ("fp8", "mxfp4", "compressed-tensors")
-"""Formats that torch computes with in `dtype`. The last is unpacked by its first forward, unless scales are trained."""
+"""Formats that torch computes with in `dtype`. The last stays packed if its scales are trained."""
 
 
 class Packing(NamedTuple):
@@ -104,6 +104,7 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
     """Return the shapes of the `meta_model` of a run."""
     from zoray._core.forward.query_blocks import QUERY_BLOCK, WHOLE_ROW, attends_in_blocks
     from zoray._core.models.experts import experts_to_quantize, has_only_experts_quantized
+    from zoray._core.models.scales import stays_packed
 
     config = replace(ModelKeys.of(config), dtype="float32")  # it may be `auto`
     text = model.config.get_text_config()
@@ -112,7 +113,7 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
     in_blocks = attends_in_blocks(model.config, config.model_rules) and config.task.max_length > WHOLE_ROW
     has_experts = bool(experts_to_quantize(config, model))
     stored = _stored_packing(scheme)
-    is_dequantized = scheme.get("quant_method") in _DEQUANTIZED and not config.trainable_rule.trains_scales
+    is_dequantized = scheme.get("quant_method") in _DEQUANTIZED and not stays_packed(config)
     packing = None if is_dequantized else stored
     if config.quantization and not packing:
         has_linear = not (has_experts and has_only_experts_quantized(model))

@@ -72,16 +72,24 @@ def _unquantized_modules(config: ModelKeys) -> list[str] | None:
 @versioned("config.model_rules", rules_3="_quantized:keep_stored_dtype")
 def use_dtype(model: Any, config: ModelKeys) -> None:
     """Give a model that comes in bitsandbytes the run's dtype. transformers leaves it that of its files."""
-    layers: dict[str, Any] = quantized_layers(model)
-    if not layers or not model.hf_quantizer.pre_quantized:
+    stored = prequantized_dtype(model)
+    if stored is None:
         return
+    layers: dict[str, Any] = quantized_layers(model)
     dtype = getattr(torch, config.dtype)
-    stored = model.get_input_embeddings().weight.dtype
     for name, parameter in model.named_parameters():
         if type(parameter) is nn.Parameter and parameter.dtype == stored and not name.endswith(SCALES):
             parameter.data = parameter.data.to(dtype)
     for layer in layers.values():
         layer.compute_dtype = dtype
+
+
+def prequantized_dtype(model: Any) -> torch.dtype | None:
+    """Return the dtype in which a model that came in bitsandbytes computes, or None for any other model."""
+    if not (quantized_layers(model) and getattr(getattr(model, "hf_quantizer", None), "pre_quantized", False)):
+        return None
+    dtype: torch.dtype = model.get_input_embeddings().weight.dtype
+    return dtype
 
 
 def identify_by_checkpoint(model: nn.Module, config: ModelKeys) -> None:
@@ -135,8 +143,9 @@ def dequantize(model: Any) -> None:
     names = list(quantized_layers(model))
     if not names:
         return
+    dtype = prequantized_dtype(model) or model.config.dtype
     for name in names:
-        model.set_submodule(name, _dequantized(model.get_submodule(name), model.config.dtype))
+        model.set_submodule(name, _dequantized(model.get_submodule(name), dtype))
     model.hf_quantizer.remove_quantization_config(model)
     model.is_loaded_in_4bit = model.is_loaded_in_8bit = False
 
@@ -145,6 +154,8 @@ def _dequantized(layer: Any, dtype: torch.dtype) -> nn.Module:
     from transformers.integrations.bitsandbytes import dequantize_bnb_weight
     from transformers.pytorch_utils import Conv1D
 
+    if getattr(layer.weight, "quant_state", None) is not None:
+        layer.weight.quant_state.dtype = dtype  # a checkpoint's own may be coarser, and forwards ignore it
     weight = dequantize_bnb_weight(layer.weight, getattr(layer, "state", None)).to("cpu", dtype)
     is_transposed = getattr(layer, "source_cls", None) is Conv1D  # as in GPT-2
     kind: Any = Conv1D if is_transposed else nn.Linear

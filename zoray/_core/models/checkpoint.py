@@ -16,7 +16,7 @@ from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
-from zoray._core.models.bnb import identify_by_checkpoint, use_dtype
+from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, use_dtype
 from zoray._core.models.bnb_cpu import quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
@@ -26,8 +26,9 @@ from zoray._core.models.heads import HeadChoice, choose_head, default_names, out
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
 from zoray._core.models.masked import is_masked
+from zoray._core.models.prequantized import fit_scheme, unpack
 from zoray._core.models.quiet import quiet
-from zoray._core.models.scales import fit_scheme, keep_packed, why_no_scales
+from zoray._core.models.scales import keep_packed, stays_packed
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
@@ -71,12 +72,11 @@ def load_checkpoint(
     labels: dict[str, Any] = {} if num_labels is None else {"num_labels": num_labels}
     if id2label is not None:
         labels |= {"id2label": dict(id2label), "label2id": {name: i for i, name in id2label.items()}}
-    stays_packed = config.trainable_rule.trains_scales and not why_no_scales(config)
     with _explained(config), quantizing_in_pieces() if config.quantization else nullcontext():
         settings = _settings(config, source, labels)
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
-        scheme = fit_scheme(config, settings, lambda: meta_model(config)) if stays_packed else {}
+        scheme = fit_scheme(config, settings, lambda: meta_model(config), replaces_head)
         with quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
             model, report = from_pretrained(
                 auto,
@@ -93,14 +93,18 @@ def load_checkpoint(
     if replaces_head:
         new.update(output_parameters(model))
     use_dtype(model, config)
-    if stays_packed:
+    if stays_packed(config):
         keep_packed(model, config, scheme, new)
     elif config.quantization:
         replace_forwards(model, config)
+    else:
+        unpack(model, config)
     _make_portable(model, new, config)
     _keep_4_bit_weights_as_loaded(model)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
+    if config.trainable == "full" and quantized_layers(model):
+        notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; lora and scales train them")
     return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, report["unexpected_keys"]))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -12,20 +12,18 @@ from torch import nn
 from zoray._core.forward.scaled import CHANGE, CODES_PER_ENTRY, ScaledForward, changed, scaled_forwards
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.bnb_cpu import BLOCK
+from zoray._core.models.prequantized import COMPRESSED_TENSORS, stored_dtypes, stored_scheme
 from zoray._core.models.scale_formats import Bitsandbytes, CompressedTensors, DoubleQuantized
-from zoray._core.models.source import read_config, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import ModelError, shorten
-
-_COMPRESSED_TENSORS = "compressed-tensors"
 
 _SCHEME = "zoray_quantization_config"
 """Name of the model's attribute with the scheme that it was loaded with. The libraries' classes drop some keys."""
 
 
-def stored_scheme(config: ModelKeys) -> dict[str, Any]:
-    """Return the checkpoint's `quantization_config`, or empty if it is not quantized."""
-    return dict(read_config(config).get("quantization_config") or {})
+def stays_packed(config: ModelKeys) -> bool:
+    """Return whether the run trains scales, and this model has such. A teacher may have none."""
+    return config.trainable_rule.trains_scales and not why_no_scales(config)
 
 
 def why_no_scales(config: ModelKeys) -> str | None:
@@ -37,7 +35,7 @@ def why_no_scales(config: ModelKeys) -> str | None:
         return None
     if scheme.get("load_in_8bit"):
         return "has 8 bits"
-    if scheme.get("quant_method") != _COMPRESSED_TENSORS:
+    if scheme.get("quant_method") != COMPRESSED_TENSORS:
         return f"is in {scheme.get('quant_method')}"
     if scheme.get("quantization_status") != "compressed":
         return "is not stored compressed"
@@ -73,29 +71,6 @@ def block_size(config: ModelKeys) -> int | None:
 
 
 # Loading
-
-
-def fit_scheme(config: ModelKeys, settings: Any, make_meta_model: Callable[[], Any]) -> dict[str, Any]:
-    """Return a checkpoint's scheme. It is changed, also in `settings`, so that a new head stays unquantized."""
-    scheme = stored_scheme(config)
-    if scheme and config.task.architecture == "classifier":
-        skipped = "ignore" if scheme.get("quant_method") == _COMPRESSED_TENSORS else "llm_int8_skip_modules"
-        scheme[skipped] = list(dict.fromkeys([*(scheme.get(skipped) or ()), *_plain_heads(config, make_meta_model())]))
-        settings.quantization_config = dict(scheme)
-    return scheme
-
-
-def _plain_heads(config: ModelKeys, model: Any) -> list[str]:
-    """Return the linear layers of a classifier's head and pooler that the checkpoint lacks, or has unquantized."""
-    backbone = f"{model.base_model_prefix}."
-    linear = [name for name, module in model.named_modules() if isinstance(module, nn.Linear)]
-    heads = [name for name in linear if not name.startswith(backbone) or ".pooler." in name]
-    quantized = {
-        name.removeprefix(backbone).rpartition(".weight")[0]
-        for name in _stored_dtypes(config)
-        if name.endswith((".weight_packed", ".weight.absmax"))
-    }
-    return [name for name in heads if name.removeprefix(backbone) not in quantized]
 
 
 def keep_packed(model: Any, config: ModelKeys, scheme: Mapping[str, Any], new: Collection[str]) -> None:
@@ -134,17 +109,10 @@ def keep_packed(model: Any, config: ModelKeys, scheme: Mapping[str, Any], new: C
         forward.install()
 
 
-def _stored_dtypes(config: ModelKeys) -> dict[str, torch.dtype]:
-    from transformers.modeling_utils import load_state_dict
-
-    files = (load_state_dict(str(file), map_location="meta") for file in weight_files(config))
-    return {name: tensor.dtype for tensors in files for name, tensor in tensors.items()}
-
-
 def _file_dtype(config: ModelKeys, ending: str) -> torch.dtype:
     """Return the dtype for an export's tensors whose names end so: the checkpoint's if it is smaller than the run's."""
     own: torch.dtype = getattr(torch, config.dtype)
-    stored = _stored_dtypes(config)
+    stored = stored_dtypes(config)
     dtypes = [dtype for name, dtype in stored.items() if name.endswith(ending) and dtype.is_floating_point]
     usual = statistics.mode(dtypes or [own])
     return usual if usual.itemsize < own.itemsize else own

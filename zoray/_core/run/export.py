@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,13 @@ from zoray._core.forward.experts import dequantize_experts
 from zoray._core.loading.adapter import move_trained
 from zoray._core.loading.load import without_store
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
-from zoray._core.models.bnb import eight_bit_layers, four_bit_type, quantized_layers, unrounded_activations
+from zoray._core.models.bnb import (
+    eight_bit_layers,
+    four_bit_type,
+    prequantized_dtype,
+    quantized_layers,
+    unrounded_activations,
+)
 from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
 from zoray._core.models.checks import describe_loading
 from zoray._core.models.experts import experts_to_quantize, has_only_experts_quantized
@@ -25,9 +32,11 @@ from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
 from zoray._core.models.placeholders import load_placeholders
+from zoray._core.models.prequantized import COMPRESSED_TENSORS, drop_format, stored_scheme
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import use_checkpoint_dtype
 from zoray._core.models.source import find, read_config
+from zoray._core.models.target_names import fused_experts
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
@@ -42,6 +51,9 @@ _LARGE_MODEL_BYTES = 1 << 26
 
 _SHARD_SIZE = "2GB"
 """Size of a weight file, unless one block is larger. Converting its tensors may take as much memory."""
+
+_OF_A_FORMAT = re.compile(r"\.(weight[._]|SCB$|input_(scale|zero_point)$)")
+"""Matches the tensors that a quantized layer has in place of its weight, or beside it."""
 
 
 class Comparison(NamedTuple):
@@ -89,6 +101,8 @@ class Export:
         self._can_run = has_base and not config.engine_rule.is_external
         self._compared_logits = self._trainable.compared_logits(base)
         self._batch = sample_batch(self._keys, tokenizer, self._trainable.inner_model(base))
+        dtype = prequantized_dtype(self._trainable.inner_model(base))  # in older runs, that of the files
+        self._dtype = str(dtype or self._keys.dtype).removeprefix("torch.")
         self._base_logits = self._logits(base) if self._can_run else None
 
     @property
@@ -109,12 +123,13 @@ class Export:
                     move_trained(model, "cpu")
                 self._note_class(self._trainable.inner_model(model))
                 if self._note_experts():
-                    self._note_4_bits()
+                    self._note_quantization()
                 revision = find(self._keys, weights=False).get("revision")
                 self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
             else:
                 dequantize_experts(model)
                 model = self._merged(model)
+                drop_format(model)
                 _restore_settings(model, self._keys)
                 self._weights = _digests(_weights_of(model))
                 if self._trainable.trains_scales:
@@ -149,7 +164,7 @@ class Export:
             return None
         trained = self._trained_logits
         distance = difference(logits.unrounded, trained.unrounded)
-        allowed = tolerance(trained.unrounded, self._keys.dtype)
+        allowed = tolerance(trained.unrounded, self._dtype)
         if not distance <= allowed:
             raise self._refusal(f"its logits differ by {distance:.2g}, and rounding explains {allowed:.2g}")
         effect = difference(self._base_logits.unrounded, trained.unrounded)
@@ -172,11 +187,13 @@ class Export:
         )
         return not has_only_experts_quantized(model)
 
-    def _note_4_bits(self) -> None:
-        """Name the type of 4 bits, which an adapter's files do not. `BitsAndBytesConfig` would take FP4."""
+    def _note_quantization(self) -> None:
+        """Say how to load a quantized base model. `BitsAndBytesConfig` would take FP4, and `peft` needs weights."""
         if kind := four_bit_type(self._keys):
             settings = f'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="{kind}")'
             self.notes.append(f"for the trained model's outputs, load the base model with {settings}")
+        elif stored_scheme(self._keys).get("quant_method") == COMPRESSED_TENSORS:
+            self.notes.append("for peft, load the base model with CompressedTensorsConfig(dequantize=True)")
 
     def _add_unloaded(self, model: Any, folder: Path) -> None:
         """Give the export the checkpoint's other tensors if it has the checkpoint's form, and else name them."""
@@ -187,6 +204,8 @@ class Export:
         if has_same_class and self._keys.layers is None and not was_dequantized:
             copy_tensors(self._keys, names, folder)
         else:
+            if was_dequantized:
+                names = [name for name in names if not _OF_A_FORMAT.search(name)]
             self.notes += describe_loading((), names)
 
     def _load(self, folder: Path) -> tuple[nn.Module | None, Mapping[str, torch.Tensor]]:
@@ -261,9 +280,12 @@ def _restore_settings(model: Any, config: ModelKeys) -> None:
     base = AutoConfig.from_pretrained(**find(config))
     if format_of(base) == "mxfp4" and not getattr(model, "is_quantized", False):
         model._weight_conversions = []  # or transformers saves the dequantized experts under the names of packed ones
-    if format_of(base) == "bitsandbytes":  # transformers cannot reverse its reading of that format, and need not
+    if format_of(base) in ("bitsandbytes", COMPRESSED_TENSORS):  # transformers cannot reverse its reading of these
         conversions = getattr(model, "_weight_conversions", None) or ()
-        model._weight_conversions = [entry for entry in conversions if not _reads_quantized(entry)]
+        others = [entry for entry in conversions if not _reads_quantized(entry)]
+        # With None, it splits the experts as it does those of an unquantized checkpoint.
+        has_experts = format_of(base) == COMPRESSED_TENSORS and fused_experts(model)
+        model._weight_conversions = None if has_experts else others
     for settings, original in ((model.config, base), (model.config.get_text_config(), base.get_text_config())):
         for name in ("use_cache", "output_router_logits"):
             if hasattr(original, name):

@@ -12,3 +12,7 @@ def multiplies_in_pieces(config: ModelKeys) -> bool:
 
 def keep_stored_dtype(model: object, config: ModelKeys) -> None:
     """Leave a checkpoint of bitsandbytes the dtype that transformers has given it."""
+
+
+def keep_format(model: object, config: ModelKeys) -> None:
+    """Leave the layers of compressed-tensors their scales and their forward: the ledger has those tensors' digest."""
