@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.forward.batch import IGNORED, MASKED, Batch
 from zoray._core.forward.model_loss import OWN_LOSS, ModelLoss
 from zoray._core.forward.self_check.trials import first_forward, is_hardware_error
 from zoray._core.memory.base import own_part
@@ -62,7 +62,9 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
         ModelError: It reports another loss than that of its logits.
     """
     name = type(plain.model).__name__
-    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
+    # Masked models round their loss to their own dtype, which can put it nearer to the wrong one.
+    ways = (False,) if MASKED in batch else (False, True)
+    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in ways}
     with first_forward(plain.model, "the first batch with its labels"):
         output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
     loss = getattr(output, "loss", None)
