@@ -356,6 +356,13 @@ def default_examples(config: DataConfig) -> int:
     return 0 if is_masked(config.model_keys) else config.trainable_rule.few_shot_examples
 
 
+def around_mask(reader: Encoder, prompt: str, cells: Cells, place: str) -> tuple[str, str]:
+    """Return a row's text before the prompt's own mask, and after it. Its cells may spell out other masks."""
+    before = reader.text(MASK.split(prompt)[0], cells, place)
+    whole = reader.text(prompt, cells, place)  # its end may use a variable that its beginning sets
+    return before, MASK.sub("", whole[len(before) :], count=1)
+
+
 def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
     """Return for each label its training rows as prompt and label word, the shortest first."""
     task = config.task
@@ -368,7 +375,7 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
     def answered(cells: Cells, place: str, word: str) -> str:
         if not masked:
             return join(reader.text(task.prompt, cells, place), word)
-        return word.strip().join(reader.text(side, cells, place) for side in MASK.split(task.prompt))
+        return word.strip().join(around_mask(reader, task.prompt, cells, place))
 
     for number, (cells, place) in enumerate(rows):
         if number >= _ROWS and all(len(pool) >= per_label for pool in pools.values()):

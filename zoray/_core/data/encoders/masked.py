@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.encoders.choices import prompt_with_examples
+from zoray._core.data.encoders.choices import around_mask, prompt_with_examples
 from zoray._core.data.labels import number_of_label
 from zoray._core.data.source import Row
-from zoray._core.data.tokens import Example, chunks, max_characters, require_unicode, token_ids
-from zoray._core.schema.prompt import MASK
+from zoray._core.data.tokens import Example, chunks, clipped, clipped_prompt, require_unicode, token_ids
+from zoray._core.schema.prompt import ENVIRONMENT, MASK
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray.errors import ConfigError, ModelError
 
@@ -45,8 +45,7 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
         (prefix,) = token_ids(tokenizer, [prompt.removesuffix(self.task.prompt)])
         self.prefix_length = len(prefix)
         self.task = self.task.model_copy(update={"prompt": prompt})
-        self._before, self._after = MASK.split(prompt)
-        self.words = self._word_tokens(" " if not self._before or self._before.endswith(" ") else "")
+        self.words = self._word_tokens(" " if _begins_word(prompt) else "")
 
         is_added = tokenizer("a", return_special_tokens_mask=True)["special_tokens_mask"]
         self._kept_first = sum(takewhile(bool, is_added)) + self.prefix_length
@@ -84,11 +83,10 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
     def _sides(self, row: Row) -> tuple[str, str]:
         """Return a row's text before and after the mask, without what lies far beyond `max_length`."""
         cells, place = row
-        limit = max_characters(self.task.max_length)
-        before = self.text(self._before, cells, place).rstrip(" ")  # the space belongs to the label word
-        if len(before) > 2 * limit:
-            before = before[:limit] + before[-limit:]  # few-shot examples come first
-        after = self.text(self._after, cells, place)[:limit]
+        before, after = around_mask(self, self.task.prompt, cells, place)
+        # White space belongs to the label word. The mask token of RoBERTa swallows it anyway.
+        before = clipped_prompt(before.rstrip(), self.task.max_length)
+        after = clipped(after, self.task.max_length)
         require_unicode(before + after, place)
         return before, after
 
@@ -132,3 +130,10 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
                 continue
             raise ConfigError(what, where="task.label_words", advice="Choose short, common words that differ.")
         return list(word_of)
+
+
+def _begins_word(prompt: str) -> bool:
+    """Return whether a prompt's mask comes first or after white space. Tags such as `{% endif %}` do not count."""
+    parts = ENVIRONMENT.lex(MASK.split(prompt)[0])
+    printed = "".join(text for _, kind, text in parts if kind in ("data", "variable_begin"))
+    return not printed[-1:].strip()
