@@ -20,16 +20,13 @@ def is_masked(config: ModelKeys) -> bool:
     """Return whether the run fills in a mask: its prompt for label words has one, and its model is an encoder."""
     task = config.task
     # A subclass may have an encoder of its own, whose labels the model would see.
-    if type(task) is not LabelWordsTask or not MASK.search(task.prompt):
-        return False
-    settings = _settings(config)
-    return _is_saved_as_masked(settings) or _has_masked_class(settings)
+    return type(task) is LabelWordsTask and bool(MASK.search(task.prompt)) and _has_masked_class(config)
 
 
 def check_mask(config: ModelKeys) -> None:
     """Raise ConfigError unless a masked language model's prompt for label words has exactly one mask."""
     task = config.task
-    if type(task) is not LabelWordsTask or not (is_masked(config) or _is_saved_as_masked(_settings(config))):
+    if type(task) is not LabelWordsTask or not _has_masked_class(config):
         return
     parts = MASK.split(task.prompt)
     if len(parts) != 2:
@@ -46,22 +43,26 @@ def peft_task(model: Any) -> str | None:
     return None if type(model).__name__.endswith(_CLASS) else "CAUSAL_LM"
 
 
-def _settings(config: ModelKeys) -> dict[str, Any]:
-    """Return the model's config.json, or nothing if it may be a decoder. Loading a model says why it is unreadable."""
+def _has_masked_class(config: ModelKeys) -> bool:
+    """Return whether the model is an encoder that can be loaded as a masked model. Its type decides, not its class.
+
+    False if the model cannot be read: loading it says why.
+    """
     try:
         settings = read_config(config)
     except ModelError:
-        return {}
-    is_decoder = settings.get("is_decoder") or "AutoModelForCausalLM" in (settings.get("auto_map") or {})
-    return {} if is_decoder else settings
+        return False
+    remote_classes = settings.get("auto_map") or {}
+    is_causal = any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in settings.get("architectures") or ())
+    has_decoder = settings.get("is_decoder") or settings.get("is_encoder_decoder")
+    if is_causal or has_decoder or "AutoModelForCausalLM" in remote_classes:
+        return False
+    from transformers.models.auto.modeling_auto import (  # slow
+        MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
+        MODEL_FOR_MASKED_LM_MAPPING_NAMES,
+    )
 
-
-def _is_saved_as_masked(settings: dict[str, Any]) -> bool:
-    return any(name.endswith(_CLASS) for name in settings.get("architectures") or ())
-
-
-def _has_masked_class(settings: dict[str, Any]) -> bool:
-    """Return whether a checkpoint of another class, such as `BertForPreTraining`, can be loaded as a masked model."""
-    from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
-
-    return str(MODEL_FOR_MASKED_LM_MAPPING_NAMES.get(settings.get("model_type", ""))).endswith(_CLASS)
+    family = settings.get("model_type", "")
+    if masked_class := MODEL_FOR_MASKED_LM_MAPPING_NAMES.get(family):
+        return str(masked_class).endswith(_CLASS)
+    return "AutoModelForMaskedLM" in remote_classes and family not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
