@@ -105,15 +105,15 @@ def resize_batch(batch: Batch, count: int) -> Batch:
 
 
 def cut_rows(batch: Batch, width: int) -> Batch:
-    """Return a causal model's batch with only the first tokens of its rows. One that loses all labels gets a new one.
+    """Return a language model's batch with only the first tokens of its rows. One that loses all labels gets one.
 
-    A batch with other inputs than text stays whole, since tokens may refer to those. So does one with masks.
+    A batch with other inputs than text stays whole, since tokens may refer to those.
     """
     others = {name for name, tensor in batch.items() if tensor.dim() > 1} - {*_OF_TOKENS, *_NOT_OF_TOKENS}
-    if others or MASKED in batch or not batch.keys() >= _OF_TOKENS or batch["input_ids"].shape[1] <= width:
+    if others or not batch.keys() >= _OF_TOKENS or batch["input_ids"].shape[1] <= width:
         return batch
     cut = {name: batch[name][:, :width].clone() for name in _OF_TOKENS}
-    has_none = (cut["labels"][:, 1:] == IGNORED).all(1)
+    has_none = ~predicts_label({**batch, **cut}).any(1)
     cut["labels"][has_none, -1] = cut["input_ids"][has_none, -1]
     return {**batch, **cut}
 
