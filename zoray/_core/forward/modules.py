@@ -64,4 +64,5 @@ def linear_shape(module: Any) -> tuple[int, int] | None:
     """Return the shape (out, in) of a linear layer, quantized or not, or None for other modules."""
     if is_conv1d(module):
         return module.nf, module.nx
-    return (module.out_features, module.in_features) if hasattr(module, "in_features") else None
+    is_linear = hasattr(module, "in_features") and hasattr(module, "out_features")  # ESM has a module with the first
+    return (module.out_features, module.in_features) if is_linear else None

@@ -251,7 +251,7 @@ def _require_plain_logits(model: nn.Module, batch: Batch) -> None:
     head_outputs: list[torch.Tensor] = []
     with torch.no_grad(), head_of(model).register_forward_hook(lambda _, inputs, output: head_outputs.append(output)):
         logits = model(input_ids=batch["input_ids"][:1], attention_mask=batch["attention_mask"][:1]).logits
-    if head_outputs[0].shape != logits.shape or not torch.equal(head_outputs[0].to(logits), logits):
+    if not head_outputs or not torch.equal(head_outputs[0].to(logits), logits):  # MobileBERT never calls its head
         what = f"{type(model).__name__} changes the logits of its head, which a linear probe does not support."
         raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
 
