@@ -25,7 +25,7 @@ from zoray.errors import DataError
 class _Request(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
-    input: str | list[str | dict[str, Any]]
+    input: str | dict[str, Any] | list[str | dict[str, Any]]
     model: str | None = None
 
 
@@ -50,7 +50,7 @@ class ServedMaskedModel(ServedClassifier):
             request = _Request.model_validate_json(body)
         except ValidationError as error:
             raise RequestError(f"{error.errors()[0]['msg']}. {advice}", "input") from None
-        inputs = [request.input] if isinstance(request.input, str) else request.input
+        inputs = request.input if isinstance(request.input, list) else [request.input]
         if not inputs or not all(map(self._fits, inputs)):
             raise RequestError(f"The input is {json.dumps(request.input):.60}. {advice}", "input")
         rows: list[dict[str, Any]] = [{self._columns[0]: row} if isinstance(row, str) else row for row in inputs]
