@@ -27,10 +27,11 @@ from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.base import Task
 from zoray._core.data.load import load_task
-from zoray._core.forward.batch import IGNORED, predicts_label
+from zoray._core.forward.batch import IGNORED, cut_rows, predicts_label
+from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
-from zoray.errors import ConfigError, RunError
+from zoray.errors import ConfigError, ModelError, RunError
 
 VOCABULARY = 400
 PROMPT = "{text} is <mask> film"
@@ -107,6 +108,9 @@ def plain_loss(model: Any, tokenizer: Any, data: str) -> float:
         (PROMPT, "the end", "<s>the end is<hole>=' good' film</s>"),
         ("[MASK]: {text}", "the end", "<s><hole>=' good': the end</s>"),
         ('{text} "<mask>"', "the end", "<s>the end \"<hole>='good'\"</s>"),
+        ("{text}\n<mask>", "the end", "<s>the end<hole>=' good'</s>"),
+        ("{% if text %}{text}: {% endif %}<mask>", "the end", "<s>the end:<hole>=' good'</s>"),
+        ("{% set text = text | lower %}{text} <mask> {text}", "A", "<s>a<hole>=' good' a</s>"),
         ("{text} <mask> {text}", "<hole> [MASK]", "<s><hole> [MASK]<hole>=' good' <hole> [MASK]</s>"),
     ],
 )
@@ -140,6 +144,12 @@ def test_few_shot_examples_have_their_words_and_are_never_cut(tmp_path: Path) ->
     assert text.endswith(" a is<hole>=' good' film</s>")
 
 
+def test_few_shot_examples_do_not_change_the_tokens_of_the_words(tmp_path: Path) -> None:
+    task = task_of(run_file(tmp_path, prompt="<mask>: {text}", examples=2, max_length=128))
+    assert task.prefix_length
+    assert task.tokenizer.decode(task.batch([0])["words"][0]) == " dull good"
+
+
 @pytest.mark.parametrize(
     ("keys", "where", "fact"),
     [
@@ -166,6 +176,28 @@ def test_a_decoder_reads_a_mask_as_text_and_warns(tmp_path: Path, kind: str, set
     task = task_of(run_file(tmp_path, [{"text": "a"}], masked_model(tmp_path, kind, **settings)))
     assert shown(task) == "<s>a is <mask> film good=' good'"
     assert any("<mask>" in warning for warning in task.warnings)
+
+
+@pytest.mark.parametrize("kind", ["bart", "llama"])
+@pytest.mark.parametrize("prompt", [PROMPT, "{text} is"])
+def test_the_name_of_a_class_makes_no_model_a_masked_one(tmp_path: Path, kind: str, prompt: str) -> None:
+    path = run_file(tmp_path, base=masked_model(tmp_path, kind), prompt=prompt)
+    expected = task_of(path).digest
+    settings = tmp_path / kind / "config.json"
+    settings.write_text(json.dumps(json.loads(settings.read_text()) | {"architectures": ["BartForMaskedLM"]}))
+    assert task_of(path).digest == expected
+
+
+def test_rounding_does_not_move_the_loss_away_from_the_mask(tmp_path: Path) -> None:
+    task = task_of(run_file(tmp_path))
+    model = transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "roberta", dtype=torch.bfloat16)
+    with torch.no_grad():
+        assert not any(find_loss(model, task.batch([row])).shifted for row in range(8))
+
+
+def test_the_trial_batch_of_a_long_row_is_short(tmp_path: Path) -> None:
+    batch = cut_rows(task_of(run_file(tmp_path)).batch(range(2)), 4)
+    assert (batch["labels"] != IGNORED).tolist() == [[False, False, False, True]] * 2
 
 
 def test_the_loss_is_that_of_transformers_and_spsa_takes_the_fast_way(tmp_path: Path) -> None:
@@ -196,6 +228,28 @@ def test_a_checkpoint_of_another_class_is_loaded_with_its_masked_head(tmp_path: 
     assert LocalRun(load(run_file(tmp_path, base=base))).evaluate().loss == expected
 
 
+def of_family(folder: Path, family: str, **settings: Any) -> str:
+    base = masked_model(folder)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 4}
+    config = transformers.AutoConfig.for_model(family, vocab_size=VOCABULARY, pad_token_id=1, **sizes, **settings)
+    transformers.AutoModelForMaskedLM.from_config(config).save_pretrained(base)
+    return base
+
+
+@pytest.mark.slow
+def test_a_head_that_is_never_called_gets_no_probe(tmp_path: Path) -> None:
+    base = of_family(tmp_path, "mobilebert", embedding_size=16, intra_bottleneck_size=16)
+    with pytest.raises(ModelError) as raised:
+        LocalRun(load(run_file(tmp_path, base=base), ["trainable=head"]))
+    assert raised.value.where == "trainable"
+
+
+@pytest.mark.slow
+def test_esm_gets_adapters(tmp_path: Path) -> None:
+    run = LocalRun(load(run_file(tmp_path, base=of_family(tmp_path, "esm")), ["trainable=lora"]))
+    assert any("lora_B" in name for name, _ in run.model.named_parameters())
+
+
 RUNS = {
     "full": {"learning_rate": 0.1},
     "head": {"trainable": "head", **OWN_METHOD},
@@ -205,6 +259,7 @@ RUNS = {
     "fzoo, streamed": {"method": "fzoo", "trainable": "bias_and_norm", "memory": {"kind": "streamed"}},
     "adamw": {"optimizer": "adamw", "learning_rate": 0.05},
     "muon": {"estimator": "backprop"},
+    "scales": {"trainable": "scales", "quantization": {"bits": 4}, "learning_rate": 3.0},
 }
 
 
@@ -221,7 +276,7 @@ def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name:
     export("tiny", str(tmp_path / "whole"), None, False, run.output_dir)
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "whole")
     exports = [transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "whole")]
-    if run.config.has_adapter:
+    if run.config.has_adapter and name != "scales":
         export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
         base = transformers.AutoModelForMaskedLM.from_pretrained(run.config.model)
         exports.append(peft.PeftModel.from_pretrained(base, tmp_path / "adapter"))
@@ -268,7 +323,9 @@ def test_a_run_shows_answers_and_refuses_wrong_requests(tmp_path: Path, capsys: 
     with pytest.raises(RunError, match="classifier"):
         Served("tiny", run.output_dir)
     served = ServedMaskedModel("tiny", run.output_dir)
-    assert served.classify(b'{"input": [{"text": "a", "label": "b"}]}')["data"]
+    row = {"text": "a", "label": "b"}
+    alone, listed = (served.classify(json.dumps({"input": given}).encode()) for given in (row, [row]))
+    assert alone["data"] and alone == listed
     for wrong in ("a", [], [{"text": "a"}], [{"text": "a", "label": "b", "more": "c"}], [{"text": [], "label": {}}], 3):
         with pytest.raises(RequestError, match="Send"):
             served.classify(json.dumps({"input": wrong}).encode())
