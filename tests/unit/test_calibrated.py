@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import peft
@@ -17,6 +18,7 @@ from safetensors.torch import load_file, save
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
+from launch._internal.training.repeat import _as_begun
 from tests.conftest import SENTENCES, make_model
 from tests.local_run import LocalRun
 from tests.unit.run_builder import build_run, write_config
@@ -236,3 +238,17 @@ def test_spsa_on_all_weights_names_the_better_choice() -> None:
     for trainable in ("full", "lora", "calibrated"):
         config = configured(max_steps=1, trainable=trainable)
         assert any("calibrated" in text for text in config.recipe_rules.warnings(config)) == (trainable == "full")
+
+
+@pytest.mark.parametrize("rules", [1, 2, 3])
+def test_in_older_runs_the_word_is_a_pattern_and_no_advice(rules: int) -> None:
+    config = configured(max_steps=1, model_rules=rules)
+    assert (config.trainable, config.trainable_name, config.method) == ("calibrated", "full", "curvature")
+    assert not config.recipe_rules.warnings(configured(max_steps=1, model_rules=rules, trainable="full"))
+
+
+def test_the_file_of_such_a_run_still_resumes_it(tmp_path: Path) -> None:
+    path = write_config(tmp_path, trainable="calibrated", **DEFAULTS)
+    begun = load(path, ["model_rules=3"])
+    folder: Any = SimpleNamespace(config=lambda: begun)
+    assert _as_begun(folder, load(path), str(path), [], False) == begun

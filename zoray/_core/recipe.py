@@ -38,6 +38,7 @@ from zoray._core.schema.privacy import private_probe_defaults, with_private_back
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks import section_of
+from zoray._core.schema.trainables import trainable_name
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -292,8 +293,9 @@ class SpsaRecipes(Recipes):
 
     @classmethod
     def warnings(cls, config: RunConfig) -> list[str]:
-        """Name the better choice in a run on all weights, unless its data are hidden from a calibration."""
-        if config.trainable != "full" or config.hides_data:
+        """Name the better choice in a run on all weights, unless the run could not take it."""
+        is_known = trainable_name("calibrated", classifies=False, model_rules=config.model_rules) == "calibrated"
+        if config.trainable != "full" or config.hides_data or not is_known:
             return []
         return ["SPSA learns slowly on all weights: `trainable: calibrated` is made for it (docs/learning.md)"]
 

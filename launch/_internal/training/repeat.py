@@ -78,8 +78,10 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
     """
     begun = folder.config()
     pass_size = _begun_pass_size(begun, config)
-    if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
-        config = RunFile(path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
+    # The rules decide the keys that the file leaves to its data, and what the name of a trainable means.
+    if (begun.data_rules, begun.model_rules) != (config.data_rules, config.model_rules):
+        rules = [f"data_rules={begun.data_rules}", f"model_rules={begun.model_rules}"]
+        config = RunFile(path, [*overrides, *rules]).complete()
     config = config.model_copy(update=pass_size)
     config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
     for key, old, new in changed(begun, config):

@@ -19,8 +19,8 @@ def is_seq2seq(config: ModelKeys) -> bool:
 
 
 def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
-    """Return the kind of trainable, where `head` and `scales` are patterns like any other."""
-    return "full" if value in ("head", "scales") else trainables.trainable_name(value, classifies=classifies)
+    """Return the kind of trainable, where `head` is a pattern too, besides those of the next rules."""
+    return "full" if value == "head" else trainables.trainable_name(value, classifies=classifies, model_rules=2)
 
 
 def unquantized_modules(config: ModelKeys) -> list[str] | None:

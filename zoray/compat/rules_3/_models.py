@@ -31,5 +31,5 @@ def never_in_blocks(settings: Any, rules: int) -> bool:
 
 
 def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
-    """Return the kind of trainable, where `scales` is a pattern like any other."""
-    return "full" if value == "scales" else trainables.trainable_name(value, classifies=classifies)
+    """Return the kind of trainable, where `calibrated` and `scales` are patterns like any other."""
+    return "full" if value in ("calibrated", "scales") else trainables.trainable_name(value, classifies=classifies)
