@@ -164,6 +164,16 @@ def test_a_run_learns_without_a_backward_pass_and_leaves_an_ordinary_adapter(
 
 
 @pytest.mark.slow
+def test_the_adapter_of_a_classifier_has_the_pooler_that_the_checkpoint_lacks(tmp_path: Path) -> None:
+    base = str(make_model("bert", tmp_path, head="masked_lm"))
+    run = build_run(tmp_path, "bert", "classification", base=base, **SHORT)
+    export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
+    plain = transformers.AutoModelForSequenceClassification.from_pretrained(base)
+    adapted = peft.PeftModel.from_pretrained(plain, tmp_path / "adapter")
+    torch.testing.assert_close(adapted(TOKENS).logits, run.model(TOKENS).logits, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "task"), [("causal_lm", {}), ("reward", REWARD)])
 def test_adamw_starts_from_the_factors_and_trains_them(kind: str, task: dict[str, Any], tmp_path: Path) -> None:
     run = build_run(tmp_path, "llama", kind, task=task, optimizer="adamw", trainable=SHORT["trainable"], max_steps=3)

@@ -71,8 +71,12 @@ class Calibrated(Trainable):
 
     @property
     def starts_from_seed(self) -> bool:
-        """Return True, except for a subclass: A is in the run's file."""
-        return type(self) is Calibrated
+        """Return True, because A is in the run's file; except for a subclass, and for SPSA on a classifier.
+
+        There the head and any new pooler are frozen, so no digest would tell that a replay has missed one.
+        """
+        has_frozen_head = self._is_for_spsa and self._keys.task.architecture == "classifier"
+        return type(self) is Calibrated and not has_frozen_head
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`. The values of A come with `attach`, when there are data."""
