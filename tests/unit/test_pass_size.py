@@ -24,6 +24,7 @@ from zoray.errors import RunError
 SPSA = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}
 GRPO = SPSA | {"optimizer": "adamw", "batch_size": 16}
 VLLM = SPSA | {"task": SPSA["task"] | {"engine": "vllm"}, "trainable": {"lora": {"r": 16}}}
+GENERATION = {"kind": "generation", "train": "t", "prompt": "{question}", "answer": "answer"}
 
 
 @pytest.mark.parametrize(
@@ -49,6 +50,7 @@ VLLM = SPSA | {"task": SPSA["task"] | {"engine": "vllm"}, "trainable": {"lora": 
         (SPSA | {"memory": {"max_tokens": 4096}}, 8),
         (SPSA | {"gpus_per_replica": 0}, 8),
         (VLLM | {"replicas": 1, "directions": 256}, 16),
+        (SPSA | {"replicas": 1, "trainable": "calibrated", "task": GENERATION}, 8),
     ],
 )
 def test_the_default(keys, size):

@@ -253,8 +253,8 @@ class TopLevelKeys(Section):
     directions_per_pass: int = key(
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or "
-        "more.",
+        "fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples. "
+        "Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or more.",
         fixed=True,
         ge=1,
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from zoray._core.lookup.versions import versioned
+from zoray._core.methods import METHODS
 from zoray._core.schema.keys import TopLevelKeys
 
 PASS_SIZE_KEYS = {"backprop": "per_pass_batch_size", "spsa": "directions_per_pass"}
@@ -30,6 +31,8 @@ def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
     if config.memory.kind == "zero3" or config.aggregation != "mean" or config.privacy:
         return {}
     is_spsa = config.estimator == "spsa"
+    if is_spsa and METHODS[config.method].estimator == "grouped":  # fewer passes would read fewer examples
+        return {}
     size = config.directions if is_spsa else config.batch_size
     if is_spsa and config.memory.max_tokens:  # beyond it, each direction and sign samples alone
         return {}
