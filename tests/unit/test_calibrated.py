@@ -236,12 +236,13 @@ def test_longer_runs_have_a_lower_rate_and_more_directions_a_higher_one() -> Non
     "keys",
     [
         {"privacy": {"epsilon": 3, "delta": 1e-5}},
+        {"privacy": {"epsilon": 3, "delta": 1e-5}, "optimizer": "adamw"},
         {"sites": {"north": {"train": "t"}}, "task": {"kind": "causal_lm", "train": None}},
     ],
 )
 def test_hidden_data_are_not_calibrated_on(keys: dict[str, Any]) -> None:
     with pytest.raises(ValidationError, match="features of rows"):
-        configured(optimizer="adamw", max_steps=1, **keys)
+        configured(max_steps=1, **keys)
 
 
 def test_spsa_on_all_weights_names_the_better_choice() -> None:

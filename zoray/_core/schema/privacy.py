@@ -189,16 +189,22 @@ def hiding_key(given: Mapping[str, Any]) -> str | None:
     return next((name for name in ("sites", "privacy") if given.get(name) is not None), None)
 
 
-def check_hidden_data(given: Mapping[str, Any], task: TaskSection, trainable: TrainableRules) -> None:
-    """Raise `invalid` for a key that would put something of hidden data into the run's files."""
+def check_hidden_features(given: Mapping[str, Any], trainable: TrainableRules) -> None:
+    """Raise `invalid` for a trainable that would put something of hidden data into the run's files."""
     if hiding_key(given) is None:
         return
-    why = f"With {hiding_key(given)}"
     is_private_probe = trainable.is_linear_probe and given["privacy"] is not None  # its file comes from no row
     if trainable.has_file and not trainable.files and not is_private_probe:
         kind = "linear probe without privacy" if trainable.is_linear_probe else "adapter that is made from the data"
-        what = f"{why}, there is no {kind}: the run would store features of rows."
+        what = f"With {hiding_key(given)}, there is no {kind}: the run would store features of rows."
         raise invalid("trainable", what, "Set trainable to lora.")
+
+
+def check_hidden_data(given: Mapping[str, Any], task: TaskSection) -> None:
+    """Raise `invalid` for a key of the task that would put something of hidden data into the run's files."""
+    if hiding_key(given) is None:
+        return
+    why = f"With {hiding_key(given)}"
     if isinstance(task, LabelWordsTask) and task.examples:
         what = f"{why}, few-shot examples cannot be taken from the data."
         raise invalid("task.examples", what, "Leave task.examples out, and write public examples into task.prompt.")

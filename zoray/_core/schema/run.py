@@ -30,7 +30,7 @@ from zoray._core.schema.batch_schedule import (
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.pass_size import sampling_pass
-from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
+from zoray._core.schema.privacy import check_hidden_data, check_hidden_features, check_privacy, hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid, listed
@@ -356,6 +356,7 @@ class RunConfig(TopLevelKeys):
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:
+        check_hidden_features(vars(self), self.trainable_rule)  # first: other checks would blame its default method
         check_privacy(self)
         self.engine_rule.check()
         self.trainable_rule.check()
@@ -364,7 +365,7 @@ class RunConfig(TopLevelKeys):
         )
         self.recipe_rules.check(self)
         self.task.check(self)
-        check_hidden_data(vars(self), self.task, self.trainable_rule)
+        check_hidden_data(vars(self), self.task)
         check_sites(self.sites, self.aggregation, self.lower_blocks)
         check_growth(self.grow, self.max_batch_size, lambda: self.plan, self.estimator)
         return self
