@@ -45,7 +45,7 @@ from zoray.compat import _hybrid as hybrid
 from zoray.compat import _losses, _optimizers
 from zoray.compat._losses import as_core, as_released
 from zoray.compat._registries import ESTIMATOR_VARIANTS, ESTIMATORS, LOSSES, OPTIMIZERS
-from zoray.errors import RunError
+from zoray.errors import ConfigError, RunError
 
 if TYPE_CHECKING:
     from torch import nn
@@ -233,6 +233,9 @@ class Spsa(Estimator, SpsaRecipes):
         """Return this subclass; for `Spsa` itself, the variant that the run's method goes with."""
         if config.privacy and cls is Spsa:
             return _Private.from_config(config)
+        if config.method_rule.estimator == "grouped" and cls is Spsa:
+            what = f"Method {config.method} has no Estimator."
+            raise ConfigError(what, where="method", advice="Use `zoray train` or zoray.train, or another method.")
         variant: type[Spsa] = ESTIMATOR_VARIANTS[config.method_rule.estimator] if cls is Spsa else cls
         return variant(
             method=config.method_rule,
