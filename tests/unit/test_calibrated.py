@@ -119,6 +119,17 @@ def test_a_file_that_does_not_fit_and_data_without_a_slope_are_refused(tmp_path:
         make_trainable_file(run.config, model, run.task)
 
 
+@pytest.mark.slow
+def test_a_classifier_is_refused_if_only_its_head_gets_a_factor(tmp_path: Path) -> None:
+    config = load(write_config(tmp_path, "llama", "classification", **SHORT))
+    model = load_model(config, num_labels=2)
+    for name, weight in model.named_parameters():
+        if "v_proj" in name or "up_proj" in name:
+            weight.data.zero_()
+    with pytest.raises(DataError, match="inputs are 0"):
+        make_trainable_file(config, model, load_task(config, load_tokenizer(config)))
+
+
 # Runs
 
 
@@ -181,6 +192,14 @@ def test_adamw_starts_from_the_factors_and_trains_them(kind: str, task: dict[str
         last = run.model.get_base_model().get_submodule(name).lora_A["default"].weight
         assert 0 < (last - first).norm() < first.float().norm() / 2
     verify("tiny", run.output_dir)
+
+
+@pytest.mark.slow
+def test_adamw_trains_the_whole_rank_if_the_examples_have_fewer_directions(tmp_path: Path) -> None:
+    trainable = {"calibrated": {"r": 16, "examples": 1}}
+    run = LocalRun(load(write_config(tmp_path, "llama", optimizer="adamw", trainable=trainable, max_steps=1)))
+    list(run.steps())
+    assert all(weight.any(0).all() for name, weight in run.model.named_parameters() if ".lora_B." in name)
 
 
 @pytest.mark.slow

@@ -112,10 +112,10 @@ def find_factors(
         loss = find_loss(model, _trial_row(first, task))
         recordings, read = _record(loss, targets, chain([first], batches))
         factors = {name: _factor(targets[name], recording, rank, for_spsa) for name, recording in recordings.items()}
-        if not any(factor.any() for factor in factors.values()):
-            raise _no_factors("the layers' inputs are 0, or not finite")
+        if not any(factor.any() for name, factor in factors.items() if targets[name].block is not None):
+            raise _no_factors("the layers' inputs are 0, not finite, or not one for each token")
         if not for_spsa:
-            return factors
+            return {name: _with_random_rows(factor) for name, factor in factors.items()}
         # The factors fit the examples that they come from, and would seem larger on those.
         count = min(max(read // 4, _FEWEST_SCALE_EXAMPLES), _MOST_SCALE_EXAMPLES)
         others = np.resize(np.roll(order, -examples), count)
@@ -237,6 +237,12 @@ def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool) ->
     sizes = sizes * recording.sizes[0] if for_spsa else torch.full_like(sizes, _typical_size(inputs) / math.sqrt(3))
     factor[: len(rows)] = rows * sizes[:, None]
     return factor
+
+
+def _with_random_rows(factor: torch.Tensor) -> torch.Tensor:
+    """Replace rows of 0 by those of a random A. With B at 0 too, neither factor would ever get a gradient there."""
+    bound = 1 / math.sqrt(factor.shape[1])
+    return factor.where(factor.any(1, keepdim=True), torch.empty_like(factor).uniform_(-bound, bound))
 
 
 def input_directions(inputs: torch.Tensor, labels: torch.Tensor, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
