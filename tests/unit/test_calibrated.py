@@ -28,6 +28,7 @@ from zoray._core.loading.load import load_model, load_placed, make_replica, make
 from zoray._core.models.generator import Completion
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.trainables.calibrated_layers import output_projections
 from zoray._core.trainables.calibration import input_directions
 from zoray.errors import DataError, RunError
 
@@ -82,6 +83,13 @@ def test_the_factors_come_from_the_positions_that_predict_a_label(tmp_path: Path
     layers = ("self_attn.o_proj", "mlp.down_proj")
     assert factors.keys() == {f"model.layers.{block}.{layer}" for block in (1, 2) for layer in layers}
     assert all(factor.any(1).sum() == 2 for factor in factors.values()), "the answer's position, and that of its end"
+
+
+def test_a_block_that_lists_its_parts_has_an_adapter_in_each() -> None:
+    with torch.device("meta"):
+        model = transformers.T5ForConditionalGeneration(transformers.T5Config(num_layers=1))
+    parts = ("0.SelfAttention.o", "1.EncDecAttention.o", "2.DenseReluDense.wo")
+    assert list(output_projections(model)) == [f"decoder.block.0.layer.{part}" for part in parts]
 
 
 @pytest.mark.slow

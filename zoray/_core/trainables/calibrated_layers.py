@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -43,13 +43,19 @@ def output_projections(model: Any) -> dict[str, Target]:
 
     targets = {}
     for block in blocks[len(blocks) // 3 :]:
-        for part in block.children():
+        for part in _parts(block):
             if projections := list(filter(is_projection, part.modules())):
                 targets[layers[projections[-1]]] = Target(projections[-1], block)
     if not targets:
         what = f"{type(model).__name__} has no transformer block with an output projection that can be adapted."
         raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
     return targets
+
+
+def _parts(block: nn.Module) -> Iterator[nn.Module]:
+    """Yield a block's attentions, MLP and norms. T5 has them in a list."""
+    for child in block.children():
+        yield from child if isinstance(child, nn.ModuleList) else [child]
 
 
 def calibration_targets(model: Any) -> dict[str, Target]:
