@@ -93,7 +93,7 @@ def test_a_block_that_lists_its_parts_has_an_adapter_in_each() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "dtype"), [("gpt2", "float32"), ("opt", "float32"), ("gemma", "bfloat16")])
+@pytest.mark.parametrize(("model", "dtype"), [("gpt2", "float32"), ("opt", "float16"), ("gemma", "bfloat16")])
 def test_slopes_have_the_same_size_in_any_model(model: str, dtype: str, tmp_path: Path) -> None:
     base = str(make_model(model, tmp_path, initializer_range=0.3, init_std=0.3))
     run = LocalRun(load(write_config(tmp_path, base=base, dtype=dtype, **SHORT)))
@@ -101,6 +101,17 @@ def test_slopes_have_the_same_size_in_any_model(model: str, dtype: str, tmp_path
     probes = run.replica.run_pass(0, range(24), batches, run.config.epsilon)
     tokens = torch.tensor([(batch["labels"][:, 1:] >= 0).sum() for batch in batches])
     assert 50 < (torch.tensor([probe.slope for probe in probes]).square() * tokens).mean().sqrt() < 200
+
+
+@pytest.mark.slow
+def test_a_large_hidden_state_does_not_overflow_float16(tmp_path: Path) -> None:
+    base = make_model("llama", tmp_path)
+    weights = load_file(base / "model.safetensors")
+    for name, weight in weights.items():
+        weight *= 2**16 if name.endswith(("embed_tokens.weight", "o_proj.weight", "down_proj.weight")) else 1
+    (base / "model.safetensors").write_bytes(save(weights, {"format": "pt"}))
+    run = LocalRun(load(write_config(tmp_path, base=str(base), dtype="float16", **SHORT)))
+    assert all(0 < abs(probe.slope) < 1000 for probe in run.worker.run_pass(0, 0).probes(0, 0))
 
 
 @pytest.mark.slow
@@ -286,7 +297,7 @@ def test_in_older_runs_the_word_is_a_pattern_and_no_advice(rules: int) -> None:
 
 
 def test_the_file_of_such_a_run_still_resumes_it(tmp_path: Path) -> None:
-    path = write_config(tmp_path, trainable="calibrated", **DEFAULTS)
+    path = write_config(tmp_path, trainable="calibrated")
     begun = load(path, ["model_rules=3"])
     folder: Any = SimpleNamespace(config=lambda: begun)
     assert _as_begun(folder, load(path), str(path), [], False) == begun

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 _LORA_ALPHA = 16
 """As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
 
+_FLOAT16_SCALING = 64
+"""Part of that scale which is in `lora_alpha` with float16. A x is some hundred times a hidden state, and overflows."""
+
 _DEFAULTS: dict[str, Any] = {
     "method": "grouped",
     "directions": 32,
@@ -85,7 +88,7 @@ class Calibrated(Trainable):
 
         keys = self._keys
         rank = self.settings.r
-        alpha = rank if self._is_for_spsa else _LORA_ALPHA
+        alpha = rank * self._scaling if self._is_for_spsa else _LORA_ALPHA
         lora = LoraConfig(r=rank, lora_alpha=alpha, target_modules=list(output_projections(model)))
         model = add_adapters(model, lora, model_kind(keys), new)
         if self._is_for_spsa:
@@ -109,15 +112,17 @@ class Calibrated(Trainable):
 
         model = runnable_model()
         warn_of_untrained(self._keys, model, task, "Use trainable: lora")
+        targets = calibration_targets(model)
         factors = find_factors(
             model,
-            calibration_targets(model),
+            targets,
             task,
             rank=self.settings.r,
             examples=self.settings.examples or (_EXAMPLES if task.settings.has_targets else _COMPLETIONS),
             seed=self._keys.seed,
             for_spsa=self._is_for_spsa,
         )
+        factors |= {name: factors[name] / self._scaling for name, (_, block) in targets.items() if block is not None}
         return save({name: factor.bfloat16() for name, factor in factors.items()})
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
@@ -150,6 +155,11 @@ class Calibrated(Trainable):
 
         merge_head_adapter(model)
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
+
+    @property
+    def _scaling(self) -> int:
+        """Return the part of A's scale that LoRA's scaling takes over."""
+        return _FLOAT16_SCALING if self._is_for_spsa and self._keys.dtype == "float16" else 1
 
     @property
     def _is_for_spsa(self) -> bool:
