@@ -249,12 +249,12 @@ def test_vllm_gets_the_factors_with_each_adapter(tmp_path: Path, monkeypatch: py
 
         def completions(self, adapters: Any, rows: Any, *_: Any) -> Any:
             seen.extend(load_file(folder / "adapter_model.safetensors") for folder in adapters)
-            texts = {row: "a b"[: 1 + 2 * (adapter % 2)] for row, (adapter, _, _) in rows.items()}
+            texts = {row: "aab"[: 1 + 2 * (adapter % 2)] for row, (adapter, _, _) in rows.items()}
             yield {row: Completion(text, [7], [], False) for row, text in texts.items()}
 
     monkeypatch.setattr("zoray._core.engines.vllm_server.VllmServer", lambda *_: Server())
     run = LocalRun(load(write_config(tmp_path, "llama", "reward", task=REWARD | {"engine": "vllm"}, **SHORT)))
-    list(run.steps())
+    assert all(any(commit.coefficients) for commit in run.steps())
     for name, factor in load_bytes(run.trainable_file).items():
         assert factor.any() and torch.equal(seen[-1][f"base_model.model.{name}.lora_A.weight"], factor.float())
         assert seen[-1][f"base_model.model.{name}.lora_B.weight"].any()
