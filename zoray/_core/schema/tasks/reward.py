@@ -132,7 +132,7 @@ class RewardTask(PromptTask):
     chat_template_kwargs: Variables = variables_key()
     engine: EngineName = key(
         "transformers",
-        "What generates completions. `vllm` needs adapters (`lora` or `subspace`), and a vLLM (docs/reward.md).",
+        "What generates completions. `vllm` needs `lora`, `calibrated` or `subspace`, and a vLLM (docs/reward.md).",
         fixed=True,
     )
     engine_args: list[str] = key([], "Further arguments of `vllm serve`, as `--quantization=awq`.", fixed=True)
