@@ -59,6 +59,7 @@ def test_a_pass_has_one_batch_that_the_frozen_blocks_read_once(tmp_path: Path) -
 
 
 def test_the_estimators_of_earlier_releases_refuse_it() -> None:
-    config = RunConfig(model="m", task={"kind": "causal_lm", "train": "t"}, max_steps=1, method="grouped")
+    task = {"kind": "causal_lm", "train": "t"}
+    config = RunConfig.model_validate({"model": "m", "task": task, "max_steps": 1, "method": "grouped"})
     with pytest.raises(ConfigError, match="grouped"):
         Spsa.from_config(config)

@@ -55,7 +55,7 @@ def output_projections(model: Any) -> dict[str, Target]:
 def _parts(block: nn.Module) -> Iterator[nn.Module]:
     """Yield a block's attentions, MLP and norms. T5 has them in a list."""
     for child in block.children():
-        yield from child if isinstance(child, nn.ModuleList) else [child]
+        yield from child.children() if isinstance(child, nn.ModuleList) else iter([child])
 
 
 def calibration_targets(model: Any) -> dict[str, Target]:
