@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import peft
@@ -17,6 +18,7 @@ from safetensors.torch import load_file, save
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
+from launch._internal.training.repeat import _as_begun
 from tests.conftest import SENTENCES, make_model
 from tests.local_run import LocalRun
 from tests.unit.run_builder import build_run, write_config
@@ -26,6 +28,7 @@ from zoray._core.loading.load import load_model, load_placed, make_replica, make
 from zoray._core.models.generator import Completion
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.trainables.calibrated_layers import output_projections
 from zoray._core.trainables.calibration import input_directions
 from zoray.errors import DataError, RunError
 
@@ -82,8 +85,15 @@ def test_the_factors_come_from_the_positions_that_predict_a_label(tmp_path: Path
     assert all(factor.any(1).sum() == 2 for factor in factors.values()), "the answer's position, and that of its end"
 
 
+def test_a_block_that_lists_its_parts_has_an_adapter_in_each() -> None:
+    with torch.device("meta"):
+        model = transformers.T5ForConditionalGeneration(transformers.T5Config(num_layers=1))
+    parts = ("0.SelfAttention.o", "1.EncDecAttention.o", "2.DenseReluDense.wo")
+    assert list(output_projections(model)) == [f"decoder.block.0.layer.{part}" for part in parts]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "dtype"), [("gpt2", "float32"), ("opt", "float32"), ("gemma", "bfloat16")])
+@pytest.mark.parametrize(("model", "dtype"), [("gpt2", "float32"), ("opt", "float16"), ("gemma", "bfloat16")])
 def test_slopes_have_the_same_size_in_any_model(model: str, dtype: str, tmp_path: Path) -> None:
     base = str(make_model(model, tmp_path, initializer_range=0.3, init_std=0.3))
     run = LocalRun(load(write_config(tmp_path, base=base, dtype=dtype, **SHORT)))
@@ -91,6 +101,17 @@ def test_slopes_have_the_same_size_in_any_model(model: str, dtype: str, tmp_path
     probes = run.replica.run_pass(0, range(24), batches, run.config.epsilon)
     tokens = torch.tensor([(batch["labels"][:, 1:] >= 0).sum() for batch in batches])
     assert 50 < (torch.tensor([probe.slope for probe in probes]).square() * tokens).mean().sqrt() < 200
+
+
+@pytest.mark.slow
+def test_a_large_hidden_state_does_not_overflow_float16(tmp_path: Path) -> None:
+    base = make_model("llama", tmp_path)
+    weights = load_file(base / "model.safetensors")
+    for name, weight in weights.items():
+        weight *= 2**16 if name.endswith(("embed_tokens.weight", "o_proj.weight", "down_proj.weight")) else 1
+    (base / "model.safetensors").write_bytes(save(weights, {"format": "pt"}))
+    run = LocalRun(load(write_config(tmp_path, base=str(base), dtype="float16", **SHORT)))
+    assert all(0 < abs(probe.slope) < 1000 for probe in run.worker.run_pass(0, 0).probes(0, 0))
 
 
 @pytest.mark.slow
@@ -115,6 +136,17 @@ def test_a_file_that_does_not_fit_and_data_without_a_slope_are_refused(tmp_path:
     model.get_base_model().transformer.ln_f.weight.data.zero_()
     with pytest.raises(DataError, match="loss does not change"):
         make_trainable_file(run.config, model, run.task)
+
+
+@pytest.mark.slow
+def test_a_classifier_is_refused_if_only_its_head_gets_a_factor(tmp_path: Path) -> None:
+    config = load(write_config(tmp_path, "llama", "classification", **SHORT))
+    model = load_model(config, num_labels=2)
+    for name, weight in model.named_parameters():
+        if "v_proj" in name or "up_proj" in name:
+            weight.data.zero_()
+    with pytest.raises(DataError, match="inputs are 0"):
+        make_trainable_file(config, model, load_task(config, load_tokenizer(config)))
 
 
 # Runs
@@ -162,6 +194,16 @@ def test_a_run_learns_without_a_backward_pass_and_leaves_an_ordinary_adapter(
 
 
 @pytest.mark.slow
+def test_the_adapter_of_a_classifier_has_the_pooler_that_the_checkpoint_lacks(tmp_path: Path) -> None:
+    base = str(make_model("bert", tmp_path, head="masked_lm"))
+    run = build_run(tmp_path, "bert", "classification", base=base, **SHORT)
+    export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
+    plain = transformers.AutoModelForSequenceClassification.from_pretrained(base)
+    adapted = peft.PeftModel.from_pretrained(plain, tmp_path / "adapter")
+    torch.testing.assert_close(adapted(TOKENS).logits, run.model(TOKENS).logits, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "task"), [("causal_lm", {}), ("reward", REWARD)])
 def test_adamw_starts_from_the_factors_and_trains_them(kind: str, task: dict[str, Any], tmp_path: Path) -> None:
     run = build_run(tmp_path, "llama", kind, task=task, optimizer="adamw", trainable=SHORT["trainable"], max_steps=3)
@@ -169,6 +211,14 @@ def test_adamw_starts_from_the_factors_and_trains_them(kind: str, task: dict[str
         last = run.model.get_base_model().get_submodule(name).lora_A["default"].weight
         assert 0 < (last - first).norm() < first.float().norm() / 2
     verify("tiny", run.output_dir)
+
+
+@pytest.mark.slow
+def test_adamw_trains_the_whole_rank_if_the_examples_have_fewer_directions(tmp_path: Path) -> None:
+    trainable = {"calibrated": {"r": 16, "examples": 1}}
+    run = LocalRun(load(write_config(tmp_path, "llama", optimizer="adamw", trainable=trainable, max_steps=1)))
+    list(run.steps())
+    assert all(weight.any(0).all() for name, weight in run.model.named_parameters() if ".lora_B." in name)
 
 
 @pytest.mark.slow
@@ -199,12 +249,12 @@ def test_vllm_gets_the_factors_with_each_adapter(tmp_path: Path, monkeypatch: py
 
         def completions(self, adapters: Any, rows: Any, *_: Any) -> Any:
             seen.extend(load_file(folder / "adapter_model.safetensors") for folder in adapters)
-            texts = {row: "a b"[: 1 + 2 * (adapter % 2)] for row, (adapter, _, _) in rows.items()}
+            texts = {row: "aab"[: 1 + 2 * (adapter % 2)] for row, (adapter, _, _) in rows.items()}
             yield {row: Completion(text, [7], [], False) for row, text in texts.items()}
 
     monkeypatch.setattr("zoray._core.engines.vllm_server.VllmServer", lambda *_: Server())
     run = LocalRun(load(write_config(tmp_path, "llama", "reward", task=REWARD | {"engine": "vllm"}, **SHORT)))
-    list(run.steps())
+    assert all(any(commit.coefficients) for commit in run.steps())
     for name, factor in load_bytes(run.trainable_file).items():
         assert factor.any() and torch.equal(seen[-1][f"base_model.model.{name}.lora_A.weight"], factor.float())
         assert seen[-1][f"base_model.model.{name}.lora_B.weight"].any()
@@ -224,15 +274,30 @@ def test_longer_runs_have_a_lower_rate_and_more_directions_a_higher_one() -> Non
     "keys",
     [
         {"privacy": {"epsilon": 3, "delta": 1e-5}},
+        {"privacy": {"epsilon": 3, "delta": 1e-5}, "optimizer": "adamw"},
         {"sites": {"north": {"train": "t"}}, "task": {"kind": "causal_lm", "train": None}},
     ],
 )
 def test_hidden_data_are_not_calibrated_on(keys: dict[str, Any]) -> None:
     with pytest.raises(ValidationError, match="features of rows"):
-        configured(optimizer="adamw", max_steps=1, **keys)
+        configured(max_steps=1, **keys)
 
 
 def test_spsa_on_all_weights_names_the_better_choice() -> None:
     for trainable in ("full", "lora", "calibrated"):
         config = configured(max_steps=1, trainable=trainable)
         assert any("calibrated" in text for text in config.recipe_rules.warnings(config)) == (trainable == "full")
+
+
+@pytest.mark.parametrize("rules", [1, 2, 3])
+def test_in_older_runs_the_word_is_a_pattern_and_no_advice(rules: int) -> None:
+    config = configured(max_steps=1, model_rules=rules)
+    assert (config.trainable, config.trainable_name, config.method) == ("calibrated", "full", "curvature")
+    assert not config.recipe_rules.warnings(configured(max_steps=1, model_rules=rules, trainable="full"))
+
+
+def test_the_file_of_such_a_run_still_resumes_it(tmp_path: Path) -> None:
+    path = write_config(tmp_path, trainable="calibrated")
+    begun = load(path, ["model_rules=3"])
+    folder: Any = SimpleNamespace(config=lambda: begun)
+    assert _as_begun(folder, load(path), str(path), [], False) == begun
