@@ -228,6 +228,11 @@ def test_a_checkpoint_of_another_class_is_loaded_with_its_masked_head(tmp_path: 
     assert LocalRun(load(run_file(tmp_path, base=base))).evaluate().loss == expected
 
 
+def test_a_checkpoint_without_a_masked_head_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match="no head"):
+        LocalRun(load(run_file(tmp_path, base=masked_model(tmp_path, "bert", head="base"))))
+
+
 def of_family(folder: Path, family: str, **settings: Any) -> str:
     base = masked_model(folder)
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 4}
@@ -282,7 +287,7 @@ def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name:
         exports.append(peft.PeftModel.from_pretrained(base, tmp_path / "adapter"))
     for model in exports:
         assert plain_loss(model, tokenizer, run.config.task.eval) == pytest.approx(loss, abs=5e-6, rel=1e-5)
-    assert (tmp_path / "whole" / "prompt.txt").read_text() == "{text} is <hole> film"
+    assert (tmp_path / "whole" / "prompt.txt").read_text() == "{text} is<hole> film"
 
     reply = ServedMaskedModel("tiny", run.output_dir).classify(b'{"input": ["a dog", {"text": "a dog"}]}')
     expected = word_logits(exports[0], tokenizer, "a dog is<hole> film").softmax(0)

@@ -187,7 +187,10 @@ def _prompt_of(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: 
         # This checks that the data, and so the examples, are still the run's.
         stored.open_task(config, ledger, tokenizer, folder.address)
     prompt = prompt_with_examples(config, tokenizer)
-    return MASK.sub(lambda _: str(tokenizer.mask_token), prompt) if is_masked(config.model_keys) else prompt
+    if not is_masked(config.model_keys):
+        return prompt
+    before, after = MASK.split(prompt)
+    return f"{before.rstrip()}{tokenizer.mask_token}{after}"  # as in training: the white space belongs to the word
 
 
 def _require_new(to: str) -> None:

@@ -52,9 +52,13 @@ def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
 
 def require_weights(config: ModelKeys, model: Any, missing: list[str]) -> None:
     """Refuse a checkpoint with missing weights. A classifier may lack its head and its pooler."""
+    backbone = f"{model.base_model_prefix}."
     if config.task.architecture == "classifier":
-        backbone = f"{model.base_model_prefix}."
         missing = [name for name in missing if name.startswith(backbone) and ".pooler." not in name]
+    if missing and is_masked(config) and not any(name.startswith(backbone) for name in missing):
+        what = f"The checkpoint {config.model} has no head that fills in a mask: it lacks {shorten(missing)}."
+        advice = "Choose a pretrained masked language model, or leave out task.prompt and task.label_words."
+        raise ModelError(what, where="model", advice=advice)
     if missing:
         what = f"The checkpoint {config.model} has no weights for {shorten(missing)}."
         advice = "It is damaged, or of another architecture than its config.json says."
