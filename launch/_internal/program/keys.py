@@ -106,7 +106,7 @@ class TaskKeys(TypedDict, total=False):
     gradient: 8.
     """
     engine: Literal["transformers", "vllm"]
-    """What generates completions. `vllm` needs adapters (`lora` or `subspace`), and a vLLM (docs/reward.md)."""
+    """What generates completions. `vllm` needs `lora`, `calibrated` or `subspace`, and a vLLM (docs/reward.md)."""
     engine_args: Sequence[str]
     """Further arguments of `vllm serve`, as `--quantization=awq`."""
     reward_timeout: float
@@ -143,16 +143,16 @@ class RunKeys(TypedDict, total=False):
     layers: int | None
     """Use only the first layers of the model. With `head` this is faster, and may score better or worse."""
     quantization: Mapping[Any, Any] | None
-    """Quantize the frozen weights: `{bits: 4}`. For `head` and adapters."""
+    """Quantize the frozen weights: `{bits: 4}`. For `head`, adapters and `scales`."""
     trust_remote_code: bool
     """Run Python code that comes with the model."""
     trainable: str | Mapping[str, Any]
     """What is trained: `full`; `bias_and_norm`; a regular expression for names of parameters; `lora` or `subspace`
-    adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear probe. `core`
-    means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves embeddings, norms and
-    biases as they are, and `'.*'` trains them too. With `adamw` the default is `{lora: {r: 2, lora_alpha: 16,
-    target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a classification without a prompt
-    (docs/privacy.md).
+    adapters, also with settings: `{lora: {r: 8}}`; the `scales` of a 4-bit model; or `head`, which in a
+    classification is a linear probe. `core` means `head` in a classification, and `subspace` otherwise. With
+    `muon`, `full` leaves embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the
+    default is `{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is
+    `head` in a classification without a prompt (docs/privacy.md). For SPSA, choose `calibrated` adapters.
     """
     trainable_tokens: Sequence[str] | None
     """Tokens whose rows in frozen embeddings and a frozen head are trained too; `[]` means none. Default: the added
@@ -203,10 +203,12 @@ class RunKeys(TypedDict, total=False):
     method: str
     """For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning.
     `mezo`: plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `bold_driver`
-    and `evolution`: the defaults of `head`, and of `subspace` and rewards.
+    and `evolution`: the defaults of `head`, and of `subspace` and rewards. `grouped`, the default of
+    `calibrated`: `evolution` with one loss for each direction, and one batch for each pass.
     """
     learning_rate: float | None
     """`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`.
+    `calibrated` has 0.01, or 0.02 with rewards, and less in a run with more steps than a step has directions.
     `subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it is the size of
     a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is torch's, and the default
     follows from the model's hidden size (docs/adamw.md).
@@ -252,8 +254,8 @@ class RunKeys(TypedDict, total=False):
     """For `spsa`: examples for each direction."""
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or
-    more.
+    fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples.
+    Default: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or more.
     """
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of

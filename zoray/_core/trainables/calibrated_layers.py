@@ -39,7 +39,7 @@ def output_projections(model: Any) -> dict[str, Target]:
     def is_projection(module: nn.Module) -> bool:
         if module not in layers or module in inside or ".experts." in layers[module]:
             return False
-        return (linear_shape(module) or (0, 0))[0] == hidden_size
+        return bool((linear_shape(module) or (0, 0))[0] == hidden_size)
 
     targets = {}
     for block in blocks[len(blocks) // 3 :]:

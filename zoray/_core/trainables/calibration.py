@@ -188,12 +188,13 @@ def _record(
             if tokens >= _TOKENS:
                 break
     # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
-    for name, (_, block) in targets.items():
+    for name, target in targets.items():
         recording = recordings[name]
-        if block is None:
+        if target.block is None:
             recording.sizes = [_HEAD_SIZE]
         elif recording.sizes:
-            recording.sizes = [float(np.median(recording.sizes) * np.median(gains[block]) / math.sqrt(len(targets)))]
+            part = np.median(recording.sizes) * np.median(gains[target.block])
+            recording.sizes = [float(part / math.sqrt(len(targets)))]
     return recordings, rows
 
 
