@@ -12,7 +12,8 @@ The rules:
   It tries three rates, and more until the best lies between two others.
 - The loss to reach is the lowest of all MeZO's evaluations. MeZO's passes are those before that evaluation.
 - Another run reaches it where straight lines between its evaluations first do. It ends at the next evaluation, but
-  not before a fifth of the budget. No rate of Zoray's is tuned here.
+  not before a fifth of the budget. No rate of Zoray's is tuned here. The defaults of `calibrated` were chosen on these
+  three tasks, with other held-out rows.
 """
 
 from __future__ import annotations

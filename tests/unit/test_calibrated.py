@@ -264,8 +264,9 @@ def test_vllm_gets_the_factors_with_each_adapter(tmp_path: Path, monkeypatch: py
 
 
 def test_longer_runs_have_a_lower_rate_and_more_directions_a_higher_one() -> None:
-    rates = [configured(max_steps=steps).learning_rate for steps in (8, 32, 128, 3200)]
-    assert rates == [0.01, 0.01, 0.005, 0.001] and configured(max_steps=128, directions=128).learning_rate == 0.01
+    rates = [configured(max_steps=steps).learning_rate for steps in (8, 64, 256, 6400)]
+    assert rates == [0.014, 0.014, 0.007, 0.0014]
+    assert configured(max_steps=256, directions=256).learning_rate == 0.014
     config = configured(max_steps=8)
     assert config.method == "grouped" and RunConfig.model_validate(config.model_dump(mode="json")) == config
 

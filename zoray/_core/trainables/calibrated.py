@@ -31,9 +31,9 @@ _DEFAULTS: dict[str, Any] = {
     "directions_per_pass": 8,
     "per_direction_batch_size": 2,
 }
-"""SPSA's defaults. Those of a task with rewards win over them."""
+"""SPSA's defaults. Those of a task win over them."""
 
-_RATE = 1e-2
+_RATE = 1.4e-2
 """The rate for any model, in a run with no more steps than a step has directions. The noise of more steps adds up."""
 
 _RATE_WITH_REWARDS = 2e-2

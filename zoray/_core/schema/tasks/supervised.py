@@ -44,6 +44,11 @@ class CausalLMTask(TaskSection):
     def unrecorded(self) -> frozenset[str]:
         return frozenset() if self.chat else frozenset({"chat"})
 
+    @classmethod
+    def defaults(cls, trainable: str) -> dict[str, Any]:
+        """Give calibrated adapters more directions on fewer examples: each example has many labeled tokens."""
+        return {"directions": 64, "per_direction_batch_size": 1} if trainable == "calibrated" else {}
+
     def check(self, config: RunKeys) -> None:
         """Refuse the objective `accuracy`."""
         super().check(config)
