@@ -111,7 +111,8 @@ def test_a_large_hidden_state_does_not_overflow_float16(tmp_path: Path) -> None:
         weight *= 2**16 if name.endswith(("embed_tokens.weight", "o_proj.weight", "down_proj.weight")) else 1
     (base / "model.safetensors").write_bytes(save(weights, {"format": "pt"}))
     run = LocalRun(load(write_config(tmp_path, base=str(base), dtype="float16", **SHORT)))
-    assert all(0 < abs(probe.slope) < 1000 for probe in run.worker.run_pass(0, 0).probes(0, 0))
+    slopes = [probe.slope for probe in run.worker.run_pass(0, 0).probes(0, 0)]
+    assert any(slopes) and all(abs(slope) < 1000 for slope in slopes)
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ def fit_scheme(
     config: ModelKeys, settings: Any, make_meta_model: Callable[[], Any], replaces_head: bool
 ) -> dict[str, Any]:
     """Return a checkpoint's scheme. It is changed, also in `settings`, so that a new head stays unquantized."""
-    scheme = stored_scheme(config)
+    scheme = dict(getattr(settings, "quantization_config", None) or {})
     skipped = _SKIPPED.get(scheme.get("quant_method", ""))
     if skipped and config.task.architecture == "classifier":
         heads = _plain_heads(config, make_meta_model(), replaces_head)
