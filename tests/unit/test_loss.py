@@ -18,6 +18,7 @@ from tests.unit.test_architectures import SIZE, TEXT, batch_for, bert, gpt2, mix
 from zoray._core.forward.batch import IGNORED, join_batches, resize_batch, split_batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.replica import Replica
 from zoray.errors import ModelError
 
@@ -94,6 +95,17 @@ def test_a_batch_without_a_target_has_no_mean(whole: bool) -> None:
         data = {**batch(), "labels": torch.full((4, 15), IGNORED)}
         losses = ModelLoss(model, head=None if whole else model.lm_head)(data)
     assert losses.counts.tolist() == [0] * 4 and math.isnan(losses.mean()) and losses.summary().count == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "shifted"), [(hf.LlamaForCausalLM, True), (hf.BertForMaskedLM, False), (hf.BertLMHeadModel, True)]
+)
+def test_labels_are_shifted_as_the_model_does_even_if_that_changes_no_loss(kind: Any, shifted: bool) -> None:
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = kind(kind.config_class(vocab_size=VOCABULARY, **sizes)).eval()
+    with torch.no_grad():
+        model.get_output_embeddings().weight.zero_()
+        assert find_loss(model, batch()).shifted == shifted
 
 
 def test_rows_with_the_label_of_nothing_are_no_targets() -> None:

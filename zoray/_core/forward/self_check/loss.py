@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray._core.forward.batch import IGNORED, MASKED, Batch
+from zoray._core.forward.batch import IGNORED, Batch, are_tokens
 from zoray._core.forward.model_loss import OWN_LOSS, ModelLoss
 from zoray._core.forward.self_check.trials import first_forward, is_hardware_error
 from zoray._core.memory.base import own_part
@@ -62,9 +62,7 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
         ModelError: It reports another loss than that of its logits.
     """
     name = type(plain.model).__name__
-    # Masked models round their loss to their own dtype, which can put it nearer to the wrong one.
-    ways = (False,) if MASKED in batch else (False, True)
-    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in ways}
+    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
     with first_forward(plain.model, "the first batch with its labels"):
         output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
     loss = getattr(output, "loss", None)
@@ -81,7 +79,18 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     if not abs(losses[best] - reported) <= allowed:
         what = f"{name} reports a loss of {reported:.4f}, but that of its logits and the labels is {losses[best]:.4f}."
         raise ModelError(what, advice=OWN_LOSS)
+    if are_tokens(batch["labels"]) and abs(losses[not best] - reported) <= allowed:  # rounding would decide
+        return _ignores_first_label(plain, logits, batch)
     return best
+
+
+def _ignores_first_label(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
+    """Return whether a label at the first position costs nothing, as in a model that shifts its labels."""
+    labels = torch.full_like(batch["labels"], IGNORED)
+    labels[:, 0] = logits[:, 0].argmin(1)  # which costs at least ln 2 otherwise
+    with first_forward(plain.model, "the first batch with its labels"):
+        loss = float(plain.run({**batch, "labels": labels}, with_labels=True).loss)
+    return math.isnan(loss) or loss == 0
 
 
 def explain_loss(losses: ModelLoss, batch: Batch, loss: float) -> ModelError:
