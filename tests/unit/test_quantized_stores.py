@@ -188,3 +188,19 @@ def test_products_in_pieces_are_the_librarys_but_for_rounding(
         gradients = [torch.autograd.grad(outputs, x, delta)[0] for outputs in (ours, theirs)]
         for actual, expected in ((ours, theirs), gradients):
             assert (actual - expected).norm() <= error * expected.norm()
+
+
+def test_a_block_that_goes_on_in_the_next_row_keeps_its_scale(tmp_path: Path) -> None:
+    base = make_model("llama", tmp_path, **SIZES | {"intermediate_size": 96})
+    model = load_model(quantized_config(tmp_path, base))
+    layer = next(layer for layer in quantized_layers(model).values() if layer.in_features == 96)
+    packed = layer.weight.data
+    state = layer.weight.quant_state
+    codes = torch.cat([packed >> 4, packed & 15], 1).view(-1, bnb_cpu.BLOCK).long()
+    weight = (state.code[codes] * state.absmax[:, None]).view(state.shape)
+
+    inputs = torch.eye(96, requires_grad=True)
+    outputs = layer(inputs)
+    outputs.sum().backward()
+    torch.testing.assert_close(outputs, weight.t())
+    torch.testing.assert_close(inputs.grad, weight.sum(0).expand(96, -1))

@@ -6,6 +6,8 @@ product. Its format has two codes in a byte, the first in the high half, and a f
 
 from __future__ import annotations
 
+import math
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -29,6 +31,25 @@ _UNDECIDED = 16
 
 _COMPARED = 64 * BLOCK
 """Weights of each matrix that the library quantizes too."""
+
+
+@cache
+def correct_dequantization() -> torch.library.Library:
+    """Let bitsandbytes dequantize a matrix as one row if its blocks go on in the next row, for good in this process.
+
+    Its kernel for AVX-512 gives such a matrix the wrong scales (0.50). The result must be kept, which the cache does.
+    """
+    kernel = torch.library.get_kernel("bitsandbytes::dequantize_4bit", "CPU")
+
+    def dequantize(keys: Any, codes: Any, scales: Any, block: int, kind: str, shape: list[int], dtype: Any) -> Any:
+        if shape[-1] % block == 0:
+            return kernel.call_boxed(keys, codes, scales, block, kind, shape, dtype)
+        return kernel.call_boxed(keys, codes, scales, block, kind, [1, math.prod(shape)], dtype).view(shape)
+
+    library = torch.library.Library("bitsandbytes", "IMPL")
+    with warnings.catch_warnings(action="ignore"):  # that a kernel is replaced
+        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True)
+    return library
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, use_dtype
-from zoray._core.models.bnb_cpu import quantizing_in_pieces
+from zoray._core.models.bnb_cpu import correct_dequantization, quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
 from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
@@ -100,7 +100,7 @@ def load_checkpoint(
     else:
         unpack(model, config)
     _make_portable(model, new, config)
-    _keep_4_bit_weights_as_loaded(model)
+    _avoid_faulty_4_bit_kernels(model)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
     if config.trainable == "full" and quantized_layers(model):
@@ -137,7 +137,7 @@ def load_export(config: ModelKeys, folder: Path) -> nn.Module:
             trust_remote_code=config.trust_remote_code,
         )
     use_dtype(model, config)
-    _keep_4_bit_weights_as_loaded(model)
+    _avoid_faulty_4_bit_kernels(model)
     return model
 
 
@@ -198,14 +198,16 @@ def _configure(model: Any, config: ModelKeys) -> None:
             settings.pad_token_id = padding_id(load_tokenizer(config))
 
 
-def _keep_4_bit_weights_as_loaded(model: nn.Module) -> None:
-    """Switch off the kernel that bitsandbytes has for CPUs with `avx512_bf16`.
+def _avoid_faulty_4_bit_kernels(model: nn.Module) -> None:
+    """Correct how bitsandbytes dequantizes on a CPU, and switch off its product for CPUs with `avx512_bf16`.
 
-    Its first forward repacks the weights in place, and `state_dict()` then damages them. It also has no backward pass.
+    That product's first forward repacks the weights in place, and `state_dict()` then damages them. It also has no
+    backward pass.
     """
     for module in model.modules():
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False  # type: ignore[assignment]
+            correct_dequantization()
 
 
 def align(model: nn.Module) -> None:
