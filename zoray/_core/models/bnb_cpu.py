@@ -46,9 +46,9 @@ def correct_dequantization() -> torch.library.Library:
             return kernel.call_boxed(keys, codes, scales, block, kind, shape, dtype)
         return kernel.call_boxed(keys, codes, scales, block, kind, [1, math.prod(shape)], dtype).view(shape)
 
-    library = torch.library.Library("bitsandbytes", "IMPL")
+    library = torch.library.Library("bitsandbytes", "IMPL")  # type: ignore[no-untyped-call]
     with warnings.catch_warnings(action="ignore"):  # that a kernel is replaced
-        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True)
+        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True)  # type: ignore[no-untyped-call]
     return library
 
 
