@@ -2,7 +2,8 @@
 
 DATA has the folders sst2, trec and e2e, with train.jsonl and validation.jsonl. FOLDER gets the curve of each run. A run
 that has one is not repeated, and an interrupted one is continued. Several commands may run at once, for different
-tasks. Once all curves exist, the command writes its section of RESULTS.md, and draws docs/zeroth-order.svg.
+tasks. Once all curves exist, the command writes its section of RESULTS.md, and draws docs/zeroth-order.svg. The curves
+of that section are in benchmarks/curves: copy those that you need not measure again.
 
 The rules:
 
@@ -253,6 +254,8 @@ def main() -> None:
         print("RESULTS.md is written once every task has the curves of all trainers.")
         return
     command = "python -m benchmarks.zeroth_order DATA FOLDER"
+    if args.without:
+        command += f" --without {' '.join(args.without)}"
     write_section("zeroth_order", "SPSA beside MeZO", command, list(table_rows(complete, reported)), options=False)
     draw(complete, reported, ROOT / "docs" / "zeroth-order.svg")
 
