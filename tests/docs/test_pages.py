@@ -16,6 +16,7 @@ from zoray._core.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 
+PASSES = [f"{task}: passes to that loss / MeZO's" for task in ("sst2", "trec", "e2e")]
 ROW = "a step on one row of 2,048 tokens / TRL's"
 ROW_MEMORY = "row, one step, with TRL's default gradient checkpointing: peak memory / TRL's"
 COMPLETIONS = "a step of 8 completions of up to 128 tokens / TRL's"
@@ -32,8 +33,11 @@ HEADLINES = [
         [("e2e-300: adamw", 0), ("trec-roberta: adamw", 0)],
         [("e2e-300: peft, r = 8", 0), ("trec-roberta: peft, r = 8", 0)],
     ),
-    ([(ROW, 1)], [(ROW, 2)]),
-    ([(ROW_MEMORY, 1)], [(ROW_MEMORY, 2)]),
+    (
+        [(f"{passes}: `trainable: calibrated`", 0) for passes in PASSES],
+        [(f"{passes}: `adamw`, with a backward pass for each", 0) for passes in PASSES],
+    ),
+    ([(ROW, 1), (ROW_MEMORY, 1)], [(ROW, 2), (ROW_MEMORY, 2)]),
     ([(COMPLETIONS, 1)], [(COMPLETIONS, 2)]),
     ([(DELAYED_LINK, 1), (SLOW_LINK.format("without a delay"), 1)], [(DELAYED_LINK, 2)]),
     ([(SCALED, 1)], [(SCALED, 2)]),
