@@ -38,7 +38,7 @@ class Traffic:
         messages: Passes of the largest step, or the processes of all replicas if those are more.
         has_running_sum: Whether the coordinator adds passes as they arrive.
         rounds: Passes of a step that each process keeps for the summers, or 0 if the sum is never split.
-        delay: The run's. So many later steps may have passes that wait.
+        delay: The run's delay, which is the number of later steps whose passes may wait.
     """
 
     message: int
