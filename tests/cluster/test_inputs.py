@@ -70,7 +70,8 @@ def test_a_pass_beyond_the_limit_of_its_process_is_split(cluster: Cluster) -> No
     task = {"kind": "causal_lm", "train": "train.jsonl", "prompt": "{question}", "max_length": 256}
     keys = {"estimator": "backprop", "batch_size": 64, "per_pass_batch_size": 64, "replicas": 1, "seed": 0}
     (cluster.folder / "run.yaml").write_text(yaml.safe_dump({"model": str(ROOT / "tests/model"), "task": task, **keys}))
-    run = cluster.start("train", "run.yaml", "run_name=a", "max_steps=32")
+    # The last snapshot's thread then gets the stack of the first one's, and so starts even without free memory.
+    run = cluster.start("train", "run.yaml", "run_name=a", "max_steps=32", "save_steps=21")
     cluster.reach("a", 2, run)
     replica = psutil.Process(cluster.active("a")[0].pids[0])
     limit = replica.memory_info().data + (60 << 20)

@@ -84,6 +84,17 @@ def test_a_slow_folder_is_waited_for(tmp_path, monkeypatch, caplog):
     assert clock.now > 2 * snapshot._STALL_SECONDS and snapshot.is_complete(str(tmp_path), 1) and not caplog.messages
 
 
+def test_a_process_without_memory_for_a_thread_fails_only_that_snapshot(tmp_path, monkeypatch):
+    replica = new_replica()
+    advance(replica)
+    uploads = snapshot.Uploads(str(tmp_path), replica, keep=2)
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="memory"):
+        patch.setattr(snapshot, "_THREAD_BYTES", 1 << 60)
+        uploads.save(is_last=False)
+    uploads.save(is_last=True)
+    assert snapshot.is_complete(str(tmp_path), 1)
+
+
 def test_a_new_replica_does_without_a_folder_that_hangs(tmp_path, monkeypatch, caplog, thawed):
     monkeypatch.setattr(stores, "list_names", lambda _: thawed.wait() and [])
     assert snapshot.load_newest(str(tmp_path), new_replica(), {1: ("", b"")}) is None

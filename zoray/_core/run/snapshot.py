@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import json
 import logging
+import mmap
 import struct
 import threading
 import time
@@ -31,6 +32,7 @@ from zoray._core.replica import Replica
 from zoray._core.run.identity import check_base
 from zoray._core.run.retention import MANIFEST, MOMENTS, is_complete, part_name, prune_unclaimed, snapshot_steps
 from zoray._core.system import files as stores
+from zoray._core.system.devices import trim_heap
 from zoray._core.update.digest import tensor_digest
 from zoray.errors import LedgerError, ResourceError, RunError
 
@@ -43,6 +45,9 @@ _RECENT = 8
 """Snapshots among which incomplete ones are looked for. A run may keep thousands, and each look is a request."""
 
 _CHUNK_BYTES = 4 << 20
+
+_THREAD_BYTES = 10 << 20
+"""Memory that a new thread maps: its stack, and Python's frames."""
 
 _STALL_SECONDS = 20.0
 """Seconds without progress after which a folder counts as hanging, as a mount does whose server is gone."""
@@ -140,6 +145,15 @@ def _has_room(folder: str, size: int) -> bool:
     return stores.free_bytes(folder) >= size + _SPARE_BYTES
 
 
+def _make_room_for_thread() -> None:
+    """Give back the memory that passes have freed, and raise an `OSError` if a thread would still lack some.
+
+    At a limit such as `ulimit -d`, a thread can die before its first line. `Thread.start` then waits forever.
+    """
+    trim_heap()
+    mmap.mmap(-1, _THREAD_BYTES, flags=mmap.MAP_PRIVATE).close()
+
+
 class Uploads:
     """Has at most one upload of a process under way.
 
@@ -160,7 +174,7 @@ class Uploads:
             is_last: Whether the run ends with this snapshot, and so waits a while for it.
 
         Raises:
-            OSError: The temporary files cannot be written.
+            OSError: The temporary files cannot be written, or the process is at its limit of memory.
         """
         replica = self._replica
         digest = replica.digest()
@@ -181,6 +195,7 @@ class Uploads:
             _log.warning("the last snapshot has not reached %s, and is given up: the ledger is complete", self._folder)
 
     def _begin(self) -> None:
+        _make_room_for_thread()
         self._upload = _Upload(self._folder, self._replica, self._keep)
         self._upload.stage()
 
