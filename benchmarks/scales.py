@@ -3,7 +3,7 @@
 DATA is that of benchmarks.learning. The model is quantized to NF4 as it loads. Every run has the default rates, and is
 a new process on one core, without Ray. FOLDER keeps its result, so a second call runs only what is missing.
 
-- E2E with `adamw`: the fall of the eval loss, beside that of LoRA on all linear layers, at the better of two ranks.
+- E2E with `adamw`: the fall of the eval loss, beside that of LoRA of rank 8 on all linear layers.
 - SST-2 with SPSA, and no backward pass: the accuracy before and after, on the same examples.
 - The peak resident memory of two such steps, after loading, beside that of inference on the same examples. It has as
   many rows at a time, and Zoray's products, which take less memory than those of bitsandbytes.
@@ -40,7 +40,9 @@ MEMORY = 1.1
 STANDARD_ERRORS = 2
 """By how many of them the accuracy must rise."""
 
-RANKS = (2, 8)
+RANK = 8
+"""LoRA's rank. On E2E it learns more than the default of 2, and it has more weights than the model has scales."""
+
 MEMORY_STEPS = 2
 
 _TASKS = {
@@ -128,12 +130,11 @@ def beside_lora(measure: Measure, steps: int, examples: int) -> Row:
     """The row of E2E."""
     keys = [f"max_steps={steps}", f"max_eval_samples={examples}"]
     ours = measure(losses, keys)
-    by_rank = {rank: measure(losses, [*keys, f"trainable={{lora: {{r: {rank}}}}}"]) for rank in RANKS}
-    rank, lora = min(by_rank.items(), key=lambda entry: entry[1]["after"])
+    lora = measure(losses, [*keys, f"trainable={{lora: {{r: {RANK}}}}}"])
     ratio = (ours["before"] - ours["after"]) / (lora["before"] - lora["after"])
     value = (
         f"{ratio:.2f}; from {ours['before']:.3f} to {ours['after']:.3f} with {ours['trained']:,} scales, "
-        f"and to {lora['after']:.3f} with {lora['trained']:,} weights at rank {rank}"
+        f"and to {lora['after']:.3f} with {lora['trained']:,} weights at rank {RANK}"
     )
     figure = f"`adamw` on E2E, {steps} steps of 8 examples: fall of the eval loss / LoRA's on the same 4-bit model"
     return Row(figure, value, f"≥ {SHARE_OF_LORA}", ratio >= SHARE_OF_LORA)
