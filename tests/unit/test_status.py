@@ -7,6 +7,7 @@ import json
 import math
 from dataclasses import asdict, replace
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from rich.console import Console
@@ -171,6 +172,27 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
     with folder.store.lock(), Display(folder) as display:
         commands.show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
     assert calls == ["stop", "status", "status", "status"]
+
+
+@pytest.mark.parametrize(("verb", "arguments"), [("scale", [3]), ("stop", [])])
+@pytest.mark.parametrize("state", [{}, {"state": "stopped"}], ids=["new", "resumed"])
+def test_a_request_waits_for_a_coordinator_that_is_starting(folder, monkeypatch, verb, arguments, state):
+    asked = []
+
+    def reply(opener, url, timeout):
+        asked.append(urlsplit(url).path)
+        return io.BytesIO(json.dumps(asdict(STATUS)).encode())
+
+    def start_coordinator(seconds):
+        folder.store.keep_token("secret")
+        folder.write_state({"state": "running", "metrics_url": "http://localhost:1/metrics"})
+
+    folder.write_state(state)
+    monkeypatch.setattr("urllib.request.OpenerDirector.open", reply)
+    with folder.store.lock():
+        monkeypatch.setattr("time.sleep", start_coordinator)
+        getattr(RunClient(str(folder.path)), verb)(*arguments)
+    assert asked == [f"/{verb}"]
 
 
 # ---- a run that is over ----

@@ -56,13 +56,16 @@ class RunClient:
         return TypeAdapter(RunStatus).validate_json(self._request({"path": path, **query}))
 
     def _request(self, request: Request) -> bytes:
-        """Return the coordinator's reply. While one takes over from another, ask again."""
+        """Return the coordinator's reply. While one starts, or takes over from another, ask again."""
+        store = self.folder.store
         deadline = time.monotonic() + _TIMEOUT
         while True:
             try:
-                return self.folder.store.ask(request, _REQUEST_TIMEOUT)
+                return store.ask(request, _REQUEST_TIMEOUT)
             except NoReply as error:
-                if not error.retry or time.monotonic() > deadline or not self.folder.store.in_progress():
+                # A job that resumes a run has its lock, but only its coordinator replaces the state of the last end.
+                has_job = store.in_progress() if request["path"] == "/status" else store.owner() is not None
+                if not error.retry or time.monotonic() > deadline or not has_job:
                     raise self._unavailable(str(error)) from error
             time.sleep(_RETRY_SECONDS)
 

@@ -223,7 +223,8 @@ class FolderStore(RunStore):
 
         state = self.read_state()
         if "metrics_url" not in state:
-            raise NoReply("it is just starting")
+            # `zoray submit` returns before there is a coordinator, and `scale` or `stop` may follow at once.
+            raise NoReply("it is just starting", retry=request["path"] != "/status")
         query = urlencode({name: value for name, value in request.items() if name != "path"})
         url = f"{state['metrics_url'].removesuffix('/metrics')}{request['path']}?{query}"
         if urlsplit(url).hostname == "127.0.0.1" and state.get("host") != socket.gethostname():
