@@ -100,7 +100,7 @@ def main() -> None:
     rows = []
     for task in args.tasks:
         rows += table_rows(task, runs_of(task, args.keys, args.passes, args.data, args.folder), args.keys)
-    command = f"python -m benchmarks.mezo_table DATA FOLDER --passes {args.passes}"
+    command = "python -m benchmarks.mezo_table DATA FOLDER KEY=VALUE... --passes N"
     write_section("mezo_table", "MeZO's table for RoBERTa-large", command, rows, add=True)
 
 

@@ -185,7 +185,7 @@ def main() -> None:
         accuracy(measure, args.spsa_steps, args.sst2_examples),
         memory(measure, args.memory_steps),
     ]
-    write_section("scales", "Trained scales", "python -m benchmarks.scales", rows)
+    write_section("scales", "Trained scales", "python -m benchmarks.scales DATA FOLDER", rows, options=False)
 
 
 if __name__ == "__main__":

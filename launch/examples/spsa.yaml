@@ -9,6 +9,6 @@ task:
   eval: eval.jsonl         # held out
   max_length: 64
 estimator: spsa            # zeroth-order: the memory of inference, also with `quantization: {bits: 4}`
-trainable: calibrated      # LoRA whose A comes from the first examples; its learning rate needs no tuning
+trainable: calibrated      # LoRA whose A comes from the first examples
 grow: replicas             # more replicas make a larger batch, and so a shorter run
 max_steps: 15
