@@ -5,7 +5,7 @@
     python -m benchmarks.dashboards NAME [NAME ...]
 
 writes docs/monitoring-run.png: our own plot of the panels' queries without Grafana. No run has data for all panels, so
-each shows the first of the runs that has some.
+each shows the first of the runs in which it changes, or else the first that has data.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
-
-from zoray._core.run.folder import RunFolder
 
 ROOT = Path(__file__).parents[1]
 
@@ -123,11 +121,20 @@ def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bo
 
 
 class Span(NamedTuple):
-    """A run, with the Unix times of its first and last step."""
+    """A run, with the Unix times between which it had active replicas."""
 
     run: str
     start: float
     end: float
+
+
+def span_of(run: str, api: Api) -> Span:
+    """Ask Prometheus when a run of the last day was at work. A private run's folder does not have its steps' times."""
+    times = f'timestamp(sum(zoray_replicas{{run="{run}", state="active"}}) > 0)[1d:1s]'
+    ends = [points[0][1] for end in ("min", "max") for _, points in api.now(f"{end}_over_time({times})")]
+    if not ends:
+        raise SystemExit(f"Prometheus has not seen a run {run} in the last day. Train it while `zoray monitor` runs.")
+    return Span(run, *ends)
 
 
 def curves(panel: Panel, api: Api, span: Span) -> list[tuple[str, list[tuple[float, float]]]]:
@@ -154,7 +161,7 @@ def draw(path: Path, api: Api, spans: Sequence[Span], to: Path) -> None:
     import matplotlib.pyplot as plt
 
     graphs = [panel for panel in panels(path) if panel.kind == "timeseries"]
-    shown = [next((span for span in spans if curves(panel, api, span)), None) for panel in graphs]
+    shown = [_span_to_show(panel, api, spans) for panel in graphs]
     if empty := [panel.title for panel, span in zip(graphs, shown, strict=True) if span is None]:
         raise SystemExit(f"None of the runs has data for: {'; '.join(empty)}. Name further runs.")
     rows = math.ceil(len(graphs) / 4)
@@ -163,9 +170,17 @@ def draw(path: Path, api: Api, spans: Sequence[Span], to: Path) -> None:
         _draw_panel(axis, panel, api, span)
     for axis in axes.flat[len(graphs) :]:
         axis.axis("off")
-    figure.suptitle("seconds since the first step", fontsize=11)
+    figure.suptitle("seconds since the first replica joined", fontsize=11)
     figure.savefig(to, dpi=70, format="png")
     plt.close(figure)
+
+
+def _span_to_show(panel: Panel, api: Api, spans: Sequence[Span]) -> Span | None:
+    with_data = {span: lines for span in spans if (lines := curves(panel, api, span))}
+    for span, lines in with_data.items():
+        if any(len({value for _, value in points if math.isfinite(value)}) > 1 for _, points in lines):
+            return span
+    return next(iter(with_data), None)
 
 
 def _draw_panel(axis: Any, panel: Panel, api: Api, span: Span) -> None:
@@ -173,7 +188,8 @@ def _draw_panel(axis: Any, panel: Panel, api: Api, span: Span) -> None:
         axis.plot([t - span.start for t, _ in points], [v for _, v in points], label=name, linewidth=1.5)
     if "scaleDistribution" in panel.options.get("custom", {}):
         axis.set_yscale("log")
-    axis.set_title(f"{panel.title} [{panel.options['unit']}]", fontsize=10, loc="left")
+    unit = panel.options["unit"]
+    axis.set_title(f"{panel.title} [{unit}]" if unit in ("s", "bytes") else panel.title, fontsize=10, loc="left")
     axis.set_title(f"run {span.run}", fontsize=9, loc="right", color="#666666")
     axis.set_xlim(0, span.end - span.start)
     axis.grid(alpha=0.3)
@@ -183,12 +199,10 @@ def _draw_panel(axis: Any, panel: Panel, api: Api, span: Span) -> None:
 
 def main() -> None:
     """Draw the dashboard of the runs that the command line names."""
-    spans = []
-    for run in map(RunFolder.find, sys.argv[1:]):
-        times = [row["time"] for row in run.rows("steps")]
-        spans.append(Span(run.name, times[0], times[-1]))
+    api = Api("http://127.0.0.1:9090")
+    spans = [span_of(run, api) for run in sys.argv[1:]]
     board = ROOT / "k8s" / "monitoring" / "zoray-run.json"
-    draw(board, Api("http://127.0.0.1:9090"), spans, ROOT / "docs" / "monitoring-run.png")
+    draw(board, api, spans, ROOT / "docs" / "monitoring-run.png")
 
 
 if __name__ == "__main__":
