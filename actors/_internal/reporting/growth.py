@@ -388,7 +388,7 @@ def describe_noise(progress: Progress) -> str:
     if replicas is None or progress.noise_scale is None:
         return ""
     if replicas >= _COUNTLESS:
-        return f"this run can use thousands of replicas{progress.scope}, if its batch grows with them"
+        return f"its noise scale is too large to limit the replicas{progress.scope}; a grown batch leaves fewer steps"
     about = "at least" if progress.noise_is_lower_bound else "about"
     scale = f"its noise scale is {about} {progress.noise_scale:,.0f} examples"
     return f"this run can use {about} {counted(replicas, 'replica')}{progress.scope}: {scale}"
