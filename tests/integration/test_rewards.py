@@ -118,13 +118,13 @@ def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) 
 
 
 @pytest.mark.skipif(not VLLM.exists(), reason="there is no vLLM here: `make vllm` installs it")
-@pytest.mark.parametrize("adapters", [{"lora": {"r": 1, "target_modules": "all-linear"}}, "core"])
+@pytest.mark.parametrize("adapters", [{"lora": {"r": 1, "target_modules": "all-linear"}}, "core", "calibrated"])
 def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
     adapters: Any, inputs: Inputs, launch: Launch, tmp_path: Path
 ) -> None:
     sizes = {"hidden_size": 64, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}
     keys = {"epsilon": 0.1, "learning_rate": 0.1, "max_steps": 3, "replicas": 1, "trainable": adapters}
-    if adapters == "core":
+    if isinstance(adapters, str):
         del keys["epsilon"], keys["learning_rate"]
     keys["model"] = str(make_model("llama", tmp_path, **sizes))
 
