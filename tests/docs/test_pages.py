@@ -35,7 +35,11 @@ HEADLINES = [
     ),
     (
         [(f"{passes}: `trainable: calibrated`", 0) for passes in PASSES],
-        [(f"{passes}: `adamw`, with a backward pass for each", 0) for passes in PASSES],
+        [
+            (f"{passes}: {baseline}", 0)
+            for baseline in ("`fzoo` at 0.007, all weights", "`adamw`, with a backward pass for each")
+            for passes in PASSES
+        ],
     ),
     ([(ROW, 1), (ROW_MEMORY, 1)], [(ROW, 2), (ROW_MEMORY, 2)]),
     ([(COMPLETIONS, 1)], [(COMPLETIONS, 2)]),
