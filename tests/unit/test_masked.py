@@ -281,6 +281,8 @@ def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name:
     export("tiny", str(tmp_path / "whole"), None, False, run.output_dir)
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "whole")
     exports = [transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "whole")]
+    for layer in exports[0].modules():
+        layer.support_avx512bf16_for_cpu = False  # that kernel of bitsandbytes rounds, and refuses such narrow layers
     if run.config.has_adapter and name != "scales":
         export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
         base = transformers.AutoModelForMaskedLM.from_pretrained(run.config.model)
