@@ -87,7 +87,7 @@ class Traffic:
         return max(self.store_for(processes), (2 + self.delay) * (1 + self.rounds * processes) * self.message)
 
     def summer(self, processes: int) -> int:
-        """Return the most bytes that the summer of a machine with so many processes holds, or 0 if it has none."""
+        """Return the most bytes that the summer of a machine holds for its processes, or 0 if it has no summer."""
         if not self.rounds:
             return 0
         held = min(SUMMER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message

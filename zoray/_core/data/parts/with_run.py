@@ -112,7 +112,7 @@ class RunTokens:
             self._give_up(error)
 
     def has_room(self, size: int) -> bool:
-        """Return whether so many more bytes leave room for the run itself."""
+        """Return whether this number of further bytes leaves room for the run itself."""
         return stores.free_bytes(self.run) >= size + _RESERVED_BYTES
 
     def remove(self, name: str) -> None:
