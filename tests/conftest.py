@@ -6,6 +6,7 @@ import gc
 import os
 import secrets
 import signal
+import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -79,6 +80,20 @@ def pytest_collection_finish() -> None:
 def fresh_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands start as a user's do, and each run has a fork server of its own: for imports, signals and namespaces."""
     monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
+
+
+@pytest.fixture
+def connections(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The address of every attempt to connect that this process makes during the test."""
+    addresses = []
+    connect = socket.socket.connect
+
+    def record(self: socket.socket, address: Any) -> None:
+        addresses.append(address)
+        connect(self, address)
+
+    monkeypatch.setattr(socket.socket, "connect", record)
+    return addresses
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Files beyond the limits are refused within two seconds and a gigabyte; large ordinary ones take little memory."""
+"""Files beyond the limits are refused early and within a gigabyte; large ordinary ones take little memory."""
 
 import gzip
 import json
@@ -49,9 +49,10 @@ def test_what_is_beyond_a_limit_is_refused_at_once(tmp_path):
     pq.write_table(pa.table({"text": ["a", long]}), tmp_path / "row.parquet")
     expected |= dict.fromkeys(["bomb.jsonl.gz", "bomb.csv.gz", "bomb.xlsx"], "200 times its size")
     expected["row.parquet"] = "8,000,000 characters.\n  where: {}, row 2"
-    for name, (message, seconds) in read_capped([tmp_path / name for name in expected]).items():
+    for name, (message, calls) in read_capped([tmp_path / name for name in expected]).items():
         assert expected[name].format(tmp_path / name) in message, name
-        assert seconds < 2, name
+        # To decompress a whole bomb takes 77,000 calls. PyYAML needs 3 million to look ahead in deep.yaml.
+        assert calls < (20_000 if name.endswith(".gz") else 5_000_000), name
         (tmp_path / name).unlink()
 
 

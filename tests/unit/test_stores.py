@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import time
 from pathlib import Path
 
 import pyarrow as pa
@@ -95,14 +94,13 @@ def test_faults_are_named_without_credentials(s3_server: str, uri: str, words: s
 
 
 @pytest.mark.slow
-def test_a_store_that_is_gone_is_given_up_soon(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_is_gone_is_given_up_soon(s3: S3, monkeypatch: pytest.MonkeyPatch, connections) -> None:
     s3.stop(monkeypatch)
-    began = time.monotonic()
     with pytest.raises(ModelError, match="Could not connect"):
         find(config(s3.uri("m")))
     with pytest.raises(DataError, match="Could not connect"):
         find_files(s3.uri("data"))
-    assert time.monotonic() - began < 20
+    assert 2 <= connections.count(("127.0.0.1", 9)) <= 4, "two attempts for each"
 
 
 def test_credentials_are_told_from_names() -> None:

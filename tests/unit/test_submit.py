@@ -1,10 +1,9 @@
-"""What `zoray submit` sends arrives as it was, and an address that is wrong is an error within seconds."""
+"""What `zoray submit` sends arrives as it was, and an address that is wrong is an error at once."""
 
 from __future__ import annotations
 
 import socket
 import subprocess
-import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -75,13 +74,13 @@ def test_a_run_is_resumed_where_it_is(
     assert environment.get("working_dir") == (working_dir and str(working_dir))
 
 
-def test_an_address_where_nobody_answers_is_an_error_within_seconds() -> None:
+def test_an_address_where_nobody_answers_is_an_error_at_the_first_attempt(connections) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
-        started = time.monotonic()
         with pytest.raises(ResourceError, match="does not answer") as raised:
             JobServer(f"127.0.0.1:{silent.getsockname()[1]}").runs()
-    assert len(str(raised.value).splitlines()) == 3 and time.monotonic() - started < 10
+        assert connections.count(silent.getsockname()) == 1
+    assert len(str(raised.value).splitlines()) == 3
 
 
 def test_a_proxy_is_not_asked_for_a_machine_of_the_local_network(monkeypatch: pytest.MonkeyPatch) -> None:
