@@ -100,7 +100,7 @@ def network_rows(data: Path) -> Iterator[Row]:
         (folder / "run.yaml").write_text(dump(config))
         run = folder / "runs" / "net"
         training = start(folder, "train", "run.yaml")
-        counts: dict[int, int] = {}  # bytes sent when so many steps were first seen
+        counts: dict[int, int] = {}  # bytes sent, by the number of steps when that was first seen
         while training.poll() is None:
             counts.setdefault(len(rows(run)), sent())
             time.sleep(0.05)

@@ -225,7 +225,7 @@ class Schedule:
 
     Attributes:
         marks: Numbers of passes.
-        ends: Function that says whether to end the run early, at an evaluation.
+        ends: Function that returns whether to end the run early, at an evaluation.
         first: The evaluation of step 0, if another run of the same kind has made it.
     """
 

@@ -30,7 +30,7 @@ from zoray._core.privacy.randomness import Secret
 STEPS = 32
 PLAIN_STEPS = range(1, 4)
 ONE_CLASS = 27.6
-"""A constant answer can score so many percent. A tie at or below that shows nothing."""
+"""Accuracy in percent that a constant prediction can reach. A tie at or below that shows nothing."""
 
 KEYS = [
     "optimizer=adamw",

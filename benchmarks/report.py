@@ -32,7 +32,7 @@ COMMAND_ROWS = 300
 
 
 def same_ledger(what: str, runs: Sequence[RunFolder]) -> Row:
-    """Return the row that says whether the commits of two runs are the same bytes."""
+    """Return the row that shows whether the commits of two runs are the same bytes."""
     first, second = ((run.ledger / "commits.bin").read_bytes() for run in runs)
     figure = f"{what}: two runs write one ledger"
     return Row(figure, "yes" if first == second else "no", "yes", first == second)

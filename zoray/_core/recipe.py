@@ -416,6 +416,7 @@ def loss_name(given: Mapping[str, Any]) -> Any:
 
 
 def loss_class(given: Mapping[str, Any]) -> type[Loss[Any]]:
+    """Return the class of the loss that the given keys select."""
     loss: type[Loss[Any]] = find_part(LOSSES, loss_name(given), "loss", Loss, given.get("task"))
     return loss
 

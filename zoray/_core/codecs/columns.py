@@ -91,6 +91,7 @@ def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[
 
 
 def map_chunks(function: Callable[[slice], _T], blocks: int) -> list[_T]:
+    """Return a function's value for each slice of at most `CHUNK` blocks, computed in threads."""
     return in_threads(function, cut(blocks, CHUNK))
 
 

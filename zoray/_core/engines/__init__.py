@@ -9,4 +9,5 @@ from zoray._core.schema import RunConfig
 
 
 def make_engine(config: RunConfig) -> Engine:
+    """Return the engine that the configuration selects."""
     return cast(Engine, config.engine_rule)

@@ -51,6 +51,7 @@ def count_rows(batch: Batch) -> int:
 
 
 def batch_device(batch: Batch) -> torch.device:
+    """Return the device of a batch's first tensor."""
     return next(iter(batch.values())).device
 
 

@@ -50,6 +50,7 @@ _DONE = PassResult((), 0.0, 0.0)
 
 
 def private_plan(plan: ExamplePlan | DirectionPlan, config: RunConfig) -> Plan:
+    """Return the same plan for a private run, in which a secret selects the examples."""
     assert config.privacy is not None
     kind = PrivateDirectionPlan if isinstance(plan, DirectionPlan) else PrivateExamplePlan
     return kind(**vars(plan), parts=config.privacy.parts)

@@ -261,6 +261,7 @@ def _scale_count(shapes: Shapes) -> int:
 
 
 def weight_counts(shapes: Shapes) -> dict[str, int]:
+    """Return the number of weights in each parameter."""
     return {name: prod(shape) for name, shape in shapes.items()}
 
 
@@ -278,6 +279,7 @@ def grouped(sizes: Mapping[str, int], group_of: Callable[[str], str]) -> list[in
 
 
 def module_of(name: str) -> str:
+    """Return the name of the module that owns a parameter."""
     return name.rpartition(".")[0]
 
 

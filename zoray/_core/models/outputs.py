@@ -42,6 +42,7 @@ def sample_batch(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, model: A
 
 
 def moved(batch: Batch, device: str | torch.device) -> Batch:
+    """Return the batch with all its tensors on a device."""
     return {name: tensor.to(device) for name, tensor in batch.items()}
 
 

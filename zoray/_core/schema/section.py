@@ -50,6 +50,7 @@ Paths = str | list[str]
 
 
 def listed(paths: Paths | None) -> list[str]:
+    """Return one path, several or none as a list."""
     return [paths] if isinstance(paths, str) else paths or []
 
 

@@ -74,6 +74,7 @@ class SiteConfig(Section):
 
 
 def is_site_name(name: str) -> bool:
+    """Return whether a site may have this name."""
     return _NAME.fullmatch(name) is not None
 
 
@@ -90,6 +91,7 @@ def checked_sites(sites: dict[str, SiteConfig]) -> dict[str, SiteConfig]:
 
 
 def guest_sites(sites: dict[str, SiteConfig] | None) -> frozenset[str]:
+    """Return the names of the sites that join as guests."""
     return frozenset(name for name, site in (sites or {}).items() if site.is_guest)
 
 

@@ -20,4 +20,5 @@ from zoray._core.trainables.base import Trainable
 
 
 def make_trainable(config: RunConfig | ModelKeys) -> Trainable:
+    """Return the configuration's rule for which weights are trained."""
     return cast(Trainable, config.trainable_rule)
