@@ -81,7 +81,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: ray-head
-              image: zoray:0.5.0
+              image: zoray:0.6.0.dev0
               workingDir: /zoray # relative paths in run.yaml are paths on the volume
               env: &env
                 - name: HOME
@@ -194,7 +194,7 @@ spec:
             securityContext: *pod-security
             containers:
               - name: ray-worker
-                image: zoray:0.5.0
+                image: zoray:0.6.0.dev0
                 workingDir: /zoray
                 env: *env
                 envFrom: *secrets
