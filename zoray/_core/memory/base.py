@@ -40,10 +40,12 @@ class WeightStore:
 
     Attributes:
         rank, size: Number of this process in the replica, and number of the replica's processes.
+        gathered_bytes: Bytes of weights that this process has received from the replica's other processes so far.
     """
 
     rank = 0
     size = 1
+    gathered_bytes = 0
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
         self.directions = directions
