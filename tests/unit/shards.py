@@ -30,8 +30,9 @@ from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.loading.load import load_model, load_placed, make_replica, make_trainable_file
+from zoray._core.memory.partitioning import partitioned_loading
 from zoray._core.memory.process_group import join_process_group, peer_failed
-from zoray._core.memory.zero3 import Zero3, partitioned_loading
+from zoray._core.memory.zero3 import Zero3
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.optimizers.muon import Muon
 from zoray._core.recipe import Recipe, make_recipe, plain_recipe

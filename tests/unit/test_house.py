@@ -13,8 +13,11 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("zoray", "actors", "launch")
 
-ONE_MODULE_EACH = {"deepspeed": "zoray/_core/memory/zero3.py", "triton": "zoray/_core/update/triton_kernel.py"}
-"""Libraries that only one module may import."""
+IMPORTERS = {
+    "deepspeed": ["zoray/_core/memory/partitioning.py", "zoray/_core/memory/zero3.py"],
+    "triton": ["zoray/_core/update/triton_kernel.py"],
+}
+"""Libraries that only these modules may import."""
 
 
 def modules(package: str) -> list[Path]:
@@ -32,10 +35,10 @@ def imported(path: Path) -> Iterator[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("library", "module"), ONE_MODULE_EACH.items())
-def test_a_library_has_one_module(library: str, module: str) -> None:
+@pytest.mark.parametrize(("library", "importers"), IMPORTERS.items())
+def test_a_library_stays_in_its_modules(library: str, importers: list[str]) -> None:
     users = [str(path.relative_to(ROOT)) for name in PACKAGES for path in modules(name) if library in imported(path)]
-    assert users == [module]
+    assert users == importers
 
 
 def test_one_module_uses_the_private_parts_of_ray() -> None:

@@ -48,7 +48,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
     import torch
 
     from zoray._core.directions import make_layout, trainable_parameters
-    from zoray._core.memory.zero3 import require_dimensions
+    from zoray._core.memory.partitioning import require_dimensions
     from zoray._core.models.quiet import quiet
     from zoray._core.trainables import make_trainable
     from zoray._core.trainables.linear_probe import head_of

@@ -156,7 +156,7 @@ def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractConte
         yield reserving_nothing()
         yield scales_as_parameters()
     if memory.kind == "zero3":
-        from zoray._core.memory.zero3 import partitioned_loading, partitioning_on_arrival
+        from zoray._core.memory.partitioning import partitioned_loading, partitioning_on_arrival
 
         dtype = getattr(torch, keys.dtype)
         offload = memory.offload == "cpu"

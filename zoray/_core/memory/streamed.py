@@ -7,12 +7,11 @@ shared parameters stay on the device, as in ZO2 (Wang et al. 2025, arXiv 2503.12
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,6 +23,7 @@ from zoray._core.ledger.commits import Commit
 from zoray._core.memory.base import Resident
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.memory.disk import is_on_disk
+from zoray._core.system.devices import pin_exact_sizes
 from zoray._core.update.apply import CommitGroup, commit_groups
 from zoray._core.update.digest import tensor_digest
 from zoray._core.update.reference import Shard
@@ -44,7 +44,7 @@ class Streamed(Resident):
         self._stream: Any = None
         if self._device.type == "cuda":
             self._stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
-            _pin_exact_sizes()
+            pin_exact_sizes()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="copy-layers")
         specs = {self.parameters[spec.name]: spec for spec in directions.layout.specs}
         self._layers = [_Layer(module, own, specs, self._device) for module, own in _streamed_parameters(model)]
@@ -226,14 +226,6 @@ class _Layer:
         self.values = None
         for parameter, nan in zip(self.parameters, self._nan, strict=True):
             parameter.data = nan.expand(parameter.shape)
-
-
-def _pin_exact_sizes() -> None:
-    """Turn off the rounding of pinned tensors to a power of two bytes, which takes up to twice the memory."""
-    given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
-    settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
-    with suppress(AttributeError, RuntimeError, ValueError):  # the function and the setting are private
-        torch._C._accelerator_setAllocatorSettings(settings)
 
 
 def _streamed_parameters(model: nn.Module) -> Iterator[tuple[nn.Module, list[nn.Parameter]]]:

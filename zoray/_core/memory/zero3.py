@@ -1,4 +1,4 @@
-"""Weights partitioned over several processes by DeepSpeed's ZeRO stage 3; the only module that imports DeepSpeed.
+"""Weights partitioned over several processes by DeepSpeed's ZeRO stage 3.
 
 Each process holds a part of every parameter (see `zoray._core.memory.base`). DeepSpeed gathers a parameter only for
 its module's call, because a gathered copy would miss the next update. The losses are the same bits as those of a
@@ -10,11 +10,9 @@ Rajbhandari et al. 2020, ZeRO; 2021, ZeRO-Infinity.
 from __future__ import annotations
 
 import ctypes
-import gc
 import logging
 import math
-import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -22,79 +20,16 @@ import torch
 from torch import distributed, nn
 
 from zoray._core.directions import Directions, shape_of
-from zoray._core.memory.arrival import on_arrival
 from zoray._core.memory.base import WeightStore, gathered
+from zoray._core.memory.partitioning import deepspeed_settings, import_deepspeed, require_dimensions
 from zoray._core.system.devices import free_bytes
-from zoray.errors import ConfigError, ModelError, ResourceError
+from zoray.errors import ModelError
 
 _MMAP_THRESHOLD = -3
 """M_MMAP_THRESHOLD in glibc's malloc.h."""
 
 _SHARE_FOR_WHOLE = 0.7
 """Share of the free memory that the gathered model and a KV cache may take. Reading the prompts needs some too."""
-
-_STAGE3 = {
-    "stage": 3,
-    # DeepSpeed must not keep parameters gathered between two forwards.
-    "stage3_param_persistence_threshold": 0,
-    "stage3_max_reuse_distance": 0,
-    # No prefetch: besides its parts, a process has only one module in memory.
-    "stage3_prefetch_bucket_size": 0,
-    # Otherwise DeepSpeed replaces torch's linear layer, in the whole process, by one that rounds differently.
-    "memory_efficient_linear": False,
-}
-
-
-@contextmanager
-def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[None]:
-    """Let `from_pretrained` partition a model while it loads, during the block.
-
-    A process never holds more than its parts and one module. All processes must load the same model.
-
-    Raises:
-        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
-    """
-    _import_deepspeed()
-    from transformers.integrations import deepspeed
-
-    integration: Any = deepspeed
-    try:
-        # Kept in a variable, because transformers has only a weak reference to it.
-        settings = integration.HfDeepSpeedConfig(_settings(dtype, offload))
-    except ImportError as error:
-        raise _missing("accelerate") from error
-    try:
-        with _initialized_on_the_cpu():
-            yield
-    finally:
-        integration.unset_hf_deepspeed_config()
-        del settings
-        # Free parameters that tying has replaced. Partitioned parameters refer to themselves, so only gc finds them.
-        gc.collect()
-
-
-@contextmanager
-def partitioning_on_arrival(
-    chosen: Callable[[str, nn.Parameter], bool], dtype: torch.dtype, offload: bool = False
-) -> Iterator[None]:
-    """Partition the chosen parameters during the block, each as soon as a module has it. `Zero3` does the others.
-
-    It is for models that are quantized as they load, which transformers would load whole under `partitioned_loading`.
-
-    Raises:
-        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
-    """
-    _import_deepspeed()
-    from deepspeed.runtime.zero import Init
-
-    partitioner: Any = Init(config_dict_or_path=_settings(dtype, offload))
-
-    def partition(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-        if chosen(name, parameter):
-            partitioner._convert_to_zero_parameters([parameter])
-
-    with on_arrival(partition):
-        yield
 
 
 class Zero3(WeightStore):
@@ -114,7 +49,8 @@ class Zero3(WeightStore):
     """
 
     def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
-        _import_deepspeed()
+        import_deepspeed()
+        _return_freed_memory()
         require_dimensions(model)
         from deepspeed.accelerator import get_accelerator
         from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
@@ -123,7 +59,7 @@ class Zero3(WeightStore):
         self.rank = distributed.get_rank()
         self.size = distributed.get_world_size()
         self._device = torch.device(get_accelerator().current_device_name())
-        settings = _settings(next(model.parameters()).dtype, offload)
+        settings = deepspeed_settings(next(model.parameters()).dtype, offload)
         stage = DeepSpeedZeroConfig(**settings["zero_optimization"])
         # Only the hooks that gather and partition, without DeepSpeed's training engine.
         self._deepspeed: Any = DeepSpeedZeRoOffload(
@@ -256,83 +192,7 @@ class Zero3(WeightStore):
         self._last_called = module
 
 
-def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
-    """Return DeepSpeed's configuration."""
-    offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
-    return {
-        "train_micro_batch_size_per_gpu": 1,
-        "zero_optimization": {**_STAGE3, **offloading},
-        "bf16": {"enabled": dtype == torch.bfloat16},
-        "fp16": {"enabled": dtype == torch.float16},
-    }
-
-
-@contextmanager
-def _initialized_on_the_cpu() -> Iterator[None]:
-    """Let transformers initialize new weights and buffers on the CPU during the block, as for a resident replica.
-
-    DeepSpeed would do it on a GPU, with other random numbers and other rounding, and in bfloat16 where buffers must be
-    float32. Then the base model would differ from that of other replicas.
-    """
-    from deepspeed.runtime.zero import partition_parameters as parameters
-    from transformers import PreTrainedModel
-
-    model_class: Any = PreTrainedModel
-    initialize = model_class._initialize_weights
-
-    def initialize_on_cpu(model: Any, module: nn.Module, *args: Any) -> None:
-        tensors = [] if getattr(module, "_is_hf_initialized", False) else [*module.parameters(), *module.buffers()]
-        moved = [(t, t.data) for t in tensors if t.device.type != "cpu" and not getattr(t, "_is_hf_initialized", False)]
-        for tensor, values in moved:
-            tensor.data = values.cpu()
-        try:
-            initialize(model, module, *args)
-        finally:
-            for tensor, values in moved:
-                values.copy_(tensor.data)
-                tensor.data = values
-
-    # The default argument by which `zero.Init` changes dtype and device of new tensors. transformers passes no other.
-    overrides = list(parameters.DEFAULT_TENSOR_OVERRIDES)
-    parameters.DEFAULT_TENSOR_OVERRIDES.clear()
-    model_class._initialize_weights = initialize_on_cpu
-    try:
-        yield
-    finally:
-        model_class._initialize_weights = initialize
-        parameters.DEFAULT_TENSOR_OVERRIDES.extend(overrides)
-
-
-def require_dimensions(model: nn.Module) -> None:
-    """Raise ModelError if a parameter has no dimension."""
-    scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
-    if scalars:
-        what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
-        raise ModelError(what, where="memory", advice="use resident replicas for this model")
-
-
-def _import_deepspeed() -> None:
-    """Import DeepSpeed, and let it use the processes of torch.distributed."""
-    if not (distributed.is_available() and distributed.is_initialized()):
-        what = "Sharded weights need a process group, and there is none."
-        advice = "call torch.distributed.init_process_group in each of them first"
-        raise ResourceError(what, where="torch.distributed", advice=advice)
-    # DeepSpeed reads these when it is imported.
-    os.environ.setdefault("DS_ACCELERATOR", "cuda" if "nccl" in distributed.get_backend() else "cpu")
-    os.environ.setdefault("LOCAL_RANK", str(torch.cuda.current_device() if torch.cuda.is_available() else 0))
-    try:
-        import deepspeed
-    except ImportError as error:
-        raise _missing("deepspeed") from error
-    # Otherwise glibc keeps most of the memory in which weights were gathered. Only glibc has this function.
-    with suppress(AttributeError):
+def _return_freed_memory() -> None:
+    """Let glibc give back the memory in which weights were gathered. It would keep most of it."""
+    with suppress(AttributeError):  # another C library
         ctypes.CDLL(None).mallopt(_MMAP_THRESHOLD, 1 << 20)
-    # Otherwise DeepSpeed starts a compiler for an all-reduce that nothing here uses.
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    deepspeed.init_distributed(verbose=False)
-
-
-def _missing(package: str) -> ConfigError:
-    what = f"Sharded weights need {package}, which is not installed."
-    advice = f"Install it: pip install {package}."
-    return ConfigError(what, where="memory", advice=advice)

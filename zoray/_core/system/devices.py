@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import os
 import re
 import socket
 from collections.abc import Sequence
@@ -169,6 +170,16 @@ def trim_heap(*_: object) -> None:
     """Return freed memory to the system. glibc would keep the temporaries of every layer, and not use them again."""
     with suppress(AttributeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
+
+
+def pin_exact_sizes() -> None:
+    """Turn off the rounding of pinned tensors to a power of two bytes, which takes up to twice the memory."""
+    import torch
+
+    given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
+    settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
+    with suppress(AttributeError, RuntimeError, ValueError):  # the function and the setting are private
+        torch._C._accelerator_setAllocatorSettings(settings)
 
 
 def upload(numbers: Sequence[object], device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:

@@ -1,0 +1,164 @@
+"""Lets DeepSpeed's ZeRO stage 3 partition a model while it loads, so that no process holds all of it."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import distributed, nn
+from torch.nn.modules.module import register_module_module_registration_hook
+
+from zoray._core.directions import shape_of
+from zoray._core.memory.arrival import on_arrival
+from zoray._core.system.devices import pin_exact_sizes, trim_heap
+from zoray.errors import ConfigError, ModelError, ResourceError
+
+_STAGE3 = {
+    "stage": 3,
+    # DeepSpeed must not keep parameters gathered between two forwards.
+    "stage3_param_persistence_threshold": 0,
+    "stage3_max_reuse_distance": 0,
+    # No prefetch: besides its parts, a process has only one module in memory.
+    "stage3_prefetch_bucket_size": 0,
+    # Otherwise DeepSpeed replaces torch's linear layer, in the whole process, by one that rounds differently.
+    "memory_efficient_linear": False,
+}
+
+
+@contextmanager
+def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[None]:
+    """Let `from_pretrained` partition a model while it loads, during the block.
+
+    A process never holds more than its parts and one module. All processes must load the same model.
+
+    Raises:
+        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
+    """
+    import_deepspeed()
+    from transformers.integrations import deepspeed
+
+    integration: Any = deepspeed
+    try:
+        # Kept in a variable, because transformers has only a weak reference to it.
+        settings = integration.HfDeepSpeedConfig(deepspeed_settings(dtype, offload))
+    except ImportError as error:
+        raise _missing("accelerate") from error
+    try:
+        with _initialized_on_the_cpu(), register_module_module_registration_hook(trim_heap):
+            yield
+    finally:
+        integration.unset_hf_deepspeed_config()
+        del settings
+        # Free parameters that tying has replaced. Partitioned parameters refer to themselves, so only gc finds them.
+        gc.collect()
+        trim_heap()
+
+
+@contextmanager
+def partitioning_on_arrival(
+    chosen: Callable[[str, nn.Parameter], bool], dtype: torch.dtype, offload: bool = False
+) -> Iterator[None]:
+    """Partition the chosen parameters during the block, each as soon as a module has it. `Zero3` does the others.
+
+    It is for models that are quantized as they load, which transformers would load whole under `partitioned_loading`.
+
+    Raises:
+        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
+    """
+    import_deepspeed()
+    from deepspeed.runtime.zero import Init
+
+    partitioner: Any = Init(config_dict_or_path=deepspeed_settings(dtype, offload))
+
+    def partition(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        if chosen(name, parameter):
+            partitioner._convert_to_zero_parameters([parameter])
+            trim_heap()
+
+    with on_arrival(partition):
+        yield
+
+
+def deepspeed_settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
+    """Return DeepSpeed's configuration."""
+    offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
+    return {
+        "train_micro_batch_size_per_gpu": 1,
+        "zero_optimization": {**_STAGE3, **offloading},
+        "bf16": {"enabled": dtype == torch.bfloat16},
+        "fp16": {"enabled": dtype == torch.float16},
+    }
+
+
+@contextmanager
+def _initialized_on_the_cpu() -> Iterator[None]:
+    """Let transformers initialize new weights and buffers on the CPU during the block, as for a resident replica.
+
+    DeepSpeed would do it on a GPU, with other random numbers and other rounding, and in bfloat16 where buffers must be
+    float32. Then the base model would differ from that of other replicas.
+    """
+    from deepspeed.runtime.zero import partition_parameters as parameters
+    from transformers import PreTrainedModel
+
+    model_class: Any = PreTrainedModel
+    initialize = model_class._initialize_weights
+
+    def initialize_on_cpu(model: Any, module: nn.Module, *args: Any) -> None:
+        tensors = [] if getattr(module, "_is_hf_initialized", False) else [*module.parameters(), *module.buffers()]
+        moved = [(t, t.data) for t in tensors if t.device.type != "cpu" and not getattr(t, "_is_hf_initialized", False)]
+        for tensor, values in moved:
+            tensor.data = values.cpu()
+        try:
+            initialize(model, module, *args)
+        finally:
+            for tensor, values in moved:
+                values.copy_(tensor.data)
+                tensor.data = values
+
+    # The default argument by which `zero.Init` changes dtype and device of new tensors. transformers passes no other.
+    overrides = list(parameters.DEFAULT_TENSOR_OVERRIDES)
+    parameters.DEFAULT_TENSOR_OVERRIDES.clear()
+    model_class._initialize_weights = initialize_on_cpu
+    try:
+        yield
+    finally:
+        model_class._initialize_weights = initialize
+        parameters.DEFAULT_TENSOR_OVERRIDES.extend(overrides)
+
+
+def require_dimensions(model: nn.Module) -> None:
+    """Raise ModelError if a parameter has no dimension."""
+    scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
+    if scalars:
+        what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
+        raise ModelError(what, where="memory", advice="use resident replicas for this model")
+
+
+def import_deepspeed() -> None:
+    """Import DeepSpeed, and let it use the processes of torch.distributed."""
+    if not (distributed.is_available() and distributed.is_initialized()):
+        what = "Sharded weights need a process group, and there is none."
+        advice = "call torch.distributed.init_process_group in each of them first"
+        raise ResourceError(what, where="torch.distributed", advice=advice)
+    # DeepSpeed reads these when it is imported.
+    os.environ.setdefault("DS_ACCELERATOR", "cuda" if "nccl" in distributed.get_backend() else "cpu")
+    os.environ.setdefault("LOCAL_RANK", str(torch.cuda.current_device() if torch.cuda.is_available() else 0))
+    try:
+        import deepspeed
+    except ImportError as error:
+        raise _missing("deepspeed") from error
+    # Otherwise DeepSpeed starts a compiler for an all-reduce that nothing here uses.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    deepspeed.init_distributed(verbose=False)
+    if torch.cuda.is_available():
+        pin_exact_sizes()  # DeepSpeed pins each part that it offloads
+
+
+def _missing(package: str) -> ConfigError:
+    what = f"Sharded weights need {package}, which is not installed."
+    advice = f"Install it: pip install {package}."
+    return ConfigError(what, where="memory", advice=advice)
