@@ -37,7 +37,7 @@ from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, Placement
 from zoray._core.step import Worker
 from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.transport.comparison import check_training_data, is_here
-from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
+from zoray._core.transport.records import GATHERED, HandshakeReply, JoinReply, Position, ProcessReport
 from zoray._core.user_code.copies import keep_code
 from zoray.errors import EngineEnded, ResourceError, RunError
 
@@ -72,6 +72,7 @@ class ReplicaActor:
         self._uploads: Uploads | None = None
         self._model: Any = None
         self._reference: Any = None
+        self._reported_gathered = 0
 
     @property
     def worker(self) -> Worker:
@@ -199,7 +200,7 @@ class ReplicaActor:
         """Compute the run's core.safetensors, which is empty if its trainable has none."""
         from zoray._core.loading.load import make_trainable_file
 
-        with self._redaction.errors(), self._explained("preparing the trained parameters"):
+        with self._redaction.errors(), self._starting("preparing the trained parameters"):
             return make_trainable_file(self.config, self._model, self.task, self._make_memory)
 
     def handshake(
@@ -224,14 +225,14 @@ class ReplicaActor:
         self.replica = replica
         self.replica.known_by_row = by_row or None
         self._worker = Worker(make_recipe(self.config), self.replica, self._batches)
-        with self._redaction.errors(), self._explained("its first forwards"):
+        with self._redaction.errors(), self._starting("running the self-check"):
             prepared = self.worker.prepare()
             facts = self._redaction.data_facts(self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         self.replica.memory.free_copies()
         checksum = base_checksum(self.replica.model)
         identity = identify(self.replica, facts.digest, self.config, (base_digests or {}).get(checksum))
-        with self._explained("its first forwards"):
+        with self._starting("checking the loaded model"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = count_weights(self.replica.model)
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
@@ -263,7 +264,7 @@ class ReplicaActor:
         from zoray._core.run.snapshot import Uploads, load_newest
 
         assert self.replica is not None
-        with self._redaction.errors(), self._explained("its first forwards"):
+        with self._redaction.errors(), self._starting("running the self-check"):
             self.replica.adopt_self_check(header)
         check_optimizer(header, self.replica, self._who)
         self.worker.follow(header)
@@ -322,11 +323,15 @@ class ReplicaActor:
             return encode_reply(Failed.of(self.name, item, self._redaction.error(error)))
 
     def report(self) -> ProcessReport:
-        """Return the memory in use, and a reward's completions and the warnings since the last call."""
+        """Return the memory in use, and since the last call the gathered bytes, completions and warnings."""
         completions = self.task.objective.report() if self.replica is not None else None
         if completions is not None:
             completions = self._redaction.completions(completions)
-        return ProcessReport(self._redaction.memory(self._memory()), completions, self._warnings.take())
+        sizes = self._memory()
+        if self.replica is not None and self.replica.memory.gathered_bytes:
+            sizes[GATHERED] = self.replica.memory.gathered_bytes - self._reported_gathered
+            self._reported_gathered += sizes[GATHERED]
+        return ProcessReport(self._redaction.memory(sizes), completions, self._warnings.take())
 
     def _redact_output(self) -> None:
         """Do nothing: what the process prints reaches the cluster only if Ray has started it."""
@@ -387,6 +392,14 @@ class ReplicaActor:
             if not self.config.sites or isinstance(error, ResourceError) or out_of_memory(cause) or peer_failed(cause):
                 raise
             raise self._redaction.error(error) from None
+
+    @contextmanager
+    def _starting(self, doing: str) -> Iterator[None]:
+        """Show the progress of a phase of the start that runs the model, and explain its errors."""
+        from actors._internal.worker.block_progress import block_progress
+
+        with self._explained(doing), block_progress(self._model, doing):
+            yield
 
     @contextmanager
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:

@@ -312,7 +312,8 @@ def speed_panels() -> list[Panel]:
         ),
         logarithmic(
             "Bytes per second",
-            ("{{flow}}", rate("exchanged_bytes_total", "flow")),
+            ("between replicas, {{flow}}", rate("exchanged_bytes_total", "flow")),
+            ("inside replicas", rate("gathered_bytes_total")),
             ("data-parallel training", rate("data_parallel_bytes_total")),
             unit="Bps",
         ),

@@ -14,8 +14,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from actors._internal.cluster.fleet import Fleet
+from actors._internal.cluster.fleet import Fleet, collect_report
 from actors._internal.cluster.server import ReplicaServer, Superseded
+from launch._internal.terminal.console import size
+from launch._internal.terminal.view import exchanged
 from tests.unit.test_journal import CONFIG, journal_of
 from zoray._core.evaluation import CompletionReport
 from zoray._core.protocol.membership import NodesSeen, NodeView
@@ -245,6 +247,21 @@ def test_a_malformed_report_ends_its_replica(report, link, tmp_path, monkeypatch
     monkeypatch.setattr(link.server, "report", lambda: report)
     asyncio.run(fleet._collect_report(link))
     assert ended == [("r0", True)]
+
+
+def test_gathered_bytes_count_once_and_not_as_memory(link, tmp_path):
+    store = SimpleNamespace(gathered_bytes=0)
+    link.server.config = CONFIG
+    link.server.replica = SimpleNamespace(memory=store)
+    link.server.task = SimpleNamespace(objective=SimpleNamespace(report=lambda: None))
+    journal = journal_of(tmp_path)
+    for total in (0, 3 << 30, 3 << 30, 5 << 30):
+        store.gathered_bytes = total
+        asyncio.run(collect_report(link, journal))
+        assert journal.progress.gathered == total
+        assert journal.exporter.registry.get_sample_value("zoray_gathered_bytes_total", {"run": "r"}) == total
+    assert journal.exporter._memory_sizes["r0"].keys() == {"resident", "peak"}
+    assert size(5 << 30) in exchanged(journal.progress)
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
 from zoray._core.transport.comparison import Comparison
-from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
+from zoray._core.transport.records import GATHERED, HandshakeReply, MalformedRecord, UnexpectedError
 from zoray._core.transport.split_sum import SplitSum
 from zoray._core.transport.summer_shares import summing_machines
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
@@ -455,7 +455,7 @@ class Fleet:
 
 
 async def collect_report(replica: Link, journal: Journal) -> None:
-    """Write down how much memory a replica uses, its warnings, and its completions.
+    """Write down how much memory a replica uses, what its shards have gathered, its warnings, and its completions.
 
     Raises:
         MalformedRecord: The replica has sent something else.
@@ -471,6 +471,7 @@ async def collect_report(replica: Link, journal: Journal) -> None:
         return
     for reports in rounds:
         sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
+        journal.gathered(sizes.pop(GATHERED, 0))
         journal.exporter.memory(replica.name, sizes)
         journal.warn(*reports[0].warnings)  # all shards have the same
         for report in reports:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
+from collections.abc import Awaitable
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -86,9 +87,9 @@ class Handshake:
         folder = self._journal.folder
         agreed = await folder.store.off_loop(folder.agreed_digests, ledger, True)
         floor = ledger.floor_folder if ledger.floor else ""
-        joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed, floor))
+        joined = await self._ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed, floor))
         self._journal.warn(*joined.warnings)
-        position = await _ask(replica, Stage.REPLAYING, records.GetPosition())
+        position = await self._ask(replica, Stage.REPLAYING, records.GetPosition())
         step = position.step
         if step < ledger.first_step:
             what = f"it could load no snapshot from step {ledger.floor_step} on, and earlier commits are dropped"
@@ -107,8 +108,7 @@ class Handshake:
                 self.dtype = chosen
         config = replica.config.with_dtype(self.dtype)
         replica.run = self._journal.folder.address
-        loading = self._load_files(replica, config)
-        await replica.reach(Stage.LOADING, loading, on_progress=partial(self._say_progress, replica))
+        await self._reach(replica, Stage.LOADING, self._load_files(replica, config))
         return config
 
     async def _load_files(self, replica: Link, config: RunConfig) -> None:
@@ -121,7 +121,7 @@ class Handshake:
 
     def _say_progress(self, replica: Link, line: str) -> None:
         """Log a line once. Replicas that wait for the tokens repeat those of the one that makes them."""
-        if not self.ledger.done():  # a run that still prepares its data is not stalled
+        if not self.ledger.done():  # a run that still prepares its data or its model is not stalled
             self._journal.exporter.note_preparation()
         # A private run's log tells no durations, and only data that take some seconds have a line.
         if line not in self._recent_lines and not replica.config.privacy:
@@ -134,12 +134,12 @@ class Handshake:
             may_have_file = config.trainable_rule.has_file or replica.round_trip.is_short
             if not self.trainable_file and not self._has_asked_for_file and may_have_file:
                 stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
-                self.trainable_file = await _ask(replica, stage, records.MakeTrainableFile())
+                self.trainable_file = await self._ask(replica, stage, records.MakeTrainableFile())
                 self._has_asked_for_file = True
         stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
         by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
         digests = dict(self._base_digests)
-        by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
+        by_rank = await self._reach(replica, stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         who = f"replica {replica.name}"
         check_newcomer(reply.identity, config, who)
@@ -162,12 +162,15 @@ class Handshake:
             is_last = stop == ledger.next_step
             commits = await self._journal.folder.store.off_loop(ledger.records, step, stop)
             self._journal.exchanged(sent=len(commits))
-            step = await _ask(replica, Stage.REPLAYING, records.CatchUp(commits))
+            step = await self._ask(replica, Stage.REPLAYING, records.CatchUp(commits))
             if is_last:
                 break  # what was committed meanwhile comes along with its first request
         return step
 
+    async def _ask(self, replica: Link, stage: Stage, request: records.Request[records.Result]) -> records.Result:
+        """Let all processes of a replica run the request of a stage. Return the reply of the first."""
+        return (await self._reach(replica, stage, replica.ask(request)))[0]
 
-async def _ask(replica: Link, stage: Stage, request: records.Request[records.Result]) -> records.Result:
-    """Let all processes of a replica run the request of a stage. Return the reply of the first."""
-    return (await replica.reach(stage, replica.ask(request)))[0]
+    async def _reach(self, replica: Link, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
+        """Wait for the call that does a stage, and log the replica's progress meanwhile."""
+        return await replica.reach(stage, call, on_progress=partial(self._say_progress, replica))

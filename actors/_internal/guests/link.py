@@ -31,7 +31,7 @@ from zoray._core.transport.mail import MAX_INLINE, MAX_PARCEL, Answer, AskDtype,
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
 from zoray.errors import ResourceError, RunError, ZorayError, reason
 
-_MEMORY_KINDS = ("resident", "peak", "reserved")
+_MEMORY_KINDS = ("resident", "peak", "reserved", records.GATHERED)
 """What a report may name. Each kind is a series in Prometheus."""
 
 _RECORDS_SIZE = 8 << 20

@@ -97,6 +97,7 @@ _TOTALS = {
     "tokens_total": "Training tokens.",
     "examples_total": "Training examples; with sites, of each.",
     "directions_total": "Directions probed.",
+    "gathered_bytes_total": "Bytes of weights that the shards of a replica have received from each other.",
     "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
     "nonfinite_directions_total": "Directions left out because a loss was not finite.",
     "skipped_steps_total": "Steps without a finite probe.",
@@ -239,6 +240,10 @@ class Exporter:
         """Count bytes that were exchanged with replicas."""
         self._bytes.labels(self._run, "sent").inc(sent)
         self._bytes.labels(self._run, "received").inc(received)
+
+    def gathered(self, size: int) -> None:
+        """Count bytes that were exchanged inside a replica."""
+        self._totals["gathered_bytes_total"].inc(size)
 
     def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
         """Record a complete evaluation."""

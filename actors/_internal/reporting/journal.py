@@ -87,7 +87,8 @@ class Journal:
         """Go on from the bytes that the earlier coordinators of this job have exchanged."""
         self._is_takeover = True
         last = self.folder.last("steps") or {}
-        self.progress = replace(self.progress, sent=last.get("sent", 0), received=last.get("received", 0))
+        totals = {name: last.get(name, 0) for name in ("sent", "received", "gathered")}
+        self.progress = replace(self.progress, **totals)
 
     def begin(
         self,
@@ -168,6 +169,11 @@ class Journal:
         """Count bytes between the coordinator and a replica. They show with the next step."""
         self._sent += sent
         self._received += received
+
+    def gathered(self, size: int) -> None:
+        """Count bytes of weights that the shards of a replica have received from each other."""
+        self.exporter.gathered(size)
+        self.progress = replace(self.progress, gathered=self.progress.gathered + size)
 
     def record_completions(self, report: CompletionReport) -> None:
         """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
@@ -328,6 +334,7 @@ class Journal:
             "tokens": self._tokens,
             "sent": self.progress.sent,
             "received": self.progress.received,
+            **({"gathered": self.progress.gathered} if self.progress.gathered else {}),
             "time": round(time.time(), 3),
         }
 

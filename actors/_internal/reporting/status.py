@@ -59,6 +59,7 @@ class Progress:
         waiting: Share of the replicas' time that recent steps spent waiting, or None while it is not known.
         advised_delay: The `delay` with which a new run would wait less, or 0 if none is advised.
         lacks_passes: Whether replicas wait much because a step has too few passes.
+        gathered: Bytes of weights that shards have received inside their replicas since it started; 0 if it is private.
     """
 
     step: int
@@ -100,6 +101,7 @@ class Progress:
     waiting: float | None = None
     advised_delay: int = 0
     lacks_passes: bool = False
+    gathered: int = 0
 
     @property
     def completed(self) -> float:

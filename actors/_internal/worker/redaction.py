@@ -110,7 +110,7 @@ class Redaction:
         return evaluate(part)
 
     def memory(self, sizes: dict[str, int]) -> dict[str, int]:
-        """Return what may be said of the process's memory."""
+        """Return what may be said of the process's memory, and of the bytes that it has gathered."""
         return sizes
 
     def pad_duration(self, step: int, seconds: float) -> None:
@@ -269,7 +269,7 @@ def redacted_unless_terminal(config: RunConfig) -> AbstractContextManager[None]:
 def _without_figures(record: logging.LogRecord) -> bool:
     """Keep a line of progress on this machine. That there is one still renews the replica's timeouts."""
     _keep_here(record.getMessage())
-    record.msg = "loading the model or the data"
+    record.msg = "preparing the model or the data"
     record.args = ()
     return True
 

@@ -128,9 +128,12 @@ def _printable(text: str) -> str:
 
 
 def exchanged(progress: Progress) -> str:
-    """Return the bytes exchanged, and what data-parallel training would have sent for the same steps."""
+    """Return the bytes between replicas and inside them, and what data-parallel training would have sent."""
     own = progress.sent + progress.received
     gradients = 2 * progress.trainable * progress.replica_steps
+    if progress.gathered:
+        saved = f" (data-parallel training: {size(gradients)})" if gradients > own else ""
+        return f"{size(own)} between replicas{saved}, and {size(progress.gathered)} of weights inside them"
     return size(own) + (f"; data-parallel training would send {size(gradients)}" if gradients > own else "")
 
 

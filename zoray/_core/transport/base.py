@@ -47,7 +47,7 @@ _STAGE_TIMEOUT = 3600.0
 """Seconds for each later stage of joining. Each line of progress renews them."""
 
 _PROGRESS_INTERVAL = 3.0
-"""Seconds between two looks at the progress of a replica that loads."""
+"""Seconds between two looks at the progress of a replica that joins."""
 
 _PROGRESS_SHOWN = 30.0
 """Seconds for which a line of progress says what a replica does."""
@@ -159,7 +159,7 @@ class Link(ABC):
     def activity(self) -> str:
         """Return what the replica does while it joins: its latest line of progress, or else its stage."""
         line, at = self._latest_progress
-        return line if self.stage is Stage.LOADING and time.monotonic() - at < _PROGRESS_SHOWN else self.stage.value
+        return line if time.monotonic() - at < _PROGRESS_SHOWN else self.stage.value
 
     def start(self) -> None:  # noqa: B027
         """Ask for new processes, without waiting for them, unless the other end starts its own."""
@@ -205,7 +205,7 @@ class Link(ABC):
         return [await self.ask(records.GetReport())]
 
     async def take_progress_notes(self) -> list[str]:
-        """Return what the processes have said of their progress since the last call, while they load."""
+        """Return what the processes have said of their progress since the last call, while they join."""
         return []
 
     async def ask(self, request: Request[Result]) -> list[Result]:
@@ -256,6 +256,7 @@ class Link(ABC):
             on_progress: Function that gets the replica's lines of progress. Each of them then renews the timeout.
         """
         self.stage = stage
+        self._latest_progress = Link._latest_progress
         timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
         following: asyncio.Task[None] | None = None
         try:

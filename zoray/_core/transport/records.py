@@ -30,6 +30,9 @@ from zoray.errors import RunError, ZorayError, reason
 
 Result = TypeVar("Result")
 
+GATHERED = "gathered"
+"""Key in `ProcessReport.memory` of the weights that a shard has received from the others since its last report."""
+
 _MARK = b"R"
 _LENGTH = struct.Struct("<I")
 _UNPRINTABLE = re.compile("[\\x00-\\x08\\x0b-\\x1f\\x7f-\\x9f\\ud800-\\udfff]")
