@@ -127,7 +127,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
     estimator = config.estimator_rule
     batches = make_batches(config, task, replica.model)
     prepared = estimator.prepare(replica, batches.first())
-    identity = replace(identify(replica, task.digest, config), version="0.2.0")
+    identity = replace(identify(replica, task.digest, config), version="0.2.0", settings="")
     assert ledger_header(config, identity, task, folder.read_core(ledger), prepared) == ledger.header
     results = [estimator.measure(replica, 0, part, batches.of_pass(0, part)) for part in range(len(estimator.passes))]
     commit = estimator.decide(0, results, learning_rate=config.rate_at(0), previous=ledger.genesis).commit

@@ -41,11 +41,11 @@ def new_replica(change: float = 0.0) -> Replica:
     return Replica(model, 0)
 
 
-IDENTITY = identify(new_replica(), "da7a", config())
+IDENTITY = replace(identify(new_replica(), "da7a", config()), settings='{"scale": 1}')
 
 
 def other_value(field: str) -> Any:
-    return {"chunked": True} if field == "proof" else "other"
+    return {"proof": {"chunked": True}, "settings": '{"scale": 2}'}.get(field, "other")
 
 
 def header() -> dict[str, Any]:
@@ -89,7 +89,7 @@ def test_a_run_continues_with_another_version_and_harmless_keys_only() -> None:
     for key, value in {"epsilon": 0.5, "directions": 3, "seed": 1, "dtype": "bfloat16", "trainable": "w"}.items():
         with pytest.raises(LedgerError, match=f"made with {key} = "):
             check_header(header(), IDENTITY, config(**{key: value}), "here")
-    for field in ("base", "layout", "data", "proof", "objective"):
+    for field in ("base", "layout", "data", "proof", "objective", "settings"):
         with pytest.raises(LedgerError, match="belongs to another") as caught:
             check_header(header(), replace(IDENTITY, **{field: other_value(field)}), config(), "here")
         assert caught.value.where == f"here, identity.{field}"

@@ -38,8 +38,7 @@ def test_a_whole_run(tmp_path: Path, capsys: pytest.CaptureFixture[str], model: 
     verify("tiny", run.output_dir)
     lines = capsys.readouterr().out.splitlines()
     digest = f"{run.digests[3]:016x}"
-    assert lines[-2] == f"step 3: digest {digest} as on the replicas" and lines[-1].startswith("verified")
-    assert ("--check-base" in lines[-1]) == isinstance(keys.get("trainable"), dict)
+    assert lines[-2] == f"step 3: digest {digest} as on the replicas" and lines[-1] == "verified"
 
 
 def test_without_any_record_it_says_so(copied: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
 
 from launch._internal.policy import policy_of
 from launch._internal.results import stored
+from launch._internal.results.base_weights import check_base_weights, scratch_folder
 from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
@@ -75,8 +75,9 @@ def _export(
         goal = ledger.next_step if step is None else step
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
+        is_base_checked = has_base or check_base_weights(folder, config, ledger, overrides)
         with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
-            scratch = _scratch_folder(config, staging)
+            scratch = scratch_folder(config, staging.parent)
             with weights_in_files(scratch) if has_base else nullcontext():
                 replica = proven or stored.base_replica(folder, config, ledger)
                 exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger), has_base)
@@ -103,7 +104,8 @@ def _export(
         _report(comparison, merged=exporter.merges_adapter)
     else:
         plain_console().print("the replay gives the run's recorded digest, and peft loads every tensor of the adapter")
-        plain_console().print("not checked: the base model's weights, and the export's logits (--check-base)")
+        weights = "" if is_base_checked else "the base model's weights, which are not here, and "
+        plain_console().print(f"not checked: {weights}the export's logits (--check-base)")
     plain_console().print(f"{described}: {to}")
 
 
@@ -145,12 +147,6 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
         return replica
     plain_console(stderr=True).print(f"note: the base model is loaded, because {why}")
     return None
-
-
-def _scratch_folder(config: RunConfig, staging: Path) -> Path:
-    """Return where weights wait: on the run's fast disk if this machine has it, else beside the export."""
-    fast = Path(config.memory.nvme_path).expanduser() if config.memory.nvme_path else None
-    return fast if fast and fast.is_dir() else staging.parent
 
 
 def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:

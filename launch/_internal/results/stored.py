@@ -27,7 +27,8 @@ from zoray._core.memory.disk import loading_to_disk
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import check_base
+from zoray._core.run.identity import check_base, check_settings
+from zoray._core.run.model_settings import read_settings
 from zoray._core.run.snapshot import replay
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
@@ -82,7 +83,7 @@ def require_model(config: RunConfig) -> None:
 
 def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
     """Load a replica of the run's base model, at step 0. Raise ModelError if it cannot be loaded any more."""
-    _prepare_loading(config)
+    _prepare_loading(config, ledger)
 
     def load() -> Replica:
         with on_disk(config):
@@ -96,16 +97,17 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
 
 def replica_without_base(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica | None:
     """Return a replica at step 0 that has only the run's adapter, or None if that depends on the base weights."""
-    _prepare_loading(config)
+    _prepare_loading(config, ledger)
     replica = adapter_replica(config, labels_of(ledger), folder.read_trainable_file(ledger))
     # Only the checkpoint tells whether a pooler is new, or which dtypes its own quantization gives.
     return replica if replica and replica.layout.identity == ledger.header["identity"]["layout"] else None
 
 
-def _prepare_loading(config: RunConfig) -> None:
+def _prepare_loading(config: RunConfig, ledger: Ledger) -> None:
     from transformers.utils import logging
 
     require_model(config)
+    check_settings(ledger.header, read_settings(config.model_keys), str(ledger.path))
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 

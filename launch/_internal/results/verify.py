@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from launch._internal.results.base_weights import check_base_weights
 from launch._internal.results.stored import base_replica, open_run, replica_without_base
 from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console
@@ -26,7 +27,7 @@ def verify(
 
     Args:
         trust: Whether to load an optimizer or a task's class that the run has stored as a pickle.
-        check_base: Whether to load the base weights and check their digest, also if an adapter's replay needs none.
+        check_base: Whether to replay an adapter on its base model, which is downloaded if need be.
 
     Raises:
         LedgerError: The ledger is damaged, belongs to another model, has a wrong pace, or has lost its last commits.
@@ -42,6 +43,7 @@ def verify(
         replica = None if check_base else replica_without_base(folder, config, ledger)
         replica = replica or base_replica(folder, config, ledger)
         identity.check_base(ledger.header, replica, str(ledger.path))
+        is_base_checked = replica.has_base or check_base_weights(folder, config, ledger, overrides)
         may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
         paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
         if ledger.floor:
@@ -81,7 +83,7 @@ def verify(
     outcome = "verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with"
     if ledger.floor:
         outcome = f"verified from the snapshot of step {ledger.floor_step} on; earlier steps cannot be replayed"
-    console.print(outcome if replica.has_base else f"{outcome}; the base model's weights were not read (--check-base)")
+    console.print(outcome if is_base_checked else f"{outcome}; the base model's weights were not read (--check-base)")
 
 
 def _check_paces(paces: PaceCheck, commits: Sequence[Commit], where: str) -> None:

@@ -14,6 +14,7 @@ class RecordedIdentity(TypedDict):
     data: str
     proof: dict[str, Any]
     objective: str
+    settings: NotRequired[str]
 
 
 class Labels(TypedDict):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray._core import __version__
 from zoray._core.ledger.header import Header, RecordedIdentity
 from zoray._core.lookup.versions import versioned
+from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.user_code.functions import SOURCE, source_digests
@@ -51,6 +52,7 @@ class Identity:
         data: Digest (hex) of the tokenized training data.
         proof: How the model is run, as the JSON of a `SelfCheck`.
         objective: What the run minimizes; of a user's function, with a digest of its source.
+        settings: What changes the outputs in the base model's config.json, as JSON. Empty if it has no such file.
     """
 
     version: str
@@ -61,16 +63,20 @@ class Identity:
     data: str
     proof: dict[str, Any]
     objective: str = "loss"
+    settings: str = ""
 
     def check(self, other: Identity, who: str) -> None:
         """Refuse the replica `who`, whose identity is `other`, if it differs."""
+        advice = "every machine must have the same files and the same version of Zoray"
         for field, word in _WORDS.items():
             mine = getattr(self, field)
             theirs = getattr(other, field)
             if _differ(field, mine, theirs):
                 what = f"{who} has another {word}: {theirs}, not {mine}."
-                advice = "every machine must have the same files and the same version of Zoray"
                 raise RunError(what, where=f"handshake, {field}", advice=advice)
+        if changes := changed_settings(self.settings, other.settings):
+            what = f"{who} has another base model. In its config.json, {'; '.join(changes)}."
+            raise RunError(what, where="handshake, settings", advice=advice)
 
 
 def identify(replica: Replica, data: str, config: RunConfig, base: str | None = None) -> Identity:
@@ -81,6 +87,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         base: Digest of the base model, if another replica has computed it of the same bytes.
     """
     own_classes = source_digests({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
+    is_pretrained = any(hasattr(module, "name_or_path") for module in replica.model.modules())
     return Identity(
         version=__version__,
         code=code_digest(),
@@ -90,6 +97,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
         objective=SOURCE.join([replica.objective.identity, *own_classes]),
+        settings=read_settings(config.model_keys) if is_pretrained else "",
     )
 
 
@@ -122,6 +130,8 @@ def ledger_header(
         "labels": {"num_labels": task.num_labels, "id2label": task.id2label},
         "mathematics": fixed_keys(config),
     }
+    if identity.settings:
+        header["identity"]["settings"] = identity.settings
     if prompting := getattr(task, "prompting", None):
         header["prompting"] = prompting
     if core:
@@ -138,6 +148,7 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
             what = f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes."
             advice = f"resume with {key}={old[key]}, or start a new run"
             raise LedgerError(what, where=f"{where}, {key}", advice=advice)
+    check_settings(header, identity.settings, where)
     facts = dict(_recorded(identity))
     _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
@@ -152,6 +163,14 @@ def _recorded(identity: Identity) -> RecordedIdentity:
         proof=dict(identity.proof),
         objective=identity.objective.partition(SOURCE)[0],
     )
+
+
+def check_settings(header: Header, settings: str, where: str) -> None:
+    """Refuse a base model that computes other outputs with the same weights. Runs before 0.6.0 have no record."""
+    if changes := changed_settings(header["identity"].get("settings", ""), settings):
+        what = f"The ledger belongs to another base model. In this one's config.json, {'; '.join(changes)}."
+        advice = "put the old values back, or start a new run; model=FOLDER or revision=COMMIT names other files"
+        raise LedgerError(what, where=f"{where}, identity.settings", advice=advice)
 
 
 def check_base(header: Header, replica: Replica, where: str) -> None:

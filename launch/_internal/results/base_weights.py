@@ -1,0 +1,67 @@
+"""Checks the base weights of a run whose adapter is replayed without them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from launch._internal.results import stored
+from launch._internal.terminal.console import plain_console
+from zoray._core.ledger.log import Ledger
+from zoray._core.loading.base_digest import digest_from_files
+from zoray._core.models.mapped import weights_in_files
+from zoray._core.models.source import find, model_file
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.identity import check_base
+from zoray._core.schema import RunConfig
+from zoray._core.system import files
+from zoray.errors import ResourceError
+
+
+def check_base_weights(folder: RunFolder, config: RunConfig, ledger: Ledger, overrides: Sequence[str]) -> bool:
+    """Check the base weights if this machine has them, or if an override names a model. Return whether that was done.
+
+    Raises:
+        LedgerError: The run began with other weights.
+        ModelError: They cannot be loaded.
+        ResourceError: The disk has no room for the weights that change while they load.
+    """
+    is_named = any(override.partition("=")[0].strip() in ("model", "revision") for override in overrides)
+    if not _has_weights(config, may_download=is_named):
+        return False
+    plain_console().print(f"checking the weights of {files.shown(config.model)}")
+    scratch = scratch_folder(config, files.cache_root())
+    try:
+        scratch.mkdir(parents=True, exist_ok=True)
+        if not _files_match(folder, config, ledger, scratch):
+            on_cpu = config.model_copy(update={"gpus_per_replica": 0}) if config.quantization else config
+            with weights_in_files(scratch):
+                check_base(ledger.header, stored.base_replica(folder, on_cpu, ledger), str(ledger.path))
+    except (OSError, ResourceError) as error:
+        what = f"The base model's weights cannot be checked: {error.__cause__ or error}."
+        advice = "set ZORAY_CACHE to a folder with room for the model"
+        raise ResourceError(what, where=str(scratch), advice=advice) from error
+    return True
+
+
+def scratch_folder(config: RunConfig, default: Path) -> Path:
+    """Return where weights wait: on the run's fast disk if this machine has it, else in the default folder."""
+    fast = Path(config.memory.nvme_path).expanduser() if config.memory.nvme_path else None
+    return fast if fast and fast.is_dir() else default
+
+
+def _has_weights(config: RunConfig, may_download: bool) -> bool:
+    """Return whether there are weights to check. A folder may hold only a model's settings and its tokenizer."""
+    source = find(config.model_keys, weights=may_download)
+    if may_download and "revision" in source:
+        return True
+    settings = model_file(source, "config.json")
+    assert settings is not None
+    return any(settings.parent.glob("*.safetensors")) or any(settings.parent.glob("pytorch_model*.bin"))
+
+
+def _files_match(folder: RunFolder, config: RunConfig, ledger: Ledger, scratch: Path) -> bool:
+    """Return whether the files give the recorded digest as they are, which saves loading them as a replica does."""
+    replica = None if config.engine_rule.is_external else stored.replica_without_base(folder, config, ledger)
+    digest = replica and digest_from_files(config.model_keys, replica.model, stored.labels_of(ledger), scratch)
+    return digest is not None and f"{digest:016x}" == ledger.header["identity"]["base"]
