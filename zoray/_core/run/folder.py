@@ -3,7 +3,7 @@
 config.yaml      the configuration as resolved
 ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshot that they begin at
 core.safetensors the scale of a linear probe, or what adapters take from the data
-metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl: one JSON object a line
+metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl, events.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 inputs/          the rows and the code that `zoray.train` was given as objects
 log.txt          what happened, in words
@@ -49,7 +49,7 @@ _LAST_ROWS = 1 << 14
 _DRAWS = 20
 """Number of names that are tried for a new run: an earlier one may have drawn the same digits."""
 
-Table = Literal["steps", "evaluations", "digests", "scaling"]
+Table = Literal["steps", "evaluations", "digests", "scaling", "events"]
 
 
 class RunFolder:
