@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from zoray._core.codecs import columns
-from zoray._core.codecs.jobs import OneSummer
+from zoray._core.codecs.jobs import MeanBlocks, OneSummer
 from zoray._core.codecs.slices import Cut
 from zoray._core.optimizers.adamw import AdamW
 from zoray._core.pacing.pace import Pacing
@@ -309,6 +309,7 @@ def play(seed):
     assert world.run() == alone(problem), seed
     counters = world.state.counters
     assert not (counters.wrong_slopes or counters.undecided)
+    assert not any("sampled" in text for text in world.sum.warnings), "no right sum is rejected"
     assert len(world.released) <= world.happened["malformed"]
     return world.happened + Counter(released=len(world.released), coordinator=world.fetched["head"])
 
@@ -355,6 +356,34 @@ def test_a_machine_whose_summers_keep_failing_is_left_out():
     world.call = lambda order, shares, seconds: {**call(order, shares, seconds), "m1": RuntimeError("it has died")}
     assert world.run() == alone(Problem())
     assert len(world.sum.warnings) == 2 and set(world.summers) == {"m0", "m2"}
+
+
+def with_wrong_sums(problem, machines, field):
+    """Return a world in which the summers of some machines flip the lowest bits of a field of their sums."""
+    world = World(problem, 3)
+    call = world.call
+
+    def spoiled(machine, reply):
+        if machine not in machines or not isinstance(reply, MeanBlocks):
+            return reply
+        if field == "squares":
+            return reply._replace(squares=np.nextafter(reply.squares, np.float32(np.inf)))
+        return reply._replace(**{field: bytes(byte ^ 1 for byte in getattr(reply, field))})
+
+    world.call = lambda *order: {machine: spoiled(machine, reply) for machine, reply in call(*order).items()}
+    return world
+
+
+@pytest.mark.parametrize(("problem", "field"), list(zip(PROBLEMS, 2 * ["packed", "scales", "squares"], strict=True)))
+def test_a_wrong_sum_reaches_no_commit_and_only_its_summer_is_blamed(problem, field):
+    world = with_wrong_sums(problem, {"m1"}, field)
+    assert world.run(1) == alone(problem, 1)
+    assert world.sum.warnings and all("m1" in text for text in world.sum.warnings) and not world.released
+
+
+def test_the_coordinator_sums_if_all_summers_are_wrong():
+    world = with_wrong_sums(Problem(), {"m0", "m1", "m2"}, "packed")
+    assert world.run(2) == alone(Problem(), 2) and world.fetched["head"]
 
 
 def test_slices_that_were_cut_for_other_summers_give_the_same_commit():

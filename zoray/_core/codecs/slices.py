@@ -18,7 +18,7 @@ from zoray._core.codecs.rounding import Rounding
 from zoray._core.records import Held, PassSketches, SplitSketches
 
 _SAMPLED_BLOCKS = 128
-"""Blocks from which a step with several data sets takes its share of signal."""
+"""Blocks from which a step with several data sets takes its share of signal, and on which sums are checked."""
 
 
 class Summary(NamedTuple):
@@ -52,7 +52,7 @@ class Cut(NamedTuple):
 
     def handle(self, step: int, targets: int, summary: Summary, place: object) -> SplitSketches | None:
         """Return what stands for a message whose slices are at some place, or None if its summary is malformed."""
-        blocks = len(range(self.borders[-1])[_sampled_blocks(step, self.borders[-1])])
+        blocks = len(range(self.borders[-1])[sampled_blocks(step, self.borders[-1])])
         sample = PassSketches(targets, summary.scales, summary.slopes)
         if sample.sizes != (blocks, blocks * Rounding(self.bits).block_bytes) or not 0 <= summary.square < math.inf:
             return None
@@ -63,7 +63,7 @@ def sampled(step: int, sketches: PassSketches) -> PassSketches:
     """Return a message of evenly spaced blocks, which move on with each step."""
     if isinstance(sketches, SplitSketches):
         return sketches.sample
-    blocks = _sampled_blocks(step, len(sketches.scales))
+    blocks = sampled_blocks(step, len(sketches.scales))
     rows = np.frombuffer(sketches.slopes, np.uint8).reshape(len(sketches.scales), -1)
     return PassSketches(sketches.targets, sketches.scales[blocks], rows[blocks].tobytes())
 
@@ -93,6 +93,7 @@ def joined(cut: Cut, slices: Sequence[object], blocks: range) -> PassSketches | 
     return PassSketches(0, b"".join(scales), b"".join(slopes))
 
 
-def _sampled_blocks(step: int, blocks: int) -> slice:
+def sampled_blocks(step: int, blocks: int) -> slice:
+    """Return which of a message's blocks are in a step's sample."""
     stride = math.ceil(blocks / _SAMPLED_BLOCKS) | 1  # odd, so that it meets all matrices of the layers
     return slice(step % min(stride, blocks), None, stride)

@@ -1,4 +1,4 @@
-"""The coordinator's side of a sum that is split by blocks: it starts summers, gives them jobs, and replaces them.
+"""The coordinator's side of a sum that is split by blocks: it starts summers, checks their work, and replaces them.
 
 Replicas keep the slices of their passes until the commit, so a summer holds nothing that another cannot fetch again.
 No step waits for a summer to start: the others share its blocks meanwhile. Without any, the coordinator has them all.
@@ -19,6 +19,7 @@ from zoray._core.codecs.columns import Columns
 from zoray._core.codecs.jobs import Add, Compare, Job, Mean, MeanBlocks, Value
 from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.slices import Cut
+from zoray._core.codecs.sum_check import SumCheck
 from zoray._core.records import Held, PassesLost, PassSketches, SplitSketches
 from zoray._core.transport.summer import Summer, SumOrder, Unusable
 from zoray._core.transport.summer_shares import choose, share_blocks
@@ -178,6 +179,9 @@ class SplitSum:
             replies = self._hosts.call(order, shares, 2 * order.seconds)
         else:
             replies = {"": self._own.run(order, range(self._columns.blocks))}
+        check = None
+        if shares and isinstance(job, Mean):
+            check = SumCheck(job, [entry.sketches for entry in entries], self._columns)
         values = []
         for machine, blocks in (shares or {"": range(self._columns.blocks)}).items():
             reply = replies[machine]
@@ -185,10 +189,12 @@ class SplitSum:
                 for entry in entries:
                     entry.is_lost |= entry.key in reply.lost
                     entry.is_malformed |= entry.key in reply.malformed
-            elif not shares or job.is_value(reply, Columns(order.bits, len(blocks))):
-                values.append(reply)
-            else:
+            elif shares and not job.is_value(reply, Columns(order.bits, len(blocks))):
                 self._replace(machine, str(reply) if isinstance(reply, Exception) else "its reply is malformed")
+            elif check and not check.accepts(cast(MeanBlocks, reply), blocks):
+                self._replace(machine, "its sum differs from the coordinator's on the sampled blocks, and is not used")
+            else:
+                values.append(reply)
         if len(values) < max(1, len(shares)):
             self._note_fault()
             return None
