@@ -96,7 +96,7 @@ def test_a_question_has_its_passage_under_the_new_rules_alone(configure):
         (rows(text="a #", target=lambda n: n / 7), "regression"),
         (rows(text="a #", image=IMAGE), "text alone"),
         (rows(sentence="a #", audio={"array": [0.0], "sampling_rate": 1}), "text alone"),
-        (rows(prompt="a #", completion="b", images=["#.png"]), "text alone"),
+        (rows(prompt="<image> a #", completion="b", images=["#.png"]), "text alone"),
         (rows(id="x#", label=odd), "ids"),
         (rows(text="a #", label="The answer is #"), "free text"),
         (rows(text="a #", label=lambda n: 1000 + n), "ids"),

@@ -3,6 +3,8 @@
 import json
 from itertools import product
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from launch._internal.preparing.init import init
@@ -60,6 +62,18 @@ def test_a_prompt_has_its_input_once(configure, column, prompt):
 def test_a_doubtful_classification_trains_with_a_warning(configure, data, fact):
     config = configure({"a.jsonl": data}, "max_steps=1")
     assert config.task.kind == "classification" and fact in " ".join(opened(config).warnings)
+
+
+@pytest.mark.parametrize("image", ["#.png", ["a.png"], {"bytes": b"\x89", "path": "a"}])
+@pytest.mark.parametrize(
+    "columns", [{"prompt": "a #", "completion": "b"}, {"prompt": "a #", "chosen": "b", "rejected": "c"}]
+)
+def test_prompts_beside_unused_images_train_with_a_warning(configure, tmp_path, columns, image):
+    files = {"a.jsonl": rows(4, **columns)}
+    pq.write_table(pa.Table.from_pylist(rows(4, **columns, image=image)), tmp_path / "a.parquet")
+    without = opened(configure(files, "max_steps=1"))
+    task = opened(configure(files, "max_steps=1", f"task.train={tmp_path}/a.parquet"))
+    assert task.digest == without.digest and "text alone" in " ".join(task.warnings)
 
 
 @pytest.mark.parametrize(

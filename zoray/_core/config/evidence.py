@@ -46,6 +46,7 @@ _PREFERENCE = re.compile(r"(chosen|rejected)_(response|answer|completion|text)|(
 _REFERENCE = re.compile(r"ground_truth|reference|expected(_.*)?|(final|gold|correct)_answer|answers")
 _NO_TEXT = re.compile(r"(.*_)?(id|idx|index|uuid)|unnamed.*")
 _WORD_TAGS = re.compile(r"(O|[BIELSU]-\S+)( (O|[BIELSU]-\S+))+")
+_PLACEHOLDER = re.compile(r"<\|?(start_of_)?(image|audio|video)([_ ]?\d+|_pad)?\|?>|\[IMG\]")
 _SEPARATOR = re.compile(f"[{SEPARATORS}]")
 
 _AS_COMPLETIONS = "write task: {{kind: causal_lm, prompt: '{{{}}}', text_column: {}}}"
@@ -228,20 +229,29 @@ def _doubts(keys: TaskKeys, sample: Sample, task: TaskKeys) -> Iterator[Doubt]:
 
 
 def _of_all_kinds(keys: TaskKeys, sample: Sample, text: str | None) -> Iterator[Doubt]:
+    read = [*_prompt_columns(keys, sample), *filter(None, [text])]
+    has_prompts = bool(keys.get("prompt")) or "choices" in keys
     media = [name for name in sample.cells if any(is_media(name, row.get(name)) for row in sample.rows)]
     if keys["kind"] == "classification":  # a table of products or posts may name a picture; the run warns of it
         media = [name for name in media if name == text or not isinstance(sample.cells[name], str)]
+    elif has_prompts and media and not _has_placeholders(sample):
+        media = [name for name in media if name in read]  # the run warns of the others
     if media:
         what = f"The rows have images or recordings ({shorten(media)}), and Zoray trains on text alone."
         yield Doubt(what, f"Remove that column, or set task.kind to {keys['kind']} to train without it.")
     choices = sample.matching(_CHOICE)
-    read = [*_prompt_columns(keys, sample), *filter(None, [text])]
     is_letter = bool(keys.get("prompt")) and all(len(answer) <= 3 for answer in sample.texts(text or ""))
     is_choice = len(choices) > 1 and (keys["kind"] == "classification" or (is_letter and "choices" not in keys))
     if is_choice and not any(sample.is_within(choices[0], name) for name in read):
         what = f"The columns {shorten(choices)} look like choices, which the model would not see."
         advice = f"Give task.prompt, task.choices: [{', '.join(map(identifier, choices))}] and task.answer"
         yield Doubt(what, f"{advice} (docs/tasks.md), or set task.kind to {keys['kind']} to train without them.")
+
+
+def _has_placeholders(sample: Sample) -> bool:
+    """Return whether a text or a chat marks the place of an image or a recording, as `<image>` does."""
+    cells = (cell for row in sample.rows for name, cell in row.items() if not is_media(name, cell))
+    return any(_PLACEHOLDER.search(str(cell)) for cell in cells)
 
 
 def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
