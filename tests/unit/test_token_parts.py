@@ -199,6 +199,12 @@ def test_a_file_that_changes_while_it_is_read_leaves_no_tokens(machines: Machine
     assert not machines.stored("*.json")
 
 
+def test_new_permissions_of_a_file_do_not_cost_its_tokens(machines: Machines) -> None:
+    machines.meanwhile = lambda: machines.data.chmod(0o664)
+    machines.open()
+    assert machines.stored("*.json")
+
+
 def test_drafts_of_other_code_are_not_mixed_in(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(KeyboardInterrupt):
         machines.open(stop=4)

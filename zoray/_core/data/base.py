@@ -5,10 +5,8 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from copy import copy
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, Self
@@ -20,14 +18,14 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from typing_extensions import TypeVar
 
-from zoray._core.data import DataConfig
+from zoray._core.data import DataConfig, dependencies
 from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.examples import Examples, fingerprint, first_epoch, fixed_sample, ids_after, open_examples
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Job, encode_all
 from zoray._core.data.parts.cache import Cache
-from zoray._core.data.parts.contents import Shared, key_of
+from zoray._core.data.parts.contents import Shared, key_of, local_key
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.progress import with_progress
@@ -41,10 +39,11 @@ from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
+from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.files import cache_root
-from zoray._core.user_code.functions import import_function, source_digests, source_of
+from zoray._core.user_code.functions import import_function
 from zoray.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
@@ -84,7 +83,9 @@ class Task(ABC, Generic[_Section]):
     _rules = 4  # of the shuffle, in a user's task that has examples of its own and skips this constructor
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._task_state = dependencies.attributes_of(self)  # what a subclass has prepared for `encode`
         self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
+        self._encoder_state = dependencies.of_encoder(self.encoder)
         self.settings = self.encoder.task
         self._config = config
         self._rules = config.data_rules
@@ -265,16 +266,16 @@ class Task(ABC, Generic[_Section]):
         files = split.files(path)
         warnings: list[str] = []
         preparation = current_preparation()
-        keys = self._cache_keys() | {"rows": count, "seed": seed if count else None, **split.cache_keys}
-        recipe = fingerprint([], self.tokenizer, keys)
-        key = key_of(files, recipe)
+        groups = files_by_form(self.settings, files)
+        parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
+        signatures = [self._signature(), *(task._signature() for task, _, _ in parts if task is not self)]
+        recipe = [signatures, split.cache_keys, count, seed if count else None]
+        key = local_key(files, recipe)
         run = preparation.run_for(files)
         shared = Shared(run, files, recipe, partial(split.files, path)) if run else None
         cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, shared)
 
         def make() -> Iterator[Example]:
-            groups = files_by_form(self.settings, files)
-            parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
             ids: set[int] | None = None
             if count is not None:
                 of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
@@ -298,23 +299,23 @@ class Task(ABC, Generic[_Section]):
             self._warn(cut_sentence(named(path), examples.cut, len(examples)))
         return examples
 
-    def _cache_keys(self) -> dict[str, Any]:
-        """Return what the examples of any rows depend on, besides the tokenizer."""
-        keys = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
-        keys |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
-        keys |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq}
-        if self.encoder.masked:
-            keys["masked"] = True
-        keys["eos_tokens"] = template_inputs(self._config, self.tokenizer)
-        keys["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
-        for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
-            keys["kind"] = source  # an edit of the user's task makes its cached tokens stale
-            keys["code"] = _module_digests(type(self), type(self.encoder))
-        return keys
+    def _signature(self) -> str:
+        """Return a hash of all that the examples of any rows in this task's form depend on."""
+        vocabulary = fingerprint([], self.tokenizer, {})  # first: it resets what earlier calls left in the tokenizer
+        keys: dict[str, object] = {
+            "task": self._task_state,
+            "encoder": self._encoder_state,
+            "tokenizer": dependencies.of_tokenizer(self.tokenizer),
+            "eos_tokens": template_inputs(self._config, self.tokenizer),
+            "taken": taken_by_code(self.settings),  # the warning of unused columns is cached too
+        }
+        if isinstance(self._config, RunConfig):
+            keys["code"] = dependencies.of_user_code(self._config, type(self), type(self.encoder))
+        return key_of([], [vocabulary, keys])
 
     def _job(self, of_form: Self, form: int, split: Split) -> Job:
         encode = split.encoding(of_form.encoder, of_form.encode)
-        return Job(encode, form, lambda: fingerprint([], self.tokenizer, self._cache_keys()))
+        return Job(encode, form, of_form._signature)
 
     def _for_form(self, form: _Section) -> Self:
         """Return a task that encodes the rows of one of `task.forms`."""
@@ -322,18 +323,9 @@ class Task(ABC, Generic[_Section]):
             return self
         task = copy(self)
         task.encoder = encoder_of_form(self._config, form, self.tokenizer)
+        task._encoder_state = dependencies.of_encoder(task.encoder)
         task.settings = task.encoder.task
         return task
-
-
-def _module_digests(*classes: type) -> list[str]:
-    """Return the SHA-256 (hex) of each module outside of Zoray that defines one of these classes, or a base of one."""
-    digests = set()
-    for name in {base.__module__ for own in classes for base in own.__mro__}:
-        if name.partition(".")[0] not in {"zoray", "__main__", *sys.stdlib_module_names}:
-            with suppress(KeyError, OSError, TypeError):  # a class from a pickle has no source
-                digests.add(hashlib.sha256(source_of(sys.modules[name]).encode()).hexdigest())
-    return sorted(digests)
 
 
 def _append_once(warnings: list[str], text: str) -> None:

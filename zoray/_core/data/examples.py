@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 _CACHE_VERSION = 12
-"""Version of the cached and stored examples. Increase it whenever the same data give other examples."""
+"""Version of the examples that are stored with runs. Increase it whenever the same data give other examples."""
 
 _KEPT_PARTS = 8
 """Number of parts that stay in memory. Of the others, only the wanted examples are read."""

@@ -38,7 +38,7 @@ class Classes:
     names: list[str]
     numbers: dict[str, int]
     rows: list[int]
-    warnings: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list, compare=False)
     rules: int = 3
     vectors: bool = False
 

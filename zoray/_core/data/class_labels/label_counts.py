@@ -13,9 +13,10 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from zoray._core.data.class_labels.label_sets import as_flags, split_labels
+from zoray._core.data.dependencies import of_section
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
-from zoray._core.data.parts.contents import Shared, key_of
+from zoray._core.data.parts.contents import Shared, local_key
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.progress import with_progress
 from zoray._core.data.source import find_files, read_rows
@@ -28,7 +29,7 @@ from zoray.errors import DataError
 MAX_CLASSES = 1 << 16
 
 _CACHE_VERSION = 2
-"""Version of the cached counts. Increase it whenever the same files give other counts."""
+"""Version of the counts that are stored with runs. Increase it whenever the same files give other counts."""
 
 
 @dataclass
@@ -48,9 +49,8 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
     Raises:
         DataError: The files cannot be read or have too many labels, or the cache cannot be written.
     """
-    forms = [(form.columns, form.label_separator) for form in task.forms]
-    recipe = [_CACHE_VERSION, forms, rules]
-    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{key_of(files, recipe)}.json"
+    recipe = [_CACHE_VERSION, of_section(task), rules]
+    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{local_key(files, recipe)}.json"
 
     def own() -> list[LabelCount]:
         labels = _parsed(cached.read_bytes()) if cached.exists() else None

@@ -63,7 +63,8 @@ class Encoder(Generic[_Section]):
         self.rules = config.data_rules
         self.model = config.model
         self.seq2seq = is_seq2seq(config.model_keys)
-        self._config = config
+        self._privacy_unit = config.privacy.unit if config.privacy else None
+        self._config = config  # for the chat template. Other keys must become attributes here, which caches go by
         follow_rules(self, self.rules)
 
     @property
@@ -83,14 +84,13 @@ class Encoder(Generic[_Section]):
 
     def _rows(self, files: list[File], warn: Callable[[str], None], held_out: bool) -> Iterator[Row]:
         needed = self.task.columns
-        privacy = self._config.privacy
-        if privacy and privacy.unit and not held_out:
-            needed = {privacy.unit: "value", **needed}
+        if self._privacy_unit and not held_out:
+            needed = {self._privacy_unit: "value", **needed}
         optional = sorted(self.task.optional_columns)
         unseen = set(optional) - {"input"}  # Alpaca's files leave it out where they have no use for it
         # A user's encoder that asks for all columns may use any.
         may_use_any = self.reads_all_columns and not type(self).__module__.startswith("zoray.")
-        units = [privacy.unit] if privacy and privacy.unit else []
+        units = [self._privacy_unit] if self._privacy_unit else []
         unused = UnusedColumns(self.task, [*needed, *optional, *units])
         warn_of_class_numbers(self.task, files, warn)
         rows = read_rows(

@@ -69,7 +69,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
         """Yield the rows, and warn of a mask, and of what the model does not read of preferences."""
         if self._has_words and not self.seq2seq and (mask := MASK.search(self._prompt_template)):
-            warn(f"{self.model} is no masked language model: it reads {mask[0]} as text, and label words come last.")
+            warn(f"the model is no masked language model: it reads {mask[0]} as text, and label words come last.")
         rows = super().read(files, warn, held_out)
         return noting(rows, self._notes, warn) if self._are_answers else rows
 

@@ -7,24 +7,53 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
+from importlib.metadata import version
+from pathlib import Path
 
 from zoray._core.data.parts.index import read_file, write_file
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.progress import Ticker
 from zoray._core.system import files as stores
 from zoray._core.system.files import File
+from zoray._core.system.sources import code_digest
 from zoray.errors import DataError, reason
 
 _BLOCK_BYTES = 8 << 20
 _DIGEST_BYTES = 32
 
+_HASHED_BYTES = 16 << 20
+"""Size of local files up to which they are always known by their content. Some file systems have fixed times."""
+
 
 def key_of(files: Iterable[File], recipe: object) -> str:
     """Return the key of what is made of some files. `recipe` is all else that it depends on, as a JSON value."""
     return hashlib.sha256(json.dumps([list(files), recipe]).encode()).hexdigest()[:32]
+
+
+def local_key(files: list[File], recipe: object) -> str:
+    """Return the key of the same in this machine's cache, which outlasts edits of the files and upgrades."""
+    paths = [Path(path) for path in stores.local_paths(file.path for file in files) if os.path.isfile(path)]
+    versions: list[object] = []
+    with suppress(OSError):  # their reader reports it
+        versions += map(_stamp, paths)
+        if sum(file.size for file in files) <= _HASHED_BYTES:
+            versions += (hashlib.sha256(path.read_bytes()).hexdigest() for path in paths)
+    return key_of(files, [versions, _software(), recipe])
+
+
+def _stamp(path: Path) -> tuple[int, int]:
+    """Return a file's inode and ctime. Archives and `cp -p` set the mtime, but they cannot set these."""
+    status = path.stat()
+    return status.st_ino, status.st_ctime_ns
+
+
+@cache
+def _software() -> list[str]:
+    return [code_digest(), version("transformers"), version("tokenizers")]
 
 
 class Shared:
@@ -40,18 +69,26 @@ class Shared:
         self._files = files
         self._recipe = recipe
         self._list_again = list_again
+        self._version = local_key(files, "digest")
 
     @cached_property
     def key(self) -> str:
         """Return its key in the run, or raise `DataError`. It may rest on the run's word, so no cache uses it."""
-        return key_of([File(file.name, file.size, "") for file in self._files], [self._digest().hex(), self._recipe])
+        return key_of([File(file.name, file.size, "") for file in self._files], [self._digest.hex(), self._recipe])
 
     def may_be_stored(self) -> bool:
         """Return whether this process writes to the run, and no file has changed while it was read."""
-        return self.run.may_write and self._list_again() == self._files
+        if not self.run.may_write:
+            return False
+        # New permissions give a file a new ctime too, and Kubernetes may set them whenever a pod starts.
+        return self._is_untouched() or _read_digest(self._list_again()) == self._digest
 
+    def _is_untouched(self) -> bool:
+        return local_key(self._list_again(), "digest") == self._version
+
+    @cached_property
     def _digest(self) -> bytes:
-        key = key_of(self._files, "digest")
+        key = self._version
         name = f"files/{key}"
         noted = stores.cache_root() / "tokenized" / f"{key}.sha256"
 
@@ -67,7 +104,7 @@ class Shared:
             if found is not None:
                 return found
             digest = _read_digest(self._files)
-            if self._list_again() == self._files:
+            if self._is_untouched():
                 self.run.write(name, digest)
                 with suppress(OSError):
                     noted.parent.mkdir(parents=True, exist_ok=True)
