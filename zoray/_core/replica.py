@@ -20,12 +20,14 @@ from zoray._core.forward.loss import LossFunction, RowLosses
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.prober import Losses, Prober
 from zoray._core.forward.self_check import SelfCheck, evaluator, run_self_check
+from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
 from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
 from zoray._core.memory.history import WeightHistory
 from zoray._core.memory.optimizer_state import OptimizerState
+from zoray._core.memory.turns import alone
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
 from zoray._core.update.digest import moments_digest, tensor_digest
@@ -122,7 +124,9 @@ class Replica:
             self._prober = self._engine(self.model, directions, self.objective)
             self.self_check = SelfCheck(by_row=True, chunked=False, shifted=True)
             return self.self_check
-        check = partial(run_self_check, self.model, directions, batch, self._loss, self.objective, compiled)
+        check = partial(
+            run_self_check, self.model, directions, batch, self._loss, self.objective, compiled, memory=self.memory
+        )
         with self.memory.forwards(first=True):
             self._prober, self.self_check = check(by_row=self.known_by_row)
         self._repeat_self_check = check
@@ -198,9 +202,10 @@ class Replica:
 
     def center_loss(self, batch: Batch) -> MeanLoss:
         """Return L(theta) as `losses` computes it, once for all directions on one batch."""
-        if self._center is None or not _same_batch(self._center[0], batch):
-            self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
-        return self._center[1]
+        with alone():
+            if self._center is None or not _same_batch(self._center[0], batch):
+                self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
+            return self._center[1]
 
     def backward_runner(self, batch: Batch) -> BackwardRunner:
         """Return the object that runs backward passes. The first call finds the model's loss on the batch."""
@@ -346,6 +351,7 @@ class Replica:
         if self._prober is None and self._evaluator is None and self._engine is None:
             with self.memory.forwards(first=True):
                 self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective)
+                try_turns(self.memory, self._evaluator.run, batch)
         return self._prober or self._evaluator or self._ready(batch)
 
     def _ready(self, batch: Batch) -> Prober:

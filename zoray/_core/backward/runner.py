@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
@@ -34,7 +33,7 @@ from zoray._core.forward.prefix_tree import TreeLoss
 from zoray._core.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
 from zoray._core.ledger.commits import Ranks
 from zoray._core.memory.base import Resident, WeightStore
-from zoray._core.memory.blocks import listed_modules
+from zoray._core.memory.blocks import listed_modules, parameters_by_block
 from zoray._core.memory.process_group import peer_failed
 from zoray._core.system.devices import device_failed, free_bytes, keep_freed_memory
 from zoray.errors import ModelError, reason, shorten
@@ -249,16 +248,10 @@ class BackwardRunner:
 
 def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
     """Return the model's blocks and the rest: embeddings, the head, and parameters that blocks share."""
-    blocks = list(dict.fromkeys(listed_modules(model)))
-    inside = {module for block in blocks for module in block.modules()}
-    outside = [module for module in model.modules() if module not in inside]
-    in_rest = {parameter for module in outside for parameter in module.parameters(recurse=False)}
-    users = Counter(parameter for block in blocks for parameter in block.parameters())
-    in_rest |= {parameter for parameter, count in users.items() if count > 1}
-    parts = {
-        block: _Part(list(block.modules()), [p for p in block.parameters() if p not in in_rest]) for block in blocks
-    }
-    return parts, _Part(outside, [parameter for parameter in model.parameters() if parameter in in_rest])
+    of_blocks, rest = parameters_by_block(model)
+    parts = {block: _Part(list(block.modules()), parameters) for block, parameters in of_blocks.items()}
+    inside = {module for part in parts.values() for module in part.modules}
+    return parts, _Part([module for module in model.modules() if module not in inside], rest)
 
 
 class Determinism:

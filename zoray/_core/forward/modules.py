@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
 from torch import nn
+
+from zoray._core.memory.turns import own_attributes
 
 
 @contextmanager
@@ -24,20 +26,9 @@ def zeroed(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
             parameter.data = value
 
 
-@contextmanager
-def replaced_forwards(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Iterator[None]:
+def replaced_forwards(forwards: Mapping[nn.Module, Callable[..., Any]]) -> AbstractContextManager[None]:
     """Give modules another `forward` for the time of the block."""
-    before = {module: module.__dict__.get("forward") for module in forwards}
-    try:
-        for module, forward in forwards.items():
-            module.__dict__["forward"] = forward
-        yield
-    finally:
-        for module, own in before.items():
-            if own is None:
-                module.__dict__.pop("forward", None)
-            else:
-                module.__dict__["forward"] = own
+    return own_attributes([(module, "forward", forward) for module, forward in forwards.items()])
 
 
 def is_conv1d(module: nn.Module) -> bool:

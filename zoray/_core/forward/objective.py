@@ -44,6 +44,11 @@ class Objective:
     def needs_logits(self) -> bool:
         return self.score is not None and self.score.function is not None
 
+    @property
+    def has_own_evaluation(self) -> bool:
+        """Return whether an evaluation does more with the model than compute its losses, such as generating."""
+        return type(self).evaluate is not Objective.evaluate
+
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Run the model for a probe."""
         return losses()

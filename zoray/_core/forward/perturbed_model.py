@@ -62,12 +62,13 @@ class PerturbedModel:
         self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
     ) -> Iterator[None]:
         """Run the model at other points during the block, as compiled code if there is any and it may be used."""
-        self.slots.write(points, epsilon, rows, device)
         forwards: dict[nn.Module, Callable[..., Any]] = {**self.layers}
         if self.compiled and compiled:
             forwards[self.model] = self.compiled
-        with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):
-            yield
+        with self.slots.reserved():
+            self.slots.write(points, epsilon, rows, device)
+            with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):
+                yield
 
 
 def _own_parameters(module: nn.Module) -> list[nn.Parameter | None]:

@@ -24,6 +24,7 @@ from zoray._core.forward.perturbed_model import PerturbedModel
 from zoray._core.forward.rows import Forward, RowsUnclear, deduplicating_forwards
 from zoray._core.forward.slots import Point
 from zoray._core.memory.base import is_partitioned
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.methods.probes import MeanLoss
 from zoray.errors import ModelError
 
@@ -39,12 +40,14 @@ class Prober:
         can_pad: Whether rows can be padded to one width. That would change a user's loss, and inputs without a mask.
         shared_blocks: Blocks before any trained layer, which run once for all points that share a batch.
         before_passes: Function that is called once, before the first pass, with its number of points.
+        memory: What runs the forwards of the self-check's trials.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
         self.model = model
         self.run = losses
         self.objective = Objective()
+        self.memory = Sweeps()
         self.by_row = False
         self.can_pad = True
         self.shared_blocks: list[torch.nn.Module] = []

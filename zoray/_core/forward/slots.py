@@ -6,7 +6,7 @@ Slots are written before a pass, and layers only read them. They stay where they
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
 import torch
@@ -14,6 +14,7 @@ from torch import nn
 
 from zoray._core.directions import Address, Directions, ParamSpec
 from zoray._core.forward.rows import RowsUnclear
+from zoray._core.memory.turns import is_taking_turns, own_attributes, own_state
 
 Point = tuple[Address, int]
 """The weights theta + sign * epsilon * z: the address of the direction z, and the sign, which may be 0."""
@@ -48,6 +49,13 @@ class Slots:
         self.count = 0
         self.rows = 0
         self.applied_to: set[nn.Parameter] = set()
+        self.free()
+
+    def reserved(self) -> AbstractContextManager[None]:
+        """Keep what is written during the block from the other passes, if several take turns."""
+        if not is_taking_turns():
+            return nullcontext()
+        return own_attributes([(self, name, value) for name, value in vars(Slots(self._directions)).items()])
 
     def write(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> None:
         """Fill a slot for each point. The number of `rows` in the pass is a multiple of theirs."""
@@ -110,17 +118,22 @@ class Slots:
         self, parameters: Mapping[nn.Parameter, ParamSpec | None], dtype: torch.dtype | None = None
     ) -> Iterator[None]:
         """Give parameters their perturbed values during the block, in one slot. None: it is not trained."""
-        before = {parameter: parameter.detach() for parameter in parameters}
+        others = {}
+        for parameter, spec in parameters.items():
+            values = parameter.detach() if spec is None else self._copy(parameter, spec)
+            others[parameter] = values.to(dtype or parameter.dtype)
+
+        def swap() -> None:
+            for parameter, values in others.items():
+                others[parameter] = parameter.detach()
+                parameter.data = values
+
+        self.applied_to.update(parameters)
         try:
-            for parameter, spec in parameters.items():
-                values = parameter.detach() if spec is None else self._copy(parameter, spec)
-                parameter.data = values.to(dtype or parameter.dtype)
-            self.applied_to.update(parameters)
-            yield
+            with own_state(swap):
+                yield
         finally:
             self.applied_to.difference_update(parameters)
-            for parameter, values in before.items():
-                parameter.data = values
 
     def _copy(self, parameter: torch.Tensor, spec: ParamSpec) -> torch.Tensor:
         """Return a perturbed copy of a parameter, float32."""

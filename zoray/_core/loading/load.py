@@ -184,7 +184,8 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
     engine = make_engine(config)
     trainable = make_trainable(config)
     needs_store = trainable.needs_store and config.memory.kind != "resident"
-    with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext():
+    with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext() as store:
+        trainable.store = store
         file = trainable.make_file(lambda: engine.runnable_model(model), task)
     if file:
         # An external engine starts next, and needs the memory.
@@ -194,11 +195,11 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
 
 
 @contextmanager
-def _in_store(model: nn.Module, memory: MakeMemory, seed: int) -> Iterator[None]:
+def _in_store(model: nn.Module, memory: MakeMemory, seed: int) -> Iterator[WeightStore]:
     """Let a streamed or sharded model run during the block. Afterwards its weights can be written."""
     store = memory(model, Directions(make_layout(trainable_parameters(model)), seed))
     with store.forwards(first=True):
-        yield
+        yield store
     store.free_copies()
 
 

@@ -23,9 +23,7 @@ from zoray._core.loading.shapes import (
     BYTES_PER_NUMBER,
     ModelShapes,
     by_block,
-    grouped,
     is_experts,
-    module_of,
     parameter_bytes,
     quantized_bits,
     quick_shapes,
@@ -140,10 +138,9 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     logits = first_logits_bytes(config, shapes)
     sizes = parameter_bytes(keys, shapes, width)
     if memory.kind == "zero3":
-        # The gathered weights, and the buffer that they arrive in.
-        gathered = 2 * max(grouped(sizes, module_of))
-        computing["gathered layer"] = gathered
-        logits -= gathered  # all copies of the logits exist only while no weights are gathered
+        blocks = by_block(sizes)
+        computing["two gathered blocks"] = 2 * max(blocks, default=0)
+        computing["gathered embeddings and head"] = sum(sizes.values()) - sum(blocks)
     elif memory.kind == "streamed":
         blocks = by_block(sizes)
         computing["two layers"] = 2 * max(blocks, default=0)

@@ -1,7 +1,7 @@
 """The interface of a weight store, the default store, and access to parameters that are sharded.
 
 ZeRO-3 gives each of R processes the elements [rank P, (rank + 1) P) of every parameter, P = ceil(numel / R)
-(Rajbhandari et al. 2020). The parameter itself is an empty tensor, except during its module's call. DeepSpeed adds
+(Rajbhandari et al. 2020). The parameter itself is an empty tensor, except while it is gathered. DeepSpeed adds
 attributes such as `ds_shape` to it, so this module need not import DeepSpeed.
 """
 
@@ -16,6 +16,7 @@ from torch import nn
 
 from zoray._core.directions import Directions, ParamSpec, trainable_parameters
 from zoray._core.ledger.commits import Commit
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.update.apply import apply_commits
 from zoray._core.update.digest import tensor_digest
 from zoray._core.update.reference import Shard
@@ -31,20 +32,17 @@ ALIGNMENT = 64
 
 _T = TypeVar("_T")
 
-_USER = "zoray"
+HOLDER = "zoray"
 """An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
 
 
-class WeightStore:
+class WeightStore(Sweeps):
     """The trained weights of one replica, as far as this process holds them.
 
     Attributes:
-        rank, size: Number of this process in the replica, and number of the replica's processes.
         gathered_bytes: Bytes of weights that this process has received from the replica's other processes so far.
     """
 
-    rank = 0
-    size = 1
     gathered_bytes = 0
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
@@ -62,10 +60,6 @@ class WeightStore:
         self.free_copies()
         for spec in self.directions.layout.specs:
             yield Shard(spec, *own_part(self.parameters[spec.name]))
-
-    def forwards(self, first: bool = False) -> AbstractContextManager[None]:
-        """Return the context for the model's forwards. From the `first` ones a store may learn what modules use."""
-        return nullcontext()
 
     def held(self, parameters: Sequence[nn.Parameter]) -> AbstractContextManager[None]:
         """Keep parameters whole and on the device during the block, also outside of their modules' calls.
@@ -98,10 +92,6 @@ class WeightStore:
         """Overwrite what this process holds by other weights of the same layout."""
         for shard in self.shards():
             shard.values.copy_(read(shard.spec, shard.start, shard.stop))
-
-    def total(self, part: int) -> int:
-        """Return the sum of all processes' parts modulo 2^64. Each of the replica's processes must call it."""
-        return part % 2**64
 
     def together(self, work: Callable[[], _T]) -> _T:
         """Do something that may fail in each of the replica's processes; if it fails in one, all raise.
@@ -177,14 +167,14 @@ def gathered(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """Keep partitioned parameters whole during the block. All of the replica's processes must do this together."""
     partitioned: list[Any] = [parameter for parameter in parameters if is_partitioned(parameter)]
     # Those that an outer block holds stay whole until that ends.
-    partitioned = [parameter for parameter in partitioned if _USER not in parameter.ds_active_sub_modules]
+    partitioned = [parameter for parameter in partitioned if HOLDER not in parameter.ds_active_sub_modules]
     try:
         for parameter in partitioned:
-            parameter.ds_active_sub_modules.add(_USER)
+            parameter.ds_active_sub_modules.add(HOLDER)
             parameter.all_gather()
         yield
     finally:
         for parameter in partitioned:
-            parameter.ds_active_sub_modules.discard(_USER)
+            parameter.ds_active_sub_modules.discard(HOLDER)
             if parameter.ds_status.name == "AVAILABLE" and not parameter.ds_active_sub_modules:
                 parameter.partition()

@@ -7,6 +7,7 @@ reads a weight, so it also works for sharded weights and on the meta device.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,6 +24,18 @@ def listed_modules(module: nn.Module) -> Iterator[nn.Module]:
             yield child
         else:
             yield from listed_modules(child)
+
+
+def parameters_by_block(model: nn.Module) -> tuple[dict[nn.Module, list[nn.Parameter]], list[nn.Parameter]]:
+    """Return the own parameters of each listed module, and the rest: embeddings, the head, and all that is shared."""
+    blocks = list(dict.fromkeys(listed_modules(model)))
+    inside = {module for block in blocks for module in block.modules()}
+    outside = (module for module in model.modules() if module not in inside)
+    rest = {parameter for module in outside for parameter in module.parameters(recurse=False)}
+    users = Counter(parameter for block in blocks for parameter in block.parameters())
+    rest |= {parameter for parameter, count in users.items() if count > 1}
+    own = {block: [parameter for parameter in block.parameters() if parameter not in rest] for block in blocks}
+    return own, [parameter for parameter in model.parameters() if parameter in rest]
 
 
 def transformer_blocks(model: nn.Module) -> list[nn.Module]:

@@ -20,10 +20,11 @@ from torch import nn
 
 from zoray._core.directions import Directions, ParamSpec
 from zoray._core.ledger.commits import Commit
+from zoray._core.memory import turns
 from zoray._core.memory.base import Resident
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.memory.disk import is_on_disk
-from zoray._core.system.devices import pin_exact_sizes
+from zoray._core.system.devices import free_bytes, pin_exact_sizes
 from zoray._core.update.apply import CommitGroup, commit_groups
 from zoray._core.update.digest import tensor_digest
 from zoray._core.update.reference import Shard
@@ -37,6 +38,8 @@ class Streamed(Resident):
     Args:
         model: A model on the CPU. Its layers, the members of its ModuleLists, get permanent hooks.
     """
+
+    takes_turns = None
 
     def __init__(self, model: nn.Module, directions: Directions, device: str | torch.device = "cpu") -> None:
         super().__init__(model, directions)
@@ -55,14 +58,16 @@ class Streamed(Resident):
         self._free = _Buffer([])
         self._deferred_seconds = 0.0
         self._previous: _Layer | None = None
+        self._running: _Layer | None = None
         # The layer that was called after each layer, to prefetch it.
         self._next: dict[_Layer, _Layer] = {}
         for layer in self._layers:
-            layer.module.register_forward_pre_hook(partial(self._before_call, layer), prepend=True)
-            layer.module.register_forward_hook(partial(self._after_call, layer), always_call=True)
+            layer.module.register_forward_pre_hook(partial(self._before_call, layer), prepend=True, with_kwargs=True)
+            layer.module.register_forward_hook(self._after_call, always_call=True)
 
     def free_copies(self) -> None:
         """Make all pending updates, and drop the prefetched layer."""
+        self._release_running()
         for layer in self._layers:
             if layer.pending is not None:
                 self._release(self._fetch(layer))
@@ -118,18 +123,32 @@ class Streamed(Resident):
         """Hold nothing: the weights are streamed because they do not fit."""
         return nullcontext(False)
 
-    def _before_call(self, layer: _Layer, module: nn.Module, args: Any) -> None:
+    def room(self) -> int:
+        return free_bytes(self._device)
+
+    def _before_call(self, layer: _Layer, module: nn.Module, args: Any, kwargs: Any) -> None:
         """Give a layer's parameters their values, and prefetch the next layer."""
+        turns.wait_for_turn(layer, (args, kwargs))
+        if layer.values is not None:
+            return
+        self._release_running()
         layer.show_values(self._fetch(layer))
+        self._running = layer
         if self._previous is not None:
             self._next[self._previous] = layer
         self._previous = layer
         if layer in self._next:
             self._prefetch(self._next[layer])
 
-    def _after_call(self, layer: _Layer, module: nn.Module, args: Any, output: Any) -> None:
-        """Free the layer's copy on the device. Also runs if the call failed."""
-        if layer.values is not None:
+    def _after_call(self, *_: Any) -> None:
+        """Free the layer's copy on the device, unless another forward needs it. Also runs if the call failed."""
+        if turns.is_last_turn():
+            self._release_running()
+
+    def _release_running(self) -> None:
+        layer = self._running
+        self._running = None
+        if layer is not None and layer.values is not None:
             self._release(layer.values)
             layer.hide_values()
 

@@ -1,8 +1,11 @@
 """Weights partitioned over several processes by DeepSpeed's ZeRO stage 3.
 
-Each process holds a part of every parameter (see `zoray._core.memory.base`). DeepSpeed gathers a parameter only for
-its module's call, because a gathered copy would miss the next update. The losses are the same bits as those of a
-resident replica.
+Each process holds a part of every parameter (see `zoray._core.memory.base`). A block is gathered for its call, and the
+next one meanwhile (`gathering`). The *outer* parameters, such as embeddings and the head, are whole during all
+forwards. Only frozen ones stay so between them, because a copy of trained weights would miss the next update.
+
+DeepSpeed's own hooks are not used: they gather into new memory, and once for each forward. Here several forwards share
+a gather (`turns`). The losses have the same bits as those of a resident replica.
 
 Rajbhandari et al. 2020, ZeRO; 2021, ZeRO-Infinity.
 """
@@ -11,25 +14,31 @@ from __future__ import annotations
 
 import ctypes
 import logging
-import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import distributed, nn
 
-from zoray._core.directions import Directions, shape_of
-from zoray._core.memory.base import WeightStore, gathered
+from zoray._core.directions import Directions
+from zoray._core.memory import turns
+from zoray._core.memory.base import WeightStore
+from zoray._core.memory.blocks import parameters_by_block, transformer_blocks
 from zoray._core.memory.partitioning import deepspeed_settings, import_deepspeed, require_dimensions
-from zoray._core.system.devices import free_bytes
+from zoray._core.system.devices import free_bytes, trim_heap
 from zoray.errors import ModelError
 
-_MMAP_THRESHOLD = -3
-"""M_MMAP_THRESHOLD in glibc's malloc.h."""
+if TYPE_CHECKING:
+    from zoray._core.memory.gathering import Bundle
+
+_T = TypeVar("_T")
 
 _SHARE_FOR_WHOLE = 0.7
 """Share of the free memory that the gathered model and a KV cache may take. Reading the prompts needs some too."""
+
+_log = logging.getLogger(__name__)
 
 
 class Zero3(WeightStore):
@@ -42,58 +51,58 @@ class Zero3(WeightStore):
         model: The model, which gets permanent hooks.
         offload: Whether to keep the parts in the host's memory, not on the device.
 
+    Attributes:
+        prefetches: Whether a block is gathered while the one before it computes.
+
     Raises:
         ResourceError: torch.distributed is not initialized.
         ConfigError: DeepSpeed is not installed.
         ModelError: A parameter has no dimension.
     """
 
+    takes_turns = None
+    prefetches = True
+
     def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
         import_deepspeed()
-        _return_freed_memory()
         require_dimensions(model)
         from deepspeed.accelerator import get_accelerator
-        from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
-        from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK, DeepSpeedZeRoOffload
+        from deepspeed.runtime.zero import Init
+
+        from zoray._core.memory.gathering import Bundle, Gatherer
 
         self.rank = distributed.get_rank()
         self.size = distributed.get_world_size()
         self._device = torch.device(get_accelerator().current_device_name())
-        settings = deepspeed_settings(next(model.parameters()).dtype, offload)
-        stage = DeepSpeedZeroConfig(**settings["zero_optimization"])
-        # Only the hooks that gather and partition, without DeepSpeed's training engine.
-        self._deepspeed: Any = DeepSpeedZeRoOffload(
-            model,
-            None,
-            settings,
-            # Otherwise DeepSpeed gathers in another CUDA stream, which can read parts that are half updated.
-            overlap_comm=False,
-            offload_param_config=stage.offload_param,
-            prefetch_bucket_size=stage.prefetch_bucket_size,
-            max_reuse_distance=stage.max_reuse_distance,
-            max_live_parameters=stage.max_live_parameters,
-            param_persistence_threshold=stage.param_persistence_threshold,
-        )
-        for hook in self._deepspeed.backward_hooks:
-            hook.remove()
+        Init(module=model, config_dict_or_path=deepspeed_settings(next(model.parameters()).dtype, offload))
         for buffer in model.buffers():
             buffer.data = buffer.data.to(self._device)
         super().__init__(model, directions)
-        self._model = model
-        self._last_called = model
-        self._recording = False
-        # `generate` calls the model inside an adapter's wrapper.
-        generating = [module for module in model.modules() if hasattr(type(module), "generate")]
-        self._roots = {model, *generating}
-        self._recorded_order: set[tuple[nn.Module, nn.Module]] = set()
-        self._holding = 0
+
+        def bundle(parameters: list[nn.Parameter]) -> Bundle:
+            trim_heap()  # the parts that the last bundle has replaced
+            return Bundle(parameters, pinned=offload and self._device.type == "cuda")
+
+        of_blocks, outer = parameters_by_block(model)
+        self._blocks = {module: bundle(parameters) for module, parameters in of_blocks.items() if parameters}
+        self._block_of = {parameter: block for block in self._blocks.values() for parameter in block.parameters}
+        self._outer = [bundle([parameter]) for parameter in outer]
+        self._trained_outer = [single for single in self._outer if single.parameters[0].requires_grad]
+        self._used_outside: list[Bundle] = []
+        self.gatherer = Gatherer(self._blocks.values(), self._device)
+        self._order = _Order(model, self._blocks)
+        self._running: Bundle | None = None
+        self._depth = 0
         self._has_warned = False
-        self._running: list[nn.Module] = FWD_MODULE_STACK
-        self._wrap_hooks()
+        self._add_hooks(model)
+
+    @property
+    def gathered_bytes(self) -> int:  # type: ignore[override]
+        return self.gatherer.received
 
     def free_copies(self) -> None:
-        """Partition every parameter that is still gathered, for example after a failed forward."""
-        self._deepspeed.partition_all_parameters()
+        """Wait until no transfer reads the parts. No copy of a trained weight outlives `forwards`."""
+        self.gatherer.synchronize()
 
     def total(self, part: int) -> int:
         """Return the sum of all processes' parts modulo 2^64: one all-reduce of eight bytes."""
@@ -101,98 +110,180 @@ class Zero3(WeightStore):
         distributed.all_reduce(total)
         return int(total) % 2**64
 
+    def from_all(self, value: _T) -> list[_T]:
+        values = [value] * self.size
+        distributed.all_gather_object(values, value)
+        return values
+
+    def room(self) -> int:
+        return free_bytes(self._device) // (self.size if self._device.type == "cpu" else 1)
+
     @contextmanager
     def forwards(self, first: bool = False) -> Iterator[None]:
-        """Let forwards run. In the first ones, DeepSpeed records which modules use parameters of others."""
-        self._recording = first
-        for module in self._model.modules() if first else ():
-            module._parameters._in_forward = True  # type: ignore[attr-defined]
+        """Let forwards run. The first ones show the order of the blocks, and after them frozen weights may be set."""
+        self._depth += 1
+        self._order.is_recording |= first
         try:
+            if self._depth == 1:
+                self._gather_outer()
             yield
-        except BaseException:
-            self.free_copies()
-            raise
         finally:
-            self._recording = False
-            if first:
-                for module in self._model.modules():
-                    module._parameters._in_forward = False  # type: ignore[attr-defined]
-                self.free_copies()
+            self._depth -= 1
+            if not self._depth:
+                self._end_forwards()
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """Gather weights for the block. DeepSpeed's hooks are off, so processes may call different modules."""
-        depth = len(self._running)
-        self._holding += 1
-        try:
-            with gathered(parameters):
-                yield
-        finally:
-            self._holding -= 1
-            del self._running[depth:]  # a checkpoint leaves a block by an exception, once it has what it needs
+        """Gather the blocks of these parameters, and prefetch the one before them for a backward pass."""
+        blocks = dict.fromkeys(self._block_of[parameter] for parameter in parameters if parameter in self._block_of)
+        with self.forwards(), ExitStack() as holding:
+            missing = [block for block in blocks if not block.is_whole]
+            for block in missing:
+                self.gatherer.gather(block)
+                holding.callback(block.hide)
+            if missing:
+                self._prefetch(self._order.before(missing[0]))
+            yield
 
     @contextmanager
     def whole(self, beside: int) -> Iterator[bool]:
         """Gather the model once if every process has room for it. Otherwise each forward gathers block by block."""
-        parameters = list(self._model.parameters())
-        needed = beside + sum(math.prod(shape_of(parameter)) * parameter.element_size() for parameter in parameters)
-        sharing = self.size if self._device.type == "cpu" else 1
-        if not self.total(int(sharing * needed > _SHARE_FOR_WHOLE * free_bytes(self._device))):
-            with self.held(parameters):
+        needed = beside + self.size * sum(len(block.parts) for block in self._blocks.values())
+        if not self.total(int(needed > _SHARE_FOR_WHOLE * self.room())):
+            with self.held(list(self._block_of)):
                 yield True
             return
         if not self._has_warned:
             text = "sampling gathers the weights for each token, which is slow: %.1f GiB for all of them are not free"
-            logging.getLogger(__name__).warning(text, needed / 2**30)
+            _log.warning(text, needed / 2**30)
             self._has_warned = True
         yield False
 
-    def _wrap_hooks(self) -> None:
-        """Check the order of modules before DeepSpeed gathers, and hide its work from the self-check."""
-        hooks = self._deepspeed
-        gather = hooks.pre_sub_module_forward_function
-        partition = hooks.post_sub_module_forward_function
+    def _gather_outer(self) -> None:
+        for single in self._outer:
+            if not single.is_whole:
+                self.gatherer.gather_single(single)
+        for block in self._used_outside:
+            self.gatherer.gather(block)
 
-        def before(module: nn.Module) -> None:
-            if self._holding:
-                self._running.append(module)  # as `gather` does: DeepSpeed's hook after the call takes it off
-                return
-            with torch._C.DisableTorchFunction():
-                self._check_order(module)
-                gather(module)
+    def _end_forwards(self) -> None:
+        """Drop all that could go stale, also after a forward has failed."""
+        self._hide_running()
+        for bundle in (*(self._outer if self._order.is_recording else self._trained_outer), *self._used_outside):
+            bundle.hide()
+        self._order.is_recording = False
+        self.gatherer.finish()
 
-        def after(module: nn.Module) -> None:
-            if not self._holding:
-                with torch._C.DisableTorchFunction():
-                    partition(module)
+    def _add_hooks(self, model: nn.Module) -> None:
+        for module, block in self._blocks.items():
+            module.register_forward_pre_hook(partial(self._before_block, block), prepend=True, with_kwargs=True)
+            module.register_forward_hook(self._after_block, always_call=True)
+        # `generate` calls the model inside an adapter's wrapper.
+        for root in {model, *(module for module in model.modules() if hasattr(type(module), "generate"))}:
+            call = ExitStack()
+            root.register_forward_pre_hook(partial(self._before_model, call), prepend=True)
+            root.register_forward_hook(lambda *_, call=call: call.close(), always_call=True)
 
-        hooks.pre_sub_module_forward_function = before
-        hooks.post_sub_module_forward_function = after
+    def _before_model(self, call: ExitStack, *_: Any) -> None:
+        """Prepare a forward. `call` is closed at its end."""
+        self._order.position = 0
+        if not self._depth:
+            call.enter_context(self.forwards())
+        if self._order.is_recording and not turns.is_taking_turns():
+            modules = {inner for block in self._blocks for inner in block.modules() if inner._parameters}
+            watched = [(module, "_parameters", _Watched(module._parameters, self._on_read)) for module in modules]
+            call.enter_context(turns.own_attributes(watched))
 
-    def _check_order(self, module: nn.Module) -> None:
-        """Raise an error if this module never followed the last one in the first forwards.
-
-        An all-gather does not check which parameter it gathers. If processes called different experts, it would mix
-        the experts' weights.
-        """
-        if module in self._roots:
-            module = self._model
-        elif next(module.parameters(recurse=False), None) is None:
+    def _before_block(self, block: Bundle, module: nn.Module, args: Any, kwargs: Any) -> None:
+        turns.wait_for_turn(block, (args, kwargs))
+        if block.is_whole:
             return
-        if self._recording:
-            self._recorded_order.add((self._last_called, module))
-        elif module is not self._model and (self._last_called, module) not in self._recorded_order:
-            name = next((name for name, other in self._model.named_modules() if other is module), "?")
+        with torch._C.DisableTorchFunction():  # the self-check watches what is done with parameters
+            self._hide_running()
+            self._order.note(block)
+            self.gatherer.gather(block)
+            self._running = block
+            self._prefetch(self._order.upcoming())
+
+    def _after_block(self, *_: Any) -> None:
+        if turns.is_last_turn():
+            self._hide_running()
+
+    def _hide_running(self) -> None:
+        if self._running is not None:
+            self._running.hide()
+            self._running = None
+
+    def _prefetch(self, block: Bundle | None) -> None:
+        if self.prefetches and block is not None and not block.is_whole:
+            self.gatherer.prefetch(block)
+
+    def _on_read(self, parameter: nn.Parameter) -> None:
+        """Hold a block during all forwards from now on, if the model reads its weights outside of its call."""
+        block = self._block_of.get(parameter)
+        if block is not None and not block.is_whole:
+            text = "the model reads weights of %s outside of that block, so each shard holds all of it during a forward"
+            _log.warning(text, self._order.names[block])
+            self._used_outside.append(block)
+            self.gatherer.gather(block)
+
+
+class _Order:
+    """The order in which the first forward has called the blocks.
+
+    Attributes:
+        position: Number of blocks that the running forward has passed.
+    """
+
+    def __init__(self, model: nn.Module, blocks: dict[nn.Module, Bundle]) -> None:
+        self.names = {blocks[module]: name for name, module in model.named_modules() if module in blocks}
+        self.is_recording = False
+        self.position = 0
+        self._blocks: list[Bundle] = []
+        # Generation runs an encoder and a decoder apart.
+        marked = (blocks[module] for module in transformer_blocks(model) if module in blocks)
+        self._may_begin = {block for block in marked if self.names[block].endswith(".0")}
+
+    def before(self, block: Bundle) -> Bundle | None:
+        """Return the block that a backward pass needs after this one."""
+        return self._blocks[self._blocks.index(block) - 1] if block in self._blocks[1:] else None
+
+    def upcoming(self) -> Bundle | None:
+        """Return the next block that the running forward must gather, if that is known."""
+        return next((block for block in self._blocks[self.position :] if not block.is_whole), None)
+
+    def note(self, block: Bundle) -> None:
+        """Note that a block comes next.
+
+        Raises:
+            ModelError: It did not in the first forward. A collective does not check what it gathers, so
+                processes that called different blocks would mix their weights.
+        """
+        expected = self.upcoming()
+        if block is expected:
+            self.position = self._blocks.index(block, self.position) + 1
+        elif block in self._may_begin and block in self._blocks:
+            self.position = self._blocks.index(block) + 1
+        elif expected is None and self.is_recording:
+            self._blocks.append(block)
+            self.position = len(self._blocks)
+        else:
             raise ModelError(
-                f"Module {name!r} is called at a place where the first batch did not call it. The processes of a "
-                "sharded replica must call the same modules in the same order, whatever their data.",
+                f"Module {self.names[block]!r} is called at a place where the first batch did not call it. The "
+                "processes of a sharded replica must call the same blocks in the same order, whatever their data.",
                 where="memory",
-                advice="use resident or streamed replicas for a model that chooses modules by its data",
+                advice="use resident or streamed replicas for a model that chooses blocks by its data",
             )
-        self._last_called = module
 
 
-def _return_freed_memory() -> None:
-    """Let glibc give back the memory in which weights were gathered. It would keep most of it."""
-    with suppress(AttributeError):  # another C library
-        ctypes.CDLL(None).mallopt(_MMAP_THRESHOLD, 1 << 20)
+class _Watched(dict[str, Any]):
+    """A module's parameters. Reading one as an attribute of the module calls a function."""
+
+    def __init__(self, parameters: dict[str, Any], on_read: Callable[[nn.Parameter], None]) -> None:
+        super().__init__(parameters)
+        self._on_read = on_read
+
+    def __getitem__(self, name: str) -> Any:
+        parameter = super().__getitem__(name)
+        self._on_read(parameter)
+        return parameter

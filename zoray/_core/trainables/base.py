@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from zoray._core.batches import Batches
     from zoray._core.data.base import Task
     from zoray._core.forward.batch import Batch
+    from zoray._core.memory.sweeps import Sweeps
 
 Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
 """A function that runs a model on a batch."""
@@ -33,9 +34,11 @@ class Trainable(TrainableRules[RunConfig]):
 
     Attributes:
         needs_store: Whether `make_file` runs the model in any weight store. `attach` must then add no parameter.
+        store: That store during `make_file`, unless the weights are resident.
     """
 
     needs_store: ClassVar[bool] = False
+    store: Sweeps | None = None
 
     @cached_property
     def _keys(self) -> TrainableKeys:

@@ -121,6 +121,7 @@ class Calibrated(Trainable):
             examples=self.settings.examples or (_EXAMPLES if task.settings.has_targets else _COMPLETIONS),
             seed=self._keys.seed,
             for_spsa=self._is_for_spsa,
+            memory=self.store,
         )
         factors |= {name: factors[name] / self._scaling for name, (_, block) in targets.items() if block is not None}
         return save({name: factor.bfloat16() for name, factor in factors.items()})

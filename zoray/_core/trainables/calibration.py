@@ -11,9 +11,7 @@ The gradient of a linear layer's weight lies in the span of its inputs, so the r
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -29,10 +27,13 @@ from torch.utils._pytree import tree_leaves
 from zoray._core.data.base import Task
 from zoray._core.forward.batch import IGNORED, Batch, are_tokens, cut_rows
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.modules import linear_shape
+from zoray._core.forward.modules import linear_shape, replaced_forwards
+from zoray._core.forward.rows import Forward
 from zoray._core.forward.self_check.loss import find_loss
+from zoray._core.forward.self_check.turns import try_turns
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.outputs import moved
-from zoray._core.trainables.subspace_bases import TARGET_SLOPE, typical_slope
+from zoray._core.trainables.subspace_bases import TARGET_SLOPE
 from zoray.errors import DataError
 
 Factors = dict[str, torch.Tensor]
@@ -49,6 +50,9 @@ _TOKENS = 512
 
 _FEWEST_SCALE_EXAMPLES = 16
 _MOST_SCALE_EXAMPLES = 32
+
+_DISTANCE = 0.1
+"""Distance along a direction at which the losses for its slope are taken."""
 
 _RIDGE = 1.0
 """Whitening shrinks the directions whose sum of squares exceeds this many squared norms of a typical input."""
@@ -84,33 +88,59 @@ class Target(NamedTuple):
 
 @dataclass
 class _Recording:
-    """What the examples have shown of a layer: inputs (tokens, in), their labels (tokens, n), and typical sizes."""
+    """What the examples have shown of a layer: inputs (tokens, in), their labels (tokens, n), and typical sizes.
+
+    Attributes:
+        gains: Sizes of its block's input, relative to what the block adds to it.
+    """
 
     inputs: list[torch.Tensor] = field(default_factory=list)
     labels: list[torch.Tensor] = field(default_factory=list)
     sizes: list[float] = field(default_factory=list)
+    gains: list[float] = field(default_factory=list)
+
+    @staticmethod
+    def joined(parts: Iterable[_Recording]) -> _Recording:
+        whole = _Recording()
+        for part in parts:
+            whole.inputs += part.inputs
+            whole.labels += part.labels
+            whole.sizes += part.sizes
+            whole.gains += part.gains
+        return whole
 
 
 @torch.no_grad()
 def find_factors(
-    model: Any, targets: Mapping[str, Target], task: Task, *, rank: int, examples: int, seed: int, for_spsa: bool
+    model: Any,
+    targets: Mapping[str, Target],
+    task: Task,
+    *,
+    rank: int,
+    examples: int,
+    seed: int,
+    for_spsa: bool,
+    memory: Sweeps | None = None,
 ) -> Factors:
     """Return the factors for a model whose adapters are still 0.
 
     Args:
         examples: Most examples that the factors come from.
         for_spsa: Whether to scale them for SPSA. Otherwise their outputs are as large as those of `peft`'s random A.
+        memory: The model's weight store, whose processes divide the examples.
 
     Raises:
         DataError: The examples give no factors.
     """
+    memory = memory or Sweeps()
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         order = torch.randperm(task.train_size).numpy()
         batches = _batches(model, task, order[:examples])
         first = next(batches)
         loss = find_loss(model, _trial_row(first, task))
-        recordings, read = _record(loss, targets, chain([first], batches))
+        try_turns(memory, loss, _trial_row(first, task))
+        recordings, read = _record(memory, loss, targets, chain([first], batches))
         factors = {name: _factor(targets[name], recording, rank, for_spsa) for name, recording in recordings.items()}
         if not any(factor.any() for name, factor in factors.items() if targets[name].block is not None):
             raise _no_factors("the layers' inputs are 0, not finite, or not one for each token")
@@ -119,7 +149,7 @@ def find_factors(
         # The factors fit the examples that they come from, and would seem larger on those.
         count = min(max(read // 4, _FEWEST_SCALE_EXAMPLES), _MOST_SCALE_EXAMPLES)
         others = np.resize(np.roll(order, -examples), count)
-        slope = _slope(loss, targets, factors, task, others)
+        slope = _slope(memory, loss, targets, factors, task, others)
     if not 0 < slope < math.inf:
         raise _no_factors("their loss does not change, or is not finite")
     return {name: factor * (TARGET_SLOPE / max(slope, _LEAST_SLOPE)) for name, factor in factors.items()}
@@ -150,52 +180,62 @@ def _trial_row(batch: Batch, task: Task) -> Batch:
 
 
 def _record(
-    loss: ModelLoss, targets: Mapping[str, Target], batches: Iterator[Batch]
+    memory: Sweeps, loss: ModelLoss, targets: Mapping[str, Target], batches: Iterator[Batch]
 ) -> tuple[dict[str, _Recording], int]:
     """Read batches until there are enough tokens. Return what each layer has shown, and the number of rows."""
-    recordings = {name: _Recording() for name in targets}
-    gains: dict[nn.Module, list[float]] = defaultdict(list)
-
-    def on_layer(name: str, _: nn.Module, args: tuple[torch.Tensor, ...], output: torch.Tensor) -> None:
-        # `positions` and `labels` are those of the loop below.
-        inputs = args[0].flatten(0, -2)
-        if len(inputs) == positions.numel():
-            inputs = inputs[positions.flatten()]
-        elif targets[name].block is not None or len(inputs) != len(labels):
-            return  # it gets only some of the tokens
-        recordings[name].inputs.append(inputs.to("cpu", torch.bfloat16))
-        recordings[name].labels.append(labels.cpu())
-        recordings[name].sizes.append(_typical_size(output))
-
-    def on_block(block: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
-        before = args[0] if args else kwargs["hidden_states"]
-        after = tree_leaves(output)[0]
-        change = _typical_size(after - before) if after.shape == before.shape else 0.0
-        gains[block].append(_typical_size(before) / change if change else 1.0)
-
+    forwards = []
     tokens = 0
     rows = 0
-    with ExitStack() as hooks:
-        for name, target in targets.items():
-            hooks.enter_context(target.layer.register_forward_hook(partial(on_layer, name)))
-        for block in {target.block for target in targets.values() if target.block is not None}:
-            hooks.enter_context(block.register_forward_hook(on_block, with_kwargs=True))
-        for batch in batches:
-            positions, labels = _trained_positions(loss, batch)
-            loss(batch)
-            tokens += len(labels)
-            rows += len(positions)
-            if tokens >= _TOKENS:
-                break
+    for batch in batches:
+        forwards.append(partial(_record_batch, loss, targets, batch))
+        positions, labels = _trained_positions(loss, batch)
+        tokens += len(labels)
+        rows += len(positions)
+        if tokens >= _TOKENS:
+            break
+    of_batches = memory.divide(forwards)
+    recordings = {name: _Recording.joined(of_batch[name] for of_batch in of_batches) for name in targets}
     # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
     for name, target in targets.items():
         recording = recordings[name]
         if target.block is None:
             recording.sizes = [_HEAD_SIZE]
         elif recording.sizes:
-            part = np.median(recording.sizes) * np.median(gains[target.block])
+            part = np.median(recording.sizes) * np.median(recording.gains)
             recording.sizes = [float(part / math.sqrt(len(targets)))]
     return recordings, rows
+
+
+def _record_batch(loss: ModelLoss, targets: Mapping[str, Target], batch: Batch) -> dict[str, _Recording]:
+    positions, labels = _trained_positions(loss, batch)
+    gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
+    recordings = {name: _Recording(gains=gains[target.block]) for name, target in targets.items()}
+
+    def run_layer(name: str, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        output = forward(*args, **kwargs)
+        inputs = args[0].flatten(0, -2)
+        if len(inputs) == positions.numel():
+            inputs = inputs[positions.flatten()]
+        elif targets[name].block is not None or len(inputs) != len(labels):
+            return output  # it gets only some of the tokens
+        recordings[name].inputs.append(inputs.to("cpu", torch.bfloat16))
+        recordings[name].labels.append(labels.cpu())
+        recordings[name].sizes.append(_typical_size(output))
+        return output
+
+    def run_block(block: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        output = forward(*args, **kwargs)
+        before = args[0] if args else kwargs["hidden_states"]
+        after = tree_leaves(output)[0]
+        change = _typical_size(after - before) if after.shape == before.shape else 0.0
+        gains[block].append(_typical_size(before) / change if change else 1.0)
+        return output
+
+    forwards = {layer: partial(run_layer, name, layer.forward) for name, (layer, _) in targets.items()}
+    forwards |= {block: partial(run_block, block, block.forward) for block in gains if block is not None}
+    with replaced_forwards(forwards):
+        loss(batch)
+    return recordings
 
 
 def _typical_size(values: torch.Tensor) -> float:
@@ -297,18 +337,41 @@ def _shape(target: Target) -> tuple[int, int]:
 
 
 def _slope(
-    loss: ModelLoss, targets: Mapping[str, Target], factors: Factors, task: Task, ids: npt.NDArray[np.int64]
+    memory: Sweeps,
+    loss: ModelLoss,
+    targets: Mapping[str, Target],
+    factors: Factors,
+    task: Task,
+    ids: npt.NDArray[np.int64],
 ) -> float:
     """Return the RMS slope of a token's loss along SPSA's directions, with another direction for each example."""
     model: Any = loss.model
-    paths = {module: path for path, module in model.named_modules()}
-    squares = []
-    for batch, weights in task.gradient_batches(model, ids, 1):
-        # A direction a b^T of B changes the weight by a (b^T A), which is a subspace adapter of rank 1.
-        bases = {}
+    examples = []
+    for batch, _ in task.gradient_batches(model, ids, 1):
+        # A direction a b^T of B changes the weight by a (b^T A).
+        changes = {}
         for name, factor in factors.items():
-            path = paths[targets[name].layer]
-            bases[f"{path}.U"] = torch.randn(_shape(targets[name])[0], 1).sign()
-            bases[f"{path}.V"] = torch.randn(1, len(factor)).sign() @ factor
-        squares.append(typical_slope(loss, task, bases, [(moved(batch, model.device), weights)]) ** 2)
-    return math.sqrt(sum(squares) / len(squares))
+            left = torch.randn(_shape(targets[name])[0], 1).sign()
+            changes[targets[name].layer] = left, torch.randn(1, len(factor)).sign() @ factor
+        examples.append(partial(_squared_slope, loss, task, changes, moved(batch, model.device)))
+    return math.sqrt(sum(memory.divide(examples)) / len(examples))
+
+
+def _squared_slope(
+    loss: ModelLoss, task: Task, changes: Mapping[nn.Module, tuple[torch.Tensor, torch.Tensor]], batch: Batch
+) -> float:
+    """Return the squared slope of a token's loss, or with rewards of a whole completion's, along rank-1 changes."""
+
+    def run(layer: nn.Module, forward: Forward, distance: float, /, x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        left, right = (factor.to(x) for factor in changes[layer])
+        output = forward(x, *args, **kwargs)
+        return output + functional.linear(distance * functional.linear(x, right), left).to(output.dtype)
+
+    sides = []
+    for distance in (_DISTANCE, -_DISTANCE):
+        with replaced_forwards({layer: partial(run, layer, layer.forward, distance) for layer in changes}):
+            losses = task.objective.by_example(loss(batch), batch)
+        sides.append(losses.sums)
+        tokens = losses.counts.clamp(1) if task.settings.has_targets else 1
+    plus, minus = sides
+    return float((((plus - minus) / (2 * _DISTANCE)).square() / tokens).mean())

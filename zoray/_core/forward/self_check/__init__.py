@@ -5,6 +5,7 @@ Some things cannot be read off a model's code, so each is tried:
 | question | trial |
 |---|---|
 | How does it compute its loss, and does it change the logits after its head? | `find_loss` |
+| Can its forwards share a transfer of streamed or sharded weights? | `try_turns` |
 | Which modules use the parameters of others? | `find_indirect_uses` |
 | Does it keep the rows of a batch apart, so that all directions can share a forward? | `why_not_by_row` |
 | Can its frozen blocks run once for both signs? | `shareable_blocks` |
@@ -40,8 +41,10 @@ from zoray._core.forward.self_check import trials
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.forward.self_check.rows import why_not_by_row
 from zoray._core.forward.self_check.trials import EPSILON, POINTS
+from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.blocks import transformer_blocks
+from zoray._core.memory.sweeps import Sweeps
 
 _LOW_PRECISION_TOLERANCE = 0.25
 """Share of a perturbation's effect. Code that ignores the perturbation, or its sign, is off by half or more."""
@@ -77,6 +80,7 @@ def run_self_check(
     objective: Objective,
     compiled: bool = False,
     by_row: bool | None = None,
+    memory: Sweeps | None = None,
 ) -> tuple[Prober, SelfCheck]:
     """Find the fastest correct way to run a model.
 
@@ -84,11 +88,14 @@ def run_self_check(
         loss: The user's loss, or None for that of the batch's labels.
         compiled: Whether to compile passes on GPUs.
         by_row: What the run has recorded. It replaces a comparison of losses, whose last bits depend on the device.
+        memory: The model's weight store, if it has one.
 
     Raises:
         ModelError: The model reports a loss that is none that Zoray knows.
     """
     losses = _losses(model, batch, loss, objective)
+    memory = memory or Sweeps()
+    try_turns(memory, losses, batch)
     # The trials compare losses, so the run's objective is set after them.
     with torch.no_grad():
         watched = Prober(PerturbedModel(model, directions), losses)
@@ -96,6 +103,7 @@ def run_self_check(
             watched.model, lambda: watched.forward(POINTS[:1], batch, [count_rows(batch)], EPSILON)
         )
         prober = Prober(PerturbedModel(model, directions, indirect), losses)
+        prober.memory = memory
         obstacle = "the run began so" if by_row is False else why_not_by_row(prober, batch, compare=by_row is None)
     prober.by_row = obstacle is None
     prober.can_pad = loss is None and "attention_mask" in batch
@@ -172,8 +180,7 @@ def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
 def shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
     """Return the blocks before the first trained layer, if running them once for both signs gives the same losses."""
     model = prober.model.model
-    # Only models of transformers have blocks. In a sharded replica, a failed trial would leave other processes waiting.
-    if not hasattr(model, "config") or any(map(is_partitioned, prober.model.specs)):
+    if not hasattr(model, "config"):  # only models of transformers have blocks
         return []
     frozen = [block for block in transformer_blocks(model) if prober.model.layers.keys().isdisjoint(block.modules())]
     if not frozen:

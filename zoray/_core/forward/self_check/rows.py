@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
@@ -62,25 +63,32 @@ def _compare(prober: Prober, batch: Batch) -> str | None:
     # Other inputs come last: with copies of one batch alone, a mean over all rows would be that of the batch.
     batches = [batch] * len(POINTS) + [_with_inputs_of_first_row(batch)]
     together = _shared_forward(prober, [*POINTS, POINTS[-1]], batches)[:-1]
-    alone = [prober.forward([point], batch, [count_rows(batch)], EPSILON)[0] for point in POINTS]
-    sums = torch.stack([losses.sums for losses in alone])
+    # Shards divide only these forwards, which `_locate_rows` has seen work: one that fails leaves the others waiting.
+    alone = prober.memory.divide([partial(_own_forward, prober, point, batch) for point in POINTS])
+    sums = torch.stack([losses.sums for losses in alone]).to(together.device)
     fault = _disagreement(model, together, sums)
     if fault is None:
         return None
     # These forwards have different shapes. If rounding may be the cause, comparisons that it cannot upset decide.
-    targets = alone[0].counts.clamp(min=1)
+    targets = alone[0].counts.clamp(min=1).to(together.device)
     if not ((together - sums).abs() / targets <= rounding_limit(model, sums / targets)).all():
         return fault
     return _compare_equal_shapes(prober, batch, together) or _compare_layers(prober, batch)
 
 
+def _own_forward(prober: Prober, point: Point, batch: Batch) -> RowLosses:
+    (losses,) = prober.forward([point], batch, [count_rows(batch)], EPSILON)
+    return RowLosses(losses.sums.cpu(), losses.counts.cpu())
+
+
 def _compare_equal_shapes(prober: Prober, batch: Batch, together: torch.Tensor) -> str | None:
     """Check that the loss of a row depends neither on the points nor on the inputs of the other rows."""
     other = _with_inputs_of_first_row(batch)
-    expected = []
+    forwards = []
     for place, point in enumerate(POINTS):
         batches = [batch if index == place else other for index in range(len(POINTS) + 1)]
-        expected.append(_shared_forward(prober, [point] * len(batches), batches)[place])
+        forwards.append(partial(_shared_forward, prober, [point] * len(batches), batches))
+    expected = [sums[place] for place, sums in enumerate(prober.memory.sweep(forwards))]
     return _disagreement(prober.model.model, together, torch.stack(expected))
 
 

@@ -1,0 +1,45 @@
+"""Whether a model's forwards can take turns at its blocks (see `zoray._core.memory.turns`)."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from functools import partial
+
+import torch
+
+from zoray._core.forward.batch import Batch, resize_batch
+from zoray._core.forward.prober import Losses
+from zoray._core.forward.self_check.trials import is_hardware_error
+from zoray._core.memory.sweeps import Sweeps
+from zoray._core.memory.turns import take_turns
+from zoray.errors import reason
+
+
+@torch.no_grad()
+def try_turns(memory: Sweeps, losses: Losses, batch: Batch) -> None:
+    """Settle a store's `takes_turns`. It fails for a model that keeps a forward's tensors in its own attributes."""
+    if memory.takes_turns is not None:
+        return
+    works = [partial(losses, rows) for rows in (resize_batch(batch, 1), _shorter(resize_batch(batch, 2)))]
+    try:
+        expected = [work().sums for work in works]
+        actual = [result.sums for result in take_turns(works, sys.maxsize)]
+        fault = "" if all(map(torch.equal, actual, expected)) else "they get other losses than alone"
+    except Exception as error:  # whatever a model may do with the tensors of another forward
+        if is_hardware_error(error):
+            raise
+        fault = reason(error)
+    memory.takes_turns = not memory.total(int(bool(fault)))
+    if fault:
+        text = "each forward brings the weights anew, which is slow: two cannot take turns in this model (%s)"
+        logging.getLogger(__name__).warning(text, fault)
+
+
+def _shorter(batch: Batch) -> Batch:
+    """Return a batch without its first token, so that masks and positions differ from those of the whole one."""
+    tokens = batch.get("input_ids")
+    if tokens is None or tokens.shape[-1] <= 2:
+        return batch
+    of_tokens = {name for name, tensor in batch.items() if tensor.shape == tokens.shape} - {"words"}
+    return {**batch, **{name: batch[name][:, 1:].contiguous() for name in of_tokens}}

@@ -1,0 +1,162 @@
+"""Gathers partitioned parameters in large pieces: one transfer for a whole block, which can begin ahead of its use.
+
+    own parts of a block, in one run of bytes  ->  inbox, with a row for each process  ->  whole parameters
+
+The inbox is free again once a block is unpacked, so the next block arrives there while this one computes.
+
+On GPUs, the order of streams rests on two documented rules of `torch.distributed`. A collective begins after the work
+that is queued on the current stream, and `wait` makes the current stream wait for the collective.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
+from torch import distributed
+
+from zoray._core.memory.base import HOLDER
+
+_ALIGNMENT = 512
+"""Alignment of a GPU's allocations, in bytes. A product's kernel, and so its rounding, can depend on it."""
+
+
+class Bundle:
+    """Parameters that travel together. DeepSpeed's parts of them become views of one tensor.
+
+    Attributes:
+        parts: This process's parts of all parameters, as bytes.
+        is_whole: Whether the parameters have their values now. Otherwise they are empty.
+    """
+
+    def __init__(self, parameters: Sequence[Any], pinned: bool) -> None:
+        self.parameters = parameters
+        self.is_whole = False
+        self._sizes = [parameter.ds_tensor.nbytes for parameter in parameters]
+        self._starts = [0, *accumulate(_ALIGNMENT * math.ceil(size / _ALIGNMENT) for size in self._sizes[:-1])]
+        total = self._starts[-1] + self._sizes[-1]
+        self.parts = torch.zeros(total, dtype=torch.uint8, device=parameters[0].ds_tensor.device, pin_memory=pinned)
+        for parameter, place in zip(parameters, self._places(self.parts), strict=True):
+            parameter.ds_tensor.data = place.view(parameter.ds_tensor.dtype).copy_(parameter.ds_tensor)
+
+    def unpack(self, rows: Sequence[torch.Tensor], buffer: torch.Tensor) -> None:
+        """Copy the `parts` of all processes into a buffer, parameter by parameter."""
+        places = self._places(buffer, len(rows))
+        for place, *parts in zip(places, *map(self._places, rows), strict=True):
+            torch.cat(parts, out=place)
+
+    def show(self, buffer: torch.Tensor, processes: int) -> None:
+        """Make the parameters views of an unpacked buffer. DeepSpeed leaves them alone until `hide`."""
+        self.is_whole = True
+        for parameter, place in zip(self.parameters, self._places(buffer, processes), strict=True):
+            parameter.data = place.view(parameter.ds_tensor.dtype)[: parameter.ds_numel].view(parameter.ds_shape)
+            parameter.ds_status = ZeroParamStatus.AVAILABLE
+            parameter.ds_active_sub_modules.add(HOLDER)
+
+    def hide(self) -> None:
+        """Empty the parameters. Tensors that were detached from them keep their values."""
+        self.is_whole = False
+        for parameter in self.parameters:
+            parameter.data = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
+            parameter.ds_status = ZeroParamStatus.NOT_AVAILABLE
+            parameter.ds_active_sub_modules.discard(HOLDER)
+
+    def _places(self, buffer: torch.Tensor, processes: int = 1) -> list[torch.Tensor]:
+        spans = zip(self._starts, self._sizes, strict=True)
+        return [buffer[processes * start : processes * (start + size)] for start, size in spans]
+
+
+class Gatherer:
+    """Makes bundles whole. All processes must ask for the same ones in the same order.
+
+    Args:
+        blocks: The bundles that go through the inbox.
+
+    Attributes:
+        received: Number of bytes from other processes so far.
+        by_broadcasts: Whether each process broadcasts its row. gloo's all-gather copies, and takes thrice as long.
+    """
+
+    def __init__(self, blocks: Iterable[Bundle], device: torch.device) -> None:
+        self.received = 0
+        self.by_broadcasts = device.type == "cpu"
+        self._rank = distributed.get_rank()
+        self._size = distributed.get_world_size()
+        self._device = device
+        self._inbox = self._new(self._size * max((len(block.parts) for block in blocks), default=0))
+        self._spare = deque[torch.Tensor](maxlen=2)
+        self._arriving: Bundle | None = None
+        self._rows: list[torch.Tensor] = []
+        self._transfers: list[Any] = []
+        # Offloaded parts go to the GPU in a stream of their own, beside the computation.
+        self._stream: Any = torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
+
+    def prefetch(self, block: Bundle) -> None:
+        """Begin a block's transfer into the inbox, unless it has begun."""
+        if self._arriving is not block:
+            self._begin(block, self._inbox)
+
+    def gather(self, block: Bundle) -> None:
+        """Give the parameters of a block their values."""
+        self.prefetch(block)
+        rows = self.finish()
+        buffer = self._buffer(self._size * len(block.parts))
+        block.unpack(rows, buffer)
+        block.show(buffer, self._size)
+
+    def gather_single(self, single: Bundle) -> None:
+        """Give one parameter of any size its values. The rows of all processes are that parameter, without a copy."""
+        buffer = self._new(self._size * len(single.parts))
+        self._begin(single, buffer)
+        buffer.view(self._size, len(single.parts))[self._rank].copy_(self.finish()[self._rank])
+        single.show(buffer, self._size)
+
+    def finish(self) -> list[torch.Tensor]:
+        """Wait for the transfer that has begun, and return the parts of each process."""
+        rows = self._rows
+        self._rows = []
+        self._arriving = None
+        while self._transfers:
+            self._transfers.pop(0).wait()
+        return rows
+
+    def synchronize(self) -> None:
+        """Wait until the GPU has read offloaded parts, so that the host may write them."""
+        if self._stream is not None:
+            self._stream.synchronize()
+
+    def _begin(self, bundle: Bundle, target: torch.Tensor) -> None:
+        self.finish()
+        width = len(bundle.parts)
+        target = target[: self._size * width]
+        rows = list(target.view(self._size, width).unbind())
+        if self.by_broadcasts:
+            rows[self._rank] = bundle.parts
+            self._transfers = [distributed.broadcast(row, rank, async_op=True) for rank, row in enumerate(rows)]
+        else:
+            if self._stream is not None:  # after updates of the parts, and after the last block has left the inbox
+                self._stream.wait_stream(torch.cuda.current_stream(self._device))
+            with torch.cuda.stream(self._stream):
+                own = rows[self._rank].copy_(bundle.parts, non_blocking=True)
+                self._transfers = [distributed.all_gather_single(target, own, async_op=True)]
+        self._rows = rows
+        self._arriving = bundle
+        self.received += (self._size - 1) * width
+
+    def _buffer(self, size: int) -> torch.Tensor:
+        """Return memory for a block. It is used again only when no view is left of it, such as a backward pass's."""
+        if self._device.type != "cpu":  # the caching allocator does that
+            return self._new(size)
+        memory = self._spare.pop() if self._spare else torch.empty_like(self._inbox)
+        array = memory.numpy()
+        weakref.finalize(array, self._spare.append, memory)
+        return torch.from_numpy(array)
+
+    def _new(self, size: int) -> torch.Tensor:
+        return torch.empty(size, dtype=torch.uint8, device=self._device)

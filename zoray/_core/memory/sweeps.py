@@ -1,0 +1,65 @@
+"""How the processes of a replica run many forwards.
+
+With streamed or sharded weights, a block must be brought before it computes. A *sweep* brings each block once, for all
+the work that is at hand: passes of a step, or batches of an evaluation or a calibration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TypeVar
+
+from zoray._core.memory.turns import take_turns
+
+_T = TypeVar("_T")
+
+
+class Sweeps:
+    """The part of a weight store that runs forwards. By default, one process runs them one after the other.
+
+    Attributes:
+        rank, size: Number of this process in the replica, and number of the replica's processes.
+        takes_turns: Whether forwards share a transfer of the weights. None until the self-check has tried it.
+    """
+
+    rank = 0
+    size = 1
+    takes_turns: bool | None = False
+
+    def forwards(self, first: bool = False) -> AbstractContextManager[None]:
+        """Return the context for the model's forwards. From the `first` ones a store may learn what modules use."""
+        return nullcontext()
+
+    def sweep(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+        """Return the results of functions that run forwards, with one transfer of each block for as many as fit.
+
+        All of the replica's processes must call it, each with one or more functions of its own. On shards, all
+        functions must take the same number of forwards. `zoray._core.memory.turns` says what they may do.
+        """
+        results: list[_T] = []
+        with self.forwards():
+            while self.total(len(left := works[len(results) :])):
+                group = left or works[-1:]  # the others still need this process's weights
+                results += take_turns(group, self.room()) if self.takes_turns else [group[0]()]
+        return results[: len(works)]
+
+    def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+        """Do what `sweep` does with functions that all processes have. Each runs its share, and gets all results.
+
+        Tensors in the results must be on the CPU.
+        """
+        shares = self.from_all(self.sweep(works[self.rank :: self.size] or works[-1:]))
+        return [shares[index % self.size][index // self.size] for index in range(len(works))]
+
+    def room(self) -> int:
+        """Return the bytes that are free for forwards which take turns."""
+        return 0
+
+    def from_all(self, value: _T) -> list[_T]:
+        """Return the value of each process, by rank. Each of the replica's processes must call it."""
+        return [value]
+
+    def total(self, part: int) -> int:
+        """Return the sum of all processes' parts modulo 2^64. Each of the replica's processes must call it."""
+        return part % 2**64

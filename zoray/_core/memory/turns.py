@@ -1,0 +1,152 @@
+"""Lets several forwards take turns at each block, so that a block's weights are brought once for all of them.
+
+Each piece of work runs in a greenlet, a coroutine that can pause inside the model's own `forward`. It pauses before
+each block, until all others have got that far. So it computes with the shapes, and the bits, that it has alone.
+
+All work shares one model. What a piece changes in it, such as a layer's `forward`, goes through `own_state`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+import torch
+from greenlet import getcurrent, greenlet
+from torch.utils._pytree import tree_leaves
+
+_T = TypeVar("_T")
+
+_COPIES_WHILE_PAUSED = 4
+_COPIES_WHILE_RUNNING = 64
+"""Upper estimates of a forward's memory between two blocks and inside of one, in multiples of the block's inputs."""
+
+_ABSENT = object()
+
+
+class _Work(greenlet):  # type: ignore[misc]
+    """A function that can pause.
+
+    Attributes:
+        block: What it waits for.
+        input_bytes: Size of that block's inputs.
+        is_last: Whether no other work comes after it at its present block.
+        swaps: Functions of the `own_state` blocks that it is in, the outermost first.
+    """
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        super().__init__()
+        self.gr_context = copy_context()
+        self._function = function
+        self.result: Any = None
+        self.block: object = None
+        self.input_bytes = 0
+        self.is_last = True
+        self.is_alone = False
+        self.swaps: list[Callable[[], None]] = []
+
+    def run(self) -> None:
+        self.result = self._function()
+
+    def pause(self, block: object) -> None:
+        self.block = block
+        for swap in reversed(self.swaps):
+            swap()
+        try:
+            self.parent.switch()
+        finally:
+            for swap in self.swaps:
+                swap()
+
+
+@torch.no_grad()
+def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
+    """Run as many of the first functions as fit into `room` bytes, at least one, and return their results.
+
+    They get no gradients, since autograd's state belongs to the thread. If one raises an error, all end.
+    """
+    begun: list[_Work] = []
+    try:
+        for function in functions:
+            begun.append(_Work(function))
+            begun[-1].switch()
+            largest = max(work.input_bytes for work in begun)
+            if largest * (_COPIES_WHILE_PAUSED * (len(begun) + 1) + _COPIES_WHILE_RUNNING) >= room:
+                break
+        while paused := [work for work in begun if not work.dead]:
+            at_block = [work for work in paused if work.block is paused[0].block]
+            for work in at_block:
+                work.is_last = work is at_block[-1]
+                work.switch()
+    finally:
+        for work in begun:
+            work.throw()  # unwinds paused work, and does nothing to work that has ended
+    return [work.result for work in begun]
+
+
+def is_taking_turns() -> bool:
+    """Return whether the caller will pause before each block."""
+    work = getcurrent()
+    return isinstance(work, _Work) and not work.is_alone
+
+
+def wait_for_turn(block: object, inputs: Any) -> None:
+    """Let all other work reach a block too. A weight store calls this before the block runs."""
+    if is_taking_turns():
+        work = getcurrent()
+        if not work.input_bytes:
+            work.input_bytes = sum(leaf.nbytes for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
+        work.pause(block)
+
+
+def is_last_turn() -> bool:
+    """Return whether no other work needs the block that has just run."""
+    return not is_taking_turns() or bool(getcurrent().is_last)
+
+
+@contextmanager
+def alone() -> Iterator[None]:
+    """Let all other work finish its block, and then run without pausing: for a result that the others will reuse."""
+    if not is_taking_turns():
+        yield
+        return
+    work = getcurrent()
+    work.pause(None)
+    work.is_alone = True
+    try:
+        yield
+    finally:
+        work.is_alone = False
+
+
+@contextmanager
+def own_state(swap: Callable[[], None]) -> Iterator[None]:
+    """Change shared state for the caller alone. `swap` exchanges the two states, and is also called around pauses."""
+    work = getcurrent()
+    swaps = work.swaps if isinstance(work, _Work) else []
+    swap()
+    swaps.append(swap)
+    try:
+        yield
+    finally:
+        swaps.pop()
+        swap()
+
+
+@contextmanager
+def own_attributes(changes: Sequence[tuple[object, str, object]]) -> Iterator[None]:
+    """Set attributes of instances for the caller alone. A change is (instance, name, value)."""
+    values = [value for _, _, value in changes]
+
+    def swap() -> None:
+        for index, (instance, name, _) in enumerate(changes):
+            attributes = vars(instance)
+            value = values[index]
+            values[index] = attributes.pop(name, _ABSENT)
+            if value is not _ABSENT:
+                attributes[name] = value
+
+    with own_state(swap):
+        yield
