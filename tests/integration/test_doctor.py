@@ -21,5 +21,6 @@ def test_a_sharded_replica_passes_and_the_checks_for_gpus_are_not_run(tmp_path, 
         check: status for status, check in re.findall(r"^(passed|failed|not run) +(\S+(?: \w+)?) ", report, re.M)
     }
     assert [check for check in ("versions", "collective", "self-check", "step") if statuses[check] != "passed"] == []
+    assert statuses["prefetch"] == "passed"
     assert statuses["driver"] == statuses["GPU kernels"] == "not run" and "gloo" in report
     assert not (tmp_path / "runs").exists()

@@ -12,15 +12,18 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import torch
 from torch import distributed, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from launch._internal.doctor.hardware import check_prefetch
 from tests.local_run import LocalRun
 from tests.unit.helpers import commit_of
 from tests.unit.run_builder import write_config
@@ -148,7 +151,7 @@ def check_backprop(folder: Path, dtype: str, recipe: Recipe, **keys: Any) -> Non
         # The repr of sketches leaves out their bytes, and NaN differs from itself.
         expected = [of_resident.run_pass(step, part) for part in (0, 1)]
         assert [(repr(one), one.sketches) for one in results] == [(repr(one), one.sketches) for one in expected]
-        assert all(parameter.numel() == 0 and parameter.grad is None for parameter in model.parameters())
+        assert all(weight.numel() == 0 and weight.grad is None for weight in sharded.memory.parameters.values())
         commit = committer.commit(Step(step, learning_rate=0.05), from_all(results)[0]).commit
         sharded.apply(commit)
         resident.apply(commit)
@@ -183,16 +186,17 @@ def check_policy_gradient(folder: Path) -> None:
     sharded = Worker(make_recipe(config), replica, resident.batches)
     sharded.follow(sharded.prepare())
     weight = model.get_decoder().layers[0].mlp.up_proj.base_layer.weight
+    gatherer = replica.memory.gatherer
     rows = with_samples(*resident.batches.of_pass(0, RANK % 2), 4, 0, 0)
     assert resident.header["packed"]
     expected = resident.task.objective.player.with_replica(resident.replica, rows, 1.0)
     for free, is_once in ((2**40, True), (2**40 * RANK, False)):
         with (
             patch("zoray._core.memory.zero3.free_bytes", return_value=free),
-            patch.object(weight, "all_gather", wraps=weight.all_gather) as gather,
+            patch.object(gatherer, "gather", wraps=gatherer.gather) as gather,
         ):
             assert resident.task.objective.player.with_replica(replica, rows, 1.0) == expected
-        assert (gather.call_count == 1) == is_once and weight.numel() == 0
+        assert (gather.call_count == len(model.get_decoder().layers)) == is_once and weight.numel() == 0
     for has_gradient in (True, RANK > 0, False):
         with (
             patch("zoray._core.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK),
@@ -265,6 +269,74 @@ def check_calibration(folder: Path, **keys: Any) -> None:
     sharded.follow(sharded.prepare())
     assert replica.base_digest() == resident.replica.base_digest()
     assert repr(sharded.run_pass(0, RANK)) == repr(resident.worker.run_pass(0, RANK))
+
+
+def check_sweeps(folder: Path, **keys: Any) -> None:
+    """Any number of passes take one gather of each block, and have a resident replica's bits."""
+    path = write_config(folder.parent / f"sweeps-{RANK}", base=str(folder), directions=8, directions_per_pass=2, **keys)
+    config = load_config(path)
+    resident = LocalRun(config, device=DEVICE)
+    replica = make_replica(config, load_model(config), resident.trainable_file, resident.task.objective, Zero3)
+    sharded = Worker(make_recipe(config), replica, resident.batches)
+    sharded.follow(sharded.prepare())
+    memory = replica.memory
+    parts = [0] if RANK else [1, 2, 3]
+    blocks = replica.model.config.num_hidden_layers
+    # Little memory in one process only, and the collective of GPUs.
+    for step, (free, sweeps, by_broadcasts) in enumerate([(2**40, 1, DEVICE == "cpu"), (2**40 * RANK, 3, False)]):
+        memory.gatherer.by_broadcasts = by_broadcasts
+        with (
+            patch("zoray._core.memory.zero3.free_bytes", return_value=free),
+            patch.object(memory.gatherer, "gather", wraps=memory.gatherer.gather) as gather,
+            patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast,
+        ):
+            results = memory.sweep([partial(sharded.run_pass, step, part) for part in parts])
+        assert repr(results) == repr([resident.worker.run_pass(step, part) for part in parts])
+        assert gather.call_count == blocks * (sweeps + (config.method == "fzoo")), gather.call_count
+        outer = sum(".layers." not in name for name, _ in replica.model.named_parameters())
+        assert broadcast.call_count == by_broadcasts * SIZE * (gather.call_count + outer)
+        for either in (replica, resident.replica):
+            either.apply(commit_of(step, [3, -127], eta=2.0**-9))
+    check_prefetch(sharded)
+    prefetch = memory.gatherer.prefetch
+
+    def overwriting(block: Any) -> None:
+        for weight in replica.model.get_decoder().layers[0].parameters():
+            weight.data.zero_()
+        prefetch(block)
+
+    with patch.object(memory.gatherer, "prefetch", overwriting), pytest.raises(NumericsError, match="ahead"):
+        check_prefetch(sharded)
+    ran = []
+    assert memory.divide([lambda n=n: ran.append(n) or -n for n in range(2 * SIZE)]) == [-n for n in range(2 * SIZE)]
+    assert len(ran) == 2
+
+
+class ReadsAhead(nn.Module):
+    """Uses a weight of its last block before it calls any."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(3)
+        self.embed = nn.Embedding(41, 7)
+        self.blocks = nn.ModuleList(nn.Linear(7, 7) for _ in range(3))
+
+    def forward(self, input_ids: torch.Tensor, **_: object) -> torch.Tensor:
+        states = self.embed(input_ids) + self.blocks[-1].bias
+        for block in self.blocks:
+            states = block(states).tanh()
+        return states @ self.embed.weight.t()
+
+
+def check_weights_read_outside_of_their_block() -> None:
+    resident, sharded = Replica(ReadsAhead().to(DEVICE), 7), Replica(ReadsAhead(), 7, memory=Zero3)
+    for step in range(2):
+        probes = [partial(Replica.probe, step=step, direction=k, batch=batch(k), epsilon=1e-3) for k in range(2)]
+        assert probes[0](sharded) == probes[0](resident) and sharded.memory.takes_turns
+        assert sharded.memory.sweep([partial(probe, sharded) for probe in probes]) == [p(resident) for p in probes]
+        for replica in (sharded, resident):
+            replica.apply(commit_of(step, [3, -127], eta=2.0**-9))
+    assert torch.equal(sharded.model(**batch(0)), resident.model(**batch(0)))
 
 
 def check_fault_of_one_process(folder: Path) -> None:
@@ -344,6 +416,10 @@ def main() -> None:
     join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
     check_run(folder / "gpt2", "float32", offload=False)
     check_run(folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
+    check_run(folder / "mixtral", "float32", offload=False)
+    check_sweeps(folder / "llama", method="fzoo")
+    check_sweeps(folder / "llama", method=None, trainable={"calibrated": {"examples": 8}})
+    check_weights_read_outside_of_their_block()
     check_backprop(folder / "gpt2", "float32", MUON)
     check_backprop(folder / "llama", "bfloat16", MUON, trainable={"lora": {"r": 2}})
     check_backprop(folder / "llama", "float32", HYBRID)

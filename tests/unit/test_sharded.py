@@ -37,7 +37,7 @@ def outputs(processes: list[subprocess.Popen[str]]) -> list[str]:
 
 def run_checks(tiny_model: TinyModel, folder: Path, size: int, device: str) -> None:
     """Let the processes of a sharded replica check themselves."""
-    for kind in ("gpt2", "llama"):
+    for kind in ("gpt2", "llama", "mixtral"):
         tiny_model(kind, folder)
     rendezvous = Rendezvous("127.0.0.1")
     command = ("-m", "tests.unit.shards")

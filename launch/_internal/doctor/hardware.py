@@ -18,6 +18,7 @@ from torch import distributed
 from zoray._core.directions import Directions, make_layout
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
+from zoray._core.memory.zero3 import Zero3
 from zoray._core.records import PassResult, Step
 from zoray._core.replica import Replica
 from zoray._core.step import Committer, Worker
@@ -100,7 +101,7 @@ def check_kernels(dtype: str) -> str:
 
 
 def check_collective(device: str) -> str:
-    """Check that an all-gather, as for each sharded layer, brings every part. All processes must call this."""
+    """Check that an all-gather, as for each sharded block, brings every part. All processes must call this."""
     size = distributed.get_world_size()
     part = torch.full((_GATHERED_BYTES // 4,), float(distributed.get_rank()), device=device)
     parts = [torch.empty_like(part) for _ in range(size)]
@@ -114,6 +115,26 @@ def check_collective(device: str) -> str:
         raise NumericsError("An all-gather brings wrong values.", advice="try NCCL_P2P_DISABLE=1, and report it")
     speed = (size - 1) * _GATHERED_BYTES / seconds / 1e9
     return f"{distributed.get_backend()} gathers from {size} processes at {speed:.2g} GB/s"
+
+
+def check_prefetch(worker: Worker) -> str:
+    """Check that a sharded pass has the same result with prefetch and without. All processes must call this."""
+    memory = worker.replica.memory
+    assert isinstance(memory, Zero3)
+
+    def result(prefetches: bool) -> tuple[str, object]:
+        memory.prefetches = prefetches
+        message = worker.run_pass(0, 0)
+        return repr(message), message.sketches  # as text, because NaN differs from itself
+
+    without, again, ahead = [result(prefetches) for prefetches in (False, False, True)]
+    if memory.total(int(without != again)):
+        what = "Two equal passes without prefetch have different results, so the prefetch cannot be checked."
+        raise NumericsError(what, advice="check with a task whose rewards and tools have no randomness")
+    if memory.total(int(without != ahead)):
+        what = "A pass has another result if blocks are gathered ahead of their use."
+        raise NumericsError(what, where="memory", advice="use streamed replicas on this machine, and report it")
+    return "a pass has the same bits as without it"
 
 
 def time_worker(worker: Worker, learning_rate: float) -> str:

@@ -165,6 +165,7 @@ class _TrialReplica:
             _Check("model", self._load),
             _Check("self-check", self._self_check),
             _Check("same files", self._compare_identity, "there is one replica" if is_alone else None, is_needed=False),
+            _Check("prefetch", self._check_prefetch, no_shards, is_needed=False),
             _Check("step", self._time_step),
         ]
 
@@ -211,6 +212,9 @@ class _TrialReplica:
             return "the others are compared with its model and data"
         self._first.reply.identity.check(self._reply.identity, f"Beside {self._first.machine}, it")
         return f"it has the model and the data of {self._first.machine}"
+
+    async def _check_prefetch(self) -> str:
+        return str((await self._call("check_prefetch", self._reply.header, timeout=_MODEL_TIMEOUT))[0])
 
     async def _time_step(self) -> str:
         detail = (await self._call("time_step", self._reply.header, timeout=_MODEL_TIMEOUT))[0]
@@ -276,6 +280,14 @@ class TrialProcess(ReplicaActor):
         assert self.replica is not None
         checked = self.replica.self_check
         return reply, None if checked is None else checked.by_row
+
+    def check_prefetch(self, header: Header) -> str:
+        """Compare a sharded pass with one that has no prefetch. `header` is that of the handshake."""
+        from launch._internal.doctor.hardware import check_prefetch
+
+        self.worker.follow(header)
+        with self._explained("a pass"):
+            return check_prefetch(self.worker)
 
     def time_step(self, header: Header) -> str:
         """Time a step, and describe the result. `header` is that of the handshake."""
