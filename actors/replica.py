@@ -13,7 +13,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -28,8 +28,9 @@ from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import AT_STOP
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
-from zoray._core.protocol.wire import decode_request, encode_reply, extent_of, missing_commits
+from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from zoray._core.recipe import make_recipe
+from zoray._core.records import PassResult
 from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.run.retention import kept_by_replica
 from zoray._core.schema import RunConfig
@@ -250,6 +251,7 @@ class ReplicaActor:
             eval_digest=facts.eval_digest,
             rows=facts.rows,
             base_checksum=checksum,
+            swept=tuple(map(int, self.worker.swept)),
         )
 
     def join(self, header: Header, genesis: bytes, agreed: Agreed, floor: str = "") -> JoinReply:
@@ -293,7 +295,7 @@ class ReplicaActor:
         return self.replica.step
 
     def work(self, request: bytes) -> bytes:
-        """Apply the commits that came along, run the item, and reply (see `zoray._core.protocol.wire`).
+        """Apply the commits that came along, run the items, and reply (see `zoray._core.protocol.wire`).
 
         An error of the item is a reply too: the coordinator gives the item to others, or ends the run.
 
@@ -311,7 +313,9 @@ class ReplicaActor:
                 applied = time.perf_counter() - started
                 if not item.needed_step(self.config.delay) <= step <= item.step:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
-                return encode_reply(Reply(self.name, item, self._run_item(item, applied, extent_of(request))))
+                items = items_of(request)
+                payloads = self._run_items(items, applied, extent_of(request))
+                return encode_replies([Reply(self.name, *pair) for pair in zip(items, payloads, strict=True)])
         except Exception as error:
             logging.getLogger(__name__).exception("%s", item)
             # These say nothing about the item, and another replica will run it.
@@ -352,6 +356,21 @@ class ReplicaActor:
 
             sizes["reserved"] = torch.cuda.memory_reserved()
         return sizes
+
+    def _run_items(self, items: list[Item], apply_seconds: float, extent: Extent | None) -> list[Payload]:
+        """Run items of one kind and step, in one sweep over the weights if they can share it."""
+        replica = self.worker.replica
+        kind, step, _ = items[0]
+        works = [functools.partial(self._run_item, item, apply_seconds / len(items), extent) for item in items]
+        if kind not in self.worker.swept:
+            return [work() for work in works]
+        started = time.perf_counter()
+        with replica.predicted(step) if kind is Kind.PASS else nullcontext():
+            payloads = replica.memory.sweep(works)
+        passes = [payload for payload in payloads if isinstance(payload, PassResult)]
+        # Each pass has timed the turns of the others too.
+        seconds = time.perf_counter() - started + apply_seconds - sum(result.apply_seconds for result in passes)
+        return [replace(result, probe_seconds=max(0.0, seconds) / len(passes)) for result in passes] or payloads
 
     def _run_item(self, item: Item, apply_seconds: float, extent: Extent | None = None) -> Payload:
         assert self.replica is not None

@@ -50,6 +50,26 @@ def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
     assert ran.coordinator.state.counters.lost == 1 and ran.coordinator.state.counters.diverged == 0
 
 
+@pytest.mark.parametrize(
+    "stores",
+    [
+        [ZERO3, {"kind": "streamed"}],
+        pytest.param([{"kind": "zero3"}, {"kind": "zero3", "shards": 4}], marks=pytest.mark.release),
+    ],
+)
+def test_all_stores_write_one_ledger_at_a_real_models_widths(inputs, launch, tiny_model, tmp_path, stores):
+    """At SmolLM2-135M's widths, the rounding of a product depends on its number of rows."""
+    widths = {"hidden_size": 576, "intermediate_size": 1536, "num_attention_heads": 9, "num_key_value_heads": 3}
+    keys = {"model": str(tiny_model("llama", tmp_path, num_hidden_layers=3, **widths)), "max_steps": 2, "replicas": 1}
+    keys |= {"trainable": {"calibrated": {"examples": 12}}, "method": None, "learning_rate": None}
+    keys |= {"directions": 40, "directions_per_pass": 8, "per_direction_batch_size": 1}
+    resident = launch(inputs.config(**keys))
+    for memory in stores:
+        ran = launch(inputs.config(**keys, memory=memory))
+        assert_same_result(ran, resident)
+        assert list(ran.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
+
+
 @pytest.mark.release
 def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     """Completions end at different tokens in the two processes."""

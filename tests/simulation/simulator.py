@@ -588,6 +588,9 @@ class Process:
             raise InvariantError(f"{name} gets items of several steps: {items}")
         if items[0].kind is m.Kind.PASS:
             together &= len({len(self.state.settings_of(item).committer.passes[item.part]) for item in items}) == 1
+        if items[0].kind in self.replicas[name].swept and not m.replica_guest(name):
+            self.world.happened["sweeps"] += len(items) > self.replicas[name].width
+            items = items[: self.replicas[name].width]
         if m.replica_guest(name):  # it runs them round by round
             together |= self.replicas[name].width == 1 and len({item.kind for item in items}) == 1
             items = items[: self.replicas[name].width]
@@ -609,6 +612,7 @@ class Replica:
         if (self.guest or name) in self.world.speeds:
             self.speed = self.world.speeds[self.guest or name]
             self.width = 1
+        self.swept = (m.Kind.PASS, m.Kind.EVAL) if self.width == 2 else ()
         self.dead = dead
         self.busy = False
         self.joined: Process | None = None
@@ -648,7 +652,7 @@ class Replica:
     def _be_ready(self, proven: bool) -> None:
         self.joined = coordinator = self.coordinator
         coordinator.rebalance(membership.ReplicaJoined(self.name))
-        coordinator.feed(m.ReplicaReady(self.name, self.step, self.width, self.nodes, proven))
+        coordinator.feed(m.ReplicaReady(self.name, self.step, self.width, self.nodes, proven, self.swept))
 
     def freeze(self, seconds: float) -> None:
         self.frozen_until = self.world.now + seconds

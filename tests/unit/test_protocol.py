@@ -333,6 +333,25 @@ def test_processes_of_a_replica_get_as_many_items_and_the_curvature_is_measured_
     assert given == [[0, 1, 2], [0], [1, 2, 3, 4], [5]]
 
 
+def sweeping(run: Run, **seconds: float) -> list[Assign]:
+    for name, time in seconds.items():
+        run.state.members[name] = Member(0, proven=True, width=2, swept={Kind.PASS: 1}, times={Kind.PASS: (time,)})
+        run.state.idle[name] = None
+    return of(Assign, run.feed(Tick()))
+
+
+@pytest.mark.parametrize(("seconds", "shares"), [(1.0, [8, 8]), (1.05, [8, 8]), (3.0, [12, 4])])
+def test_replicas_that_sweep_get_their_shares_at_once(seconds: float, shares: list[int]) -> None:
+    assert [len(assign.items) for assign in sweeping(Run(directions=16), a=1.0, b=seconds)] == shares
+
+
+def test_a_failed_sweep_is_repeated_round_by_round() -> None:
+    run = Run(directions=16)
+    (first,) = sweeping(run, a=1.0)
+    (second,) = of(Assign, run.feed(Failed("a", first.items[0], "no memory")))
+    assert len(first.items) == 16 and second.items == first.items[:2] and len(run.state.queue) == 14
+
+
 def test_a_smaller_last_pass_runs_alone() -> None:
     run = Run(directions=11, directions_per_pass=3)
     todo, given = run.join("a", width=2), list[list[int]]()

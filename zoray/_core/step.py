@@ -17,6 +17,7 @@ from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
 from zoray._core.pacing.pace import Extent
+from zoray._core.protocol.messages import Kind
 from zoray._core.recipe import Recipe, plain_recipe
 from zoray._core.records import PassResult, Step, Work
 from zoray.errors import ConfigError
@@ -53,6 +54,18 @@ class Worker:
     def follow(self, header: Prepared) -> None:
         """Run passes as a ledger's header records it, whatever `prepare` has found on this replica."""
         self.recipe = self.recipe.for_ledger(header)
+
+    @property
+    def swept(self) -> tuple[Kind, ...]:
+        """Return the kinds of work of which several items can share a sweep of the weight store, after `prepare`."""
+        estimator = self.recipe.estimator
+        objective = self.replica.objective
+        has_own_evaluation = estimator.has_own_evaluation or objective.has_own_evaluation
+        allowed = {
+            Kind.PASS: estimator.sweeps_passes and not objective.generates,
+            Kind.EVAL: estimator.sweeps_evaluations and not has_own_evaluation,
+        }
+        return tuple(kind for kind in allowed if allowed[kind] and self.replica.memory.takes_turns)
 
     def run_pass(self, step: int, part: int, extent: Extent | None = None) -> PassResult:
         """Return the message of a pass. The weights are only read. Each site has all passes, so `part` wraps around."""

@@ -328,7 +328,8 @@ class Fleet:
         )
         self._journal.exporter.changed("joined")
         proven = handover is not None and name in handover.proven
-        self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven))
+        swept = self.handshake.replies[name].swept
+        self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven, swept))
         self._rebalance(membership.ReplicaJoined(name))
 
     def _explain(self, name: str, error: Exception) -> ZorayError:
@@ -374,7 +375,9 @@ class Fleet:
         self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None
     ) -> list[Reply | Failed]:
         """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
-        self._journal.exchanged(sent=(len(encode_request(items[0], b"", extent)) + len(commits)) * len(replica.nodes))
+        first, *further = replica.deal(items)[0]
+        request_bytes = len(encode_request(first, b"", extent, further)) + len(commits)
+        self._journal.exchanged(sent=request_bytes * len(replica.nodes))
         while True:
             cut = self.summers.cut if self.summers else None
             try:

@@ -27,7 +27,7 @@ from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
-from zoray._core.transport.base import Link, Outcome, RoomTaken, read_outcome
+from zoray._core.transport.base import Link, Outcome, RoomTaken, read_outcomes
 from zoray._core.transport.records import End, write_request
 
 _RESERVE_TIMEOUT = 15.0
@@ -110,21 +110,24 @@ class ReplicaProcesses(Link):
     ) -> tuple[list[Outcome], int]:
         """Send large commits through the object store, and let the processes leave their gradients there."""
         references = self.commits.references(commits, self.config.delay)
-        cut = cut if items[0].kind is Kind.PASS else None
+        cut = cut if items[0].kind is Kind.PASS and len(items) <= len(self.nodes) else None  # a sweep has no gradient
         if cut is None and not references:
             return await super().run_items(items, commits, extent)
 
-        async def exchange(rank: int, number: int) -> tuple[Outcome, int]:
-            request = encode_request(items[number], b"" if references else commits, extent)
+        shares = self.deal(items)
+
+        async def exchange(rank: int, number: int) -> tuple[list[Outcome], int]:
+            first, *further = shares[number]
+            request = encode_request(first, b"" if references else commits, extent, further)
             call = self.actors[rank].serve_large.remote(self._term.epoch, request, cut, *references)
             data, summary, place = await call
-            outcome = read_outcome(self.name, items[number], data)
+            outcomes = read_outcomes(self.name, shares[number], data)
             if not summary:
-                return outcome, len(data)
+                return outcomes, len(data)
             held = sum(cut.sizes) if cut else 0
-            return with_handle(outcome, cut, summary, place), len(data) + len(summary) + held
+            return [with_handle(outcomes[0], cut, summary, place)], len(data) + len(summary) + held
 
-        return await self._in_each_process(len(items), exchange)
+        return await self._in_each_process(len(shares), exchange)
 
     def post(self, request: bytes) -> list[Any]:
         """Call all actors. Return Ray's references to their replies."""

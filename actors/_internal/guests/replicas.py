@@ -18,6 +18,7 @@ from actors._internal.guests.uploads import Replies
 from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
+from zoray._core.protocol.member import MOST_SWEPT_ROUNDS
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of
 from zoray._core.schema import RunConfig
@@ -76,6 +77,7 @@ class _Replica:
     started: asyncio.Task[None]
     loaded: asyncio.Task[None] | None = None
     step: int = 0
+    swept: tuple[int, ...] = ()
     reported: float = -math.inf
     progress: tuple[int, str] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -216,6 +218,8 @@ class OwnReplicas:
         results = await replica.link.ask(request)
         if isinstance(request, records.MakeTrainableFile):  # it may be large, and the lead uses only the first
             results[1:] = [b""] * (len(results) - 1)
+        if isinstance(results[0], records.HandshakeReply):
+            replica.swept = results[0].swept
         if isinstance(results[0], records.Position):
             self._has_joined = True
             replica.step = results[0].step
@@ -225,7 +229,7 @@ class OwnReplicas:
     async def _work(
         self, replica: _Replica, order: Order, replies: Replies, is_asked: Callable[[], bool]
     ) -> Answer | None:
-        """Follow the ledger, and run the items in rounds of one for each process."""
+        """Follow the ledger, and run the items in rounds of one for each process, or in sweeps of several."""
         link = replica.link
         self._require_loaded(replica)
         commits = b""
@@ -242,11 +246,13 @@ class OwnReplicas:
                 commits = b""
             replica.step = stop
         items = [self._allowed(request) for request in order.requests]
-        for first in range(0, len(items), len(link.nodes)):
-            in_round = items[first : first + len(link.nodes)]
+        is_sweep = len({(item.kind, item.step) for item in items}) == 1 and items[0].kind in replica.swept
+        at_once = len(link.nodes) * (MOST_SWEPT_ROUNDS if is_sweep else 1)
+        for first in range(0, len(items), at_once):
+            in_round = items[first : first + at_once]
             outcomes, _ = await link.run_items(in_round, commits, extent_of(order.requests[first]))
             commits = b""
-            for outcome in outcomes:
+            for outcome in sorted(outcomes, key=lambda outcome: items.index(outcome.item)):
                 replies.add(await asyncio.to_thread(encode_reply, outcome))  # it may copy hundreds of megabytes
             self._note_failures([outcome for outcome in outcomes if isinstance(outcome, Failed)])
             if not is_asked():

@@ -48,6 +48,8 @@ class Backprop(Estimator[Samples, Gradient]):
     ranks: tuple[Ranks, ...] = ()
     packed: bool = False
 
+    sweeps_evaluations = True
+
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what lies below the top blocks, and with `matrices_only` all but the matrices."""
         from zoray._core.backward.selection import freeze_all_but_matrices, lower_parameters

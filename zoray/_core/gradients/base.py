@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, Self, TypeVar
 
 from zoray._core.ledger.header import Prepared
 from zoray._core.pacing.pace import Extent
@@ -32,7 +32,15 @@ class Data(Protocol):
 
 
 class Estimator(ABC, Generic[Samples, Measured]):
-    """Measures a pass on a replica, whose weights it only reads."""
+    """Measures a pass on a replica, whose weights it only reads.
+
+    Attributes:
+        sweeps_passes, sweeps_evaluations: Whether these can take turns at the model's blocks. They must then be
+            forwards without gradients, which follow the rule of `zoray._core.memory.turns`.
+    """
+
+    sweeps_passes: ClassVar[bool] = False
+    sweeps_evaluations: ClassVar[bool] = False
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what `trainable` has selected and this estimator does not train.

@@ -36,6 +36,9 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
     curvature: bool = False
     compiled: bool = False
 
+    sweeps_passes = True
+    sweeps_evaluations = True
+
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Find the fastest right way to run perturbed forwards."""
         replica.run_self_check(data.first(), self.compiled)

@@ -2,7 +2,8 @@
 
 A replica with a short round trip takes the next waiting items whenever it is idle, and so gets its share without a
 plan. One with a long round trip gets its whole share at once, as `shares` plans it. At each tick, the same plan lets
-idle replicas repeat the items that they would finish sooner.
+idle replicas repeat the items that they would finish sooner. A replica whose weights are sharded or streamed takes
+several rounds of items, which share one transfer of the weights.
 
 With a delay, the passes of the next steps (`ahead`) come last in the same queue and the same plan. A replica with a
 long round trip then gets its next share while it is still busy, so that the round trip costs it nothing.
@@ -179,7 +180,7 @@ def _at_once(state: State, member: Member, share: list[Item]) -> tuple[Item, ...
     """Return the part of a share that is one assignment. It is one round until any replica's speed is known."""
     is_timed = share[0].kind in state.durations_of(member.owner)
     if member.round_trip.is_short or not is_timed or state.settings.keeps_batches:
-        return _front_items(state, tuple(share[: member.width]))
+        return _front_items(state, tuple(share[: member.width * shares.rounds_at_once(state, member, share[0])]))
     return tuple(share) if member.width == 1 else _front_items(state, tuple(share))
 
 
@@ -225,8 +226,10 @@ def _running(state: State, name: str, items: tuple[Item, ...], now: float) -> Me
     must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
     is_unusual = must_read or _joins(state, items[0])  # the time of other passes says nothing of it
     rounds = member.rounds_of(items)
-    least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, items[0].kind, rounds))
-    return replace(member, items=items, since=now, timeout=least, rounds=rounds, has_waited=False)
+    kind = items[0].kind
+    swept = {**member.swept, kind: max(rounds, member.swept[kind])} if kind in member.swept else member.swept
+    least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, kind, swept.get(kind, rounds)))
+    return replace(member, items=items, since=now, timeout=least, rounds=rounds, has_waited=False, swept=swept)
 
 
 def _own_timeout(state: State, member: Member, kind: Kind, rounds: int) -> float:
@@ -384,7 +387,10 @@ def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
     member = state.members[name]
     queue = (item for item in state.queue if _may_take(state, name, item) and not _must_wait(state, item))
     if not state.settings.keeps_batches:
-        return _front_items(state, tuple(islice(queue, member.width)))
+        if (first := next(queue, None)) is None:
+            return ()
+        count = member.width * shares.rounds_at_once(state, member, first)
+        return _front_items(state, (first, *islice(queue, count - 1)))
     readers = {item: _reader(state, item) for item in queue}
     # A snapshot comes first: no step waits for it, so it would be left out if all replicas had passes to run.
     own = (item for item, reader in readers.items() if reader is member or item.kind is Kind.SNAPSHOT)
@@ -394,7 +400,7 @@ def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
 
 
 def _front_items(state: State, front: tuple[Item, ...]) -> tuple[Item, ...]:
-    """Return the first of some items that the processes of a replica can run at the same time, one in each of them.
+    """Return the first of some items that the processes of a replica can run at the same time.
 
     The processes gather weights from each other, so they must take the same number of forwards: passes with passes,
     and evaluations with evaluations. The committer knows which passes differ from the others.

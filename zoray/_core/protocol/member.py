@@ -13,6 +13,10 @@ FIRST_DEADLINE = 60.0
 """Seconds after which an item is late while the time of its kind is not known."""
 
 
+MOST_SWEPT_ROUNDS = 32
+"""Number of rounds beyond which a larger sweep saves little, and a lost replica would lose more work."""
+
+
 class RoundTrip(NamedTuple):
     """How the way to a replica and back bears on its work. The defaults are those of a call through Ray.
 
@@ -60,6 +64,8 @@ class Member:
         silent_since: Time of its oldest assignment that has become overdue since its last reply, if one has.
         waiting: Further assignments, which it runs in this order after `items`. Only a delay leads to any.
         has_waited: Whether `items` were among those. Their time is then that between two replies.
+        swept: The kinds of which it runs several rounds in one sweep over its weights, each with the most rounds that
+            it has run so. Fewer rounds may take nearly as long.
     """
 
     held: int
@@ -80,6 +86,7 @@ class Member:
     silent_since: float | None = None
     waiting: tuple[tuple[Item, ...], ...] = ()
     has_waited: bool = False
+    swept: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def kind(self) -> Kind | None:

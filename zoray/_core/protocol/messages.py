@@ -86,6 +86,7 @@ class ReplicaReady:
         width: Number of items that it runs at the same time, one in each of its processes.
         nodes: Its machines.
         proven: Whether its digest has agreed with another's, under an earlier coordinator.
+        swept: Kinds of which each process runs several items with one transfer of the weights.
     """
 
     replica: str
@@ -93,6 +94,7 @@ class ReplicaReady:
     width: int = 1
     nodes: tuple[str, ...] = ()
     proven: bool = False
+    swept: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,15 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from statistics import median_low
 
-from zoray._core.protocol.member import FIRST_DEADLINE, Member
+from zoray._core.protocol.member import FIRST_DEADLINE, MOST_SWEPT_ROUNDS, Member
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import State
 
 _TRIAL_INTERVAL = 8
 """Steps after which a replica without a share runs an item all the same, to measure it again."""
+
+_SPARE_ROUND = 0.25
+"""Part of a round that is left to others. Otherwise noisy times would give equal replicas uneven shares."""
 
 _FASTER = 0.8
 """Share of its usual time below which a replica's last time calls for another trial at once."""
@@ -28,6 +31,23 @@ def expected_time(state: State, member: Member, kind: Kind) -> float:
     """Return the seconds that a replica is expected to take for a round of items."""
     own = member.round_time(kind)
     return median_low(state.durations_of(member.owner).get(kind, (FIRST_DEADLINE,))) if own is None else own
+
+
+def rounds_at_once(state: State, member: Member, item: Item) -> int:
+    """Return the rounds of items like this one that a replica with a short round trip takes: one, unless it sweeps.
+
+    A sweep is the replica's share of the step by its speed. After a failure it is one round, which finds the item.
+    """
+    if item.kind not in member.swept or member.misses or len(state.work) <= len(state.members):
+        return 1
+    settings = state.settings_of(item)
+    alike = (other for other in state.work | state.ahead if other.kind is item.kind and other.step == item.step)
+    count = sum(settings.may_run(member, other) for other in alike)
+    workers = [other for other in state.members.values() if settings.may_run(other, item) and not other.draining]
+    seconds = expected_time(state, member, item.kind)
+    per_round = sum(other.width * seconds / (expected_time(state, other, item.kind) or math.inf) for other in workers)
+    share = count / max(per_round, member.width)
+    return min(max(1, math.ceil(share - _SPARE_ROUND)), MOST_SWEPT_ROUNDS)
 
 
 def is_due_for_trial(state: State, member: Member, kind: Kind) -> bool:

@@ -246,6 +246,7 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
         owner=replica_owner(name),
         round_trip=round_trip_of(name),
         worked=event.step,
+        swept=dict.fromkeys(event.swept, 1),
     )
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
@@ -260,6 +261,9 @@ def _failed(state: State, event: messages.Failed, now: float, actions: list[Acti
     if member is None or item not in member.assigned:
         return
     state.count("failed")
+    if item.kind in member.swept and item in member.items:  # a sweep fails as a whole
+        assign.end_items(state, name, [other for other in member.items if other != item], actions)
+        member = state.members[name]
     remedy = f" ({event.advice})" if event.advice else ""
     warning = Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}")
     if item.step > state.step and may_end_run(name):

@@ -2,6 +2,7 @@
 
     request:  u8 kind | u32 step | u32 part | records of the commits that the replica lacks
         with an extent:    128 is added to the kind, and u32 size, u64 examples before come ahead of the records
+        of a sweep:        64 is added to the kind, and u16 number, u32 each of further parts come last before them
     reply:    u8 1 if the item failed, 2 for a backward pass, 3 for a pass with statistics, 4 with an epsilon, else 0
         pass:              f32 scale, loss, noise, curvature; f16 seconds of applying commits, seconds of the pass;
                            i8 slope of each direction, in units of the scale
@@ -13,6 +14,7 @@
         evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores
         snapshot, digest:  u64 digest
         failed:            u8 flags (1 fatal, 2 lacks resources); reason and advice in UTF-8, with a 0 between them
+        of a sweep:        u8 5; then u32 size and the reply for each part. If it fails, the reply for its first part
 
 A pass takes 30 bytes and one for each of its directions, request and reply together. All other requests are in
 `zoray._core.transport.records`.
@@ -22,7 +24,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
@@ -34,6 +36,8 @@ from zoray.errors import RunError
 
 _ITEM = struct.Struct("<BII")
 _EXTENT = struct.Struct("<IQ")
+_COUNT = struct.Struct("<H")
+_SIZE = struct.Struct("<I")
 _PASS = struct.Struct("<4f2e")
 _SKETCHES = struct.Struct("<3I")
 _MOST_SECONDS = 65504.0  # in 16 bits
@@ -41,24 +45,48 @@ _EVALUATION = struct.Struct("<2d2Id")
 _DIGEST = struct.Struct("<Q")
 _LONGEST_REASON = 4096
 
-_RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON = range(5)
+_RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON, _SWEEP = range(6)
 _HAS_RMS = 8
 _HAS_SPREAD = 16
+_HAS_FURTHER = 64
 _HAS_EXTENT = 128
 
 
-def encode_request(item: Item, records: bytes = b"", extent: Extent | None = None) -> bytes:
-    """Encode a request for `item`; `records` are encoded commits, one after the other."""
-    if extent is None:
-        return _ITEM.pack(*item) + records
-    return _ITEM.pack(item.kind + _HAS_EXTENT, item.step, item.part) + _EXTENT.pack(*extent) + records
+def encode_request(
+    item: Item, records: bytes = b"", extent: Extent | None = None, further: Sequence[Item] = ()
+) -> bytes:
+    """Encode a request for `item`, and `further` ones of its kind and step. `records` are encoded commits."""
+    kind = int(item.kind)
+    fields = b""
+    if extent is not None:
+        kind += _HAS_EXTENT
+        fields += _EXTENT.pack(*extent)
+    if further:
+        kind += _HAS_FURTHER
+        fields += struct.pack(f"<H{len(further)}I", len(further), *(other.part for other in further))
+    return _ITEM.pack(kind, item.step, item.part) + fields + records
 
 
 def decode_request(data: bytes) -> tuple[Item, bytes]:
-    """Return the item and the records of a request."""
-    kind, step, part = _ITEM.unpack_from(data)
-    start = _ITEM.size + (_EXTENT.size if kind & _HAS_EXTENT else 0)
-    return Item(Kind(kind & ~_HAS_EXTENT), step, part), data[start:]
+    """Return the first item and the records of a request."""
+    items, start = _decode_items(data)
+    return items[0], data[start:]
+
+
+def items_of(request: bytes) -> list[Item]:
+    """Return all items of a request."""
+    return _decode_items(request)[0]
+
+
+def _decode_items(request: bytes) -> tuple[list[Item], int]:
+    """Return the items of a request, and the offset of its records."""
+    kind, step, *parts = _ITEM.unpack_from(request)
+    at = _ITEM.size + (_EXTENT.size if kind & _HAS_EXTENT else 0)
+    if kind & _HAS_FURTHER:
+        (count,) = _COUNT.unpack_from(request, at)
+        parts += struct.unpack_from(f"<{count}I", request, at + _COUNT.size)
+        at += _COUNT.size + 4 * count
+    return [Item(Kind(kind & ~(_HAS_EXTENT | _HAS_FURTHER)), step, part) for part in parts], at
 
 
 def extent_of(request: bytes) -> Extent | None:
@@ -124,8 +152,35 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
             return Reply(replica, item, Evaluation(*_EVALUATION.unpack(data[1:])))
         return Reply(replica, item, DigestValue(*_DIGEST.unpack(data[1:])))
     except (struct.error, ValueError, IndexError) as error:
-        what = f"{len(data)} bytes from replica {replica} are not a valid reply"
-        raise RunError(what, advice="run the same version of Zoray everywhere") from error
+        raise _no_reply(replica, data) from error
+
+
+def encode_replies(replies: Sequence[Reply]) -> bytes:
+    """Encode the results of all items of a request."""
+    encoded = [encode_reply(reply) for reply in replies]
+    if len(encoded) == 1:
+        return encoded[0]
+    return bytes((_SWEEP,)) + b"".join(_SIZE.pack(len(data)) + data for data in encoded)
+
+
+def decode_replies(replica: str, items: Sequence[Item], data: bytes) -> list[Reply | Failed]:
+    """Do what `decode_reply` does for all items of a request. If it has failed, there is one event."""
+    if len(items) == 1 or data[:1] == bytes((_FAILED,)):
+        return [decode_reply(replica, items[0], data)]
+    replies = []
+    end = 1
+    for item in items:
+        start = end + _SIZE.size
+        end = start + int.from_bytes(data[end:start], "little")
+        replies.append(decode_reply(replica, item, data[start:end]))
+    if data[0] != _SWEEP or end != len(data):
+        raise _no_reply(replica, data)
+    return replies
+
+
+def _no_reply(replica: str, data: bytes) -> RunError:
+    what = f"{len(data)} bytes from replica {replica} are not a valid reply"
+    return RunError(what, advice="run the same version of Zoray everywhere")
 
 
 def _encode_pass(result: PassResult) -> bytes:

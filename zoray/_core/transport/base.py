@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from enum import Enum
+from itertools import chain, cycle
 from typing import Any, ClassVar
 
 from zoray._core.codecs.slices import Cut
@@ -24,7 +25,7 @@ from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_RAY, RoundTrip
 from zoray._core.protocol.membership import Membership, NodesSeen
 from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_owner
-from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.protocol.wire import decode_replies, encode_request, items_of
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport import records
@@ -311,10 +312,10 @@ class Link(ABC):
             ZorayError, UnexpectedError: The replica cannot go on.
         """
 
-        async def exchange(rank: int, number: int) -> tuple[Outcome, int]:
-            item, request = requests[number]
+        async def exchange(rank: int, number: int) -> tuple[list[Outcome], int]:
+            _, request = requests[number]
             data = await self.send(rank, request)
-            return read_outcome(name, item, data), len(data)
+            return read_outcomes(name, items_of(request), data), len(data)
 
         return await self._in_each_process(len(requests), exchange)
 
@@ -322,31 +323,40 @@ class Link(ABC):
         self, items: Sequence[Item], commits: bytes, extent: Extent | None, cut: Cut | None = None
     ) -> tuple[list[Outcome], int]:
         """Do `work` for some items, after these commits. With a `cut`, gradients may stay behind for the summers."""
-        return await self.work(self.name, [(item, encode_request(item, commits, extent)) for item in items])
+        requests = [(first, encode_request(first, commits, extent, further)) for first, *further in self.deal(items)]
+        return await self.work(self.name, requests)
+
+    def deal(self, items: Sequence[Item]) -> list[list[Item]]:
+        """Return the items of each process that has any, dealt back and forth since the longest come first."""
+        shares: list[list[Item]] = [[] for _ in items[: len(self.nodes)]]
+        for item, share in zip(items, cycle([*shares, *reversed(shares)]), strict=False):
+            share.append(item)
+        return shares
 
     async def _in_each_process(
-        self, items: int, exchange: Callable[[int, int], Awaitable[tuple[Outcome, int]]]
+        self, requests: int, exchange: Callable[[int, int], Awaitable[tuple[list[Outcome], int]]]
     ) -> tuple[list[Outcome], int]:
-        """Return what `work` does. `exchange` gets a rank and an item's number, and returns an outcome and its size."""
+        """Return what `work` does. `exchange` gets a rank and a request's number, and returns outcomes and bytes."""
         width = len(self.nodes)
         received = 0
 
-        async def run(rank: int) -> Outcome:
+        async def run(rank: int) -> list[Outcome]:
             nonlocal received
-            outcome, size = await exchange(rank, min(rank, items - 1))
+            outcomes, size = await exchange(rank, min(rank, requests - 1))
             received += size
+            first = outcomes[0]
             # If a snapshot cannot be written, all processes fail together, and none waits.
-            if isinstance(outcome, Failed) and width > 1 and outcome.item.kind is not Kind.SNAPSHOT:
-                raise ProcessFailed(outcome)
-            return outcome
+            if isinstance(first, Failed) and width > 1 and first.item.kind is not Kind.SNAPSHOT:
+                raise ProcessFailed(first)
+            return outcomes
 
         if width == 1:
-            return [await run(0)], received
-        outcomes = await asyncio.gather(*map(run, self._ranks))
-        if failures := [outcome for outcome in outcomes if isinstance(outcome, Failed)]:
+            return await run(0), received
+        by_rank = await asyncio.gather(*map(run, self._ranks))
+        if failures := [outcome for outcome in chain(*by_rank) if isinstance(outcome, Failed)]:
             reasons = dict.fromkeys(failure.reason for failure in failures)
             return [replace(failures[0], reason="; ".join(reasons))], received
-        return outcomes[:items], received
+        return list(chain(*by_rank[:requests])), received
 
     def end(self, *, healthy: bool) -> None:
         """Stop joining, and release the processes, unless another coordinator has taken them over."""
@@ -366,11 +376,11 @@ class Link(ABC):
             await asyncio.gather(*(self._ask_one(rank, records.ShareGpus(gpus)) for rank, gpus in enumerate(shared)))
 
 
-def read_outcome(name: str, item: Item, data: bytes) -> Outcome:
-    """Return the outcome in a replica's reply to an item, or raise the error that it has sent instead."""
+def read_outcomes(name: str, items: Sequence[Item], data: bytes) -> list[Outcome]:
+    """Return the outcomes in a replica's reply to some items, or raise the error that it has sent instead."""
     if records.is_record(data):
         raise records.read_error(data)
-    return decode_reply(name, item, data)
+    return decode_replies(name, items, data)
 
 
 def gpus_to_share(nodes: Sequence[str], gpus: Sequence[Sequence[str]]) -> list[list[str]]:

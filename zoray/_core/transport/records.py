@@ -58,6 +58,7 @@ class HandshakeReply:
         host, pids: Machine and ids of the replica's processes.
         rows: Number of training examples.
         base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
+        swept: Kinds of items of which a request to a process may have several.
     """
 
     identity: Identity
@@ -72,6 +73,7 @@ class HandshakeReply:
     eval_digest: str = ""
     rows: int = 0
     base_checksum: str = ""
+    swept: tuple[int, ...] = ()
 
 
 class JoinReply(NamedTuple):
