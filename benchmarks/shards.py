@@ -1,0 +1,180 @@
+"""ZeRO-3 shards beside whole replicas and beside transformers' Trainer: python -m benchmarks.shards DATA [PART ...].
+
+DATA is that of benchmarks.learning. Every process has one thread, and the commands run one after the other.
+
+- speed: `calibrated` on SST-2, five steps and two evaluations of 64 rows, on two resident replicas and on two shards.
+- ledgers: the same run also with one shard, with four, and streamed. It implies `speed`.
+- memory: one step of SPSA on SmolLM2-1.7B, resident and on two shards. The peak includes the loading.
+- trainer: steps of LoRA with AdamW on 8 rows of E2E. The first two steps of each side do not count.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+import psutil
+
+from benchmarks.commands import start
+from benchmarks.common import LARGER_MODEL, MODEL, ROOT, Row, write_section
+from benchmarks.whole_command import read_e2e, write_data
+from tests.ports import free_ports
+from zoray._core.run.folder import RunFolder
+
+TWO_SHARDS = {"kind": "zero3", "shards": 2}
+TRAINER_STEPS = 8
+WARM_UP = 2
+
+TRAINER_SETTINGS = {
+    "DeepSpeed's defaults": {},
+    "gathering by blocks": {"leaf_module": {"classes": ["LlamaDecoderLayer"]}},
+}
+"""Keys of `zero_optimization`. Both go without checkpointing, and keep the whole model for the backward pass."""
+
+
+class Ran(NamedTuple):
+    """A finished command: its run, its wall time, and the peak of resident memory of its largest process in MiB."""
+
+    folder: RunFolder
+    seconds: float
+    peak: float
+
+    @property
+    def steps(self) -> list[float]:
+        """Return the seconds of each step."""
+        return [row["seconds"] for row in self.folder.rows("steps")]
+
+    @property
+    def ledger(self) -> bytes:
+        """Return the header and the commits."""
+        return b"".join(path.read_bytes() for path in sorted((self.folder.path / "ledger").iterdir()))
+
+
+def train(work: Path, name: str, **keys: Any) -> Ran:
+    """Run `zoray train`, with an empty cache of tokens."""
+    (work / "run.yaml").write_text(json.dumps({"model": MODEL, "replicas": 1, "threads_per_replica": 1, **keys}))
+    os.environ["ZORAY_CACHE"] = str(work / f"cache-{name}")
+    started = time.perf_counter()
+    process = start(work, "train", "run.yaml", f"run_name={name}")
+    peak = 0
+    while process.poll() is None:
+        with suppress(psutil.Error, OSError):  # one has ended meanwhile
+            for child in psutil.Process(process.pid).children(recursive=True):
+                status = Path(f"/proc/{child.pid}/status").read_text()
+                peak = max([peak, *map(int, re.findall(r"VmHWM:\s+(\d+) kB", status))])
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(1)
+    if process.returncode:
+        raise ChildProcessError((work / "output.txt").read_text())
+    return Ran(RunFolder(work / "runs" / name), time.perf_counter() - started, peak / 1024)
+
+
+def sst2(data: Path) -> dict[str, Any]:
+    """Return the keys of `calibrated` on SST-2 with label words."""
+    task = {
+        "kind": "classification",
+        "train": str(data / "sst2" / "train.jsonl"),
+        "eval": str(data / "sst2" / "validation.jsonl"),
+        "prompt": "{sentence} It was",
+        "label_words": {0: "terrible", 1: "great"},
+    }
+    return {"task": task, "estimator": "spsa", "trainable": "calibrated", "max_steps": 5, "max_eval_samples": 64}
+
+
+def ratio_row(figure: str, ours: float, theirs: float, unit: str, target: float) -> Row:
+    """Return the row of a ratio."""
+    digits = 2 if theirs < 20 else 0
+    value = f"{ours / theirs:.2f}; {ours:,.{digits}f} {unit} / {theirs:,.{digits}f} {unit}"
+    return Row(figure, value, f"≤ {target}", ours / theirs <= target)
+
+
+def speed(work: Path, data: Path, with_ledgers: bool) -> list[Row]:
+    """Time two shards beside two resident replicas, and compare the ledgers."""
+    sharded = train(work, "sharded", **sst2(data), memory=TWO_SHARDS)
+    resident = train(work, "resident", **sst2(data), replicas=2)
+    steps = [statistics.mean(ran.steps[1:]) for ran in (sharded, resident)]  # the first one overlaps an evaluation
+    rows = [
+        ratio_row("a step of `calibrated`: two shards / two resident replicas", *steps, "s", 1.25),
+        ratio_row("the same run with its start-up", sharded.seconds, resident.seconds, "s", 1.4),
+    ]
+    assert sharded.ledger == resident.ledger
+    if with_ledgers:
+        stores = {"one": {"kind": "zero3"}, "four": {"kind": "zero3", "shards": 4}, "streamed": {"kind": "streamed"}}
+        others = [train(work, name, **sst2(data), memory=store) for name, store in stores.items()]
+        count = len({ran.ledger for ran in (resident, *others)})
+        rows.append(Row("its distinct ledgers: resident, 1, 2 and 4 shards, streamed", str(count), "1", count == 1))
+    return rows
+
+
+def memory(work: Path, data: Path) -> list[Row]:
+    """Compare the peaks of a shard and of a resident replica."""
+    keys = sst2(data) | {"model": LARGER_MODEL, "max_steps": 1, "max_eval_samples": 4, "directions": 16}
+    keys["trainable"] = {"calibrated": {"examples": 8}}
+    sharded = train(work, "large-sharded", **keys, memory=TWO_SHARDS)
+    resident = train(work, "large-resident", **keys, threads_per_replica=2)
+    return [
+        ratio_row("SmolLM2-1.7B: peak memory of one of two shards / resident", sharded.peak, resident.peak, "MiB", 0.7)
+    ]
+
+
+def trainer(work: Path, data: Path) -> list[Row]:
+    """Time LoRA on two shards beside the Trainer's fastest setting. Both read the same 8 rows in each step."""
+    write_data(work, read_e2e(data / "e2e" / "train.jsonl")[:8], [])
+    keys = {"task": {"train": "train.jsonl"}, "optimizer": "adamw", "batch_size": 8, "max_steps": TRAINER_STEPS}
+    ours = train(work, "lora", **keys, per_pass_batch_size=4, memory=TWO_SHARDS)
+    lora = ours.folder.config().trainable.lora
+    adapter = {"r": lora.r, "lora_alpha": lora.lora_alpha, "target_modules": lora.target_modules}
+    theirs, setting = min((trainer_step(work, adapter, zero), name) for name, zero in TRAINER_SETTINGS.items())
+    figure = f"a step of LoRA on two shards: `adamw` / Trainer with ZeRO-3 ({setting})"
+    return [ratio_row(figure, statistics.median(ours.steps[WARM_UP:]), theirs, "s", 0.7)]
+
+
+def trainer_step(work: Path, adapter: dict[str, Any], zero: dict[str, Any]) -> float:
+    """Return the median seconds of a step of `benchmarks.zero3_peer` in two processes."""
+    arguments = [MODEL, work, str(TRAINER_STEPS), json.dumps(adapter), json.dumps(zero)]
+    launcher = [
+        "torch.distributed.run",
+        "--nproc-per-node=2",
+        "--master-addr=127.0.0.1",
+        f"--master-port={free_ports(1)[0]}",
+    ]
+    variables = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    # With these, glibc reuses freed memory, which spares the Trainer page faults.
+    variables["GLIBC_TUNABLES"] = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=99999999999"
+    command = [sys.executable, "-m", *launcher, "-m", "benchmarks.zero3_peer", *arguments]
+    subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=True)
+    seconds = json.loads((work / "seconds.json").read_text())
+    print(zero, seconds)
+    return statistics.median(seconds[WARM_UP:])
+
+
+def main() -> None:
+    """Write rows of the section `sharded` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=lambda path: Path(path).resolve())
+    parser.add_argument("parts", nargs="*", default=["ledgers", "memory", "trainer"])
+    args = parser.parse_args()
+    parts = {
+        "speed": lambda work, data: speed(work, data, with_ledgers=False),
+        "ledgers": lambda work, data: speed(work, data, with_ledgers=True),
+        "memory": memory,
+        "trainer": trainer,
+    }
+    for part in args.parts:
+        with TemporaryDirectory() as work:
+            rows = parts[part](Path(work), args.data)
+        write_section("sharded", "Shards beside whole replicas", "python -m benchmarks.shards DATA", rows, add=True)
+
+
+if __name__ == "__main__":
+    main()
