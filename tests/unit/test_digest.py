@@ -46,6 +46,12 @@ def test_a_tensor_longer_than_a_chunk() -> None:
     assert (tensor_digest("w", values[:99]) + tensor_digest("w", values[99:], 99)) % 2**64 == whole
 
 
+@pytest.mark.parametrize("threads", [1, 3, 64])
+def test_stored_digests_hold_with_any_number_of_threads(threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+    assert tensor_digest("w", torch.arange(-100_000.0, 100_000.0), 7) == 0x814419F638AC8B00
+
+
 def test_place_and_name_count() -> None:
     values = torch.arange(10.0)
     swapped = values[[1, 0, *range(2, 10)]]

@@ -12,8 +12,8 @@ from ctypes import c_int64
 
 import torch
 
-_CHUNK = 1 << 16
-"""Elements that a CPU hashes at a time: what fits into its cache, which halves the time."""
+_CHUNK = 1 << 15
+"""Elements that a CPU thread hashes at a time: they fit into its cache, and torch gives a thread no fewer."""
 
 _CHUNK_ON_GPU = 1 << 20
 
@@ -26,16 +26,20 @@ def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
     """Return the digest of a parameter's elements from flat index `start` on. They have 1, 2, 4 or 8 bytes each."""
     key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
-    chunk = _CHUNK if flat.device.type == "cpu" else _CHUNK_ON_GPU
+    chunk = _CHUNK * torch.get_num_threads() if flat.device.type == "cpu" else _CHUNK_ON_GPU
     total = torch.zeros((), dtype=torch.int64, device=flat.device)  # on the device, so that a GPU is waited for once
     index = torch.arange(min(chunk, flat.numel()), dtype=torch.int64, device=flat.device)
     index.mul_(c_int64(_INDEX_MULTIPLIER).value)
+    odd = torch.empty_like(index)
+    scratch = torch.empty_like(index)  # new tensors for each chunk would push these out of the cache
     for begin in range(0, flat.numel(), chunk):
-        bits = flat[begin : begin + chunk].to(torch.int64)
-        odd = index[: bits.numel()].add(c_int64((start + begin) * _INDEX_MULTIPLIER + key).value)
-        odd = odd.bitwise_xor_(odd >> 29).mul_(c_int64(_MIX_MULTIPLIER).value)
-        odd = odd.bitwise_xor_(odd >> 32).bitwise_or_(1)
-        total += odd.mul_(bits).sum()
+        bits = flat[begin : begin + chunk]
+        if bits.numel() < index.numel():
+            index, odd, scratch = (buffer[: bits.numel()] for buffer in (index, odd, scratch))
+        torch.add(index, c_int64((start + begin) * _INDEX_MULTIPLIER + key).value, out=odd)
+        odd.bitwise_xor_(torch.bitwise_right_shift(odd, 29, out=scratch)).mul_(c_int64(_MIX_MULTIPLIER).value)
+        odd.bitwise_xor_(torch.bitwise_right_shift(odd, 32, out=scratch)).bitwise_or_(1)
+        total += odd.mul_(scratch.copy_(bits)).sum()
     return int(total) % 2**64
 
 
