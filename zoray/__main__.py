@@ -1,5 +1,6 @@
 """Entry point of the command `zoray`, and of `python -m zoray`."""
 
+import atexit
 import gc
 import os
 import sys
@@ -15,6 +16,7 @@ def main() -> None:
         environment = {"PYTHONIOENCODING": "ascii", **os.environ, "PYTHONUTF8": "1"}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
     gc.set_threshold(20_000)  # at Python's 700, collections take a tenth of the time of imports
+    atexit.register(gc.freeze)  # with torch imported, the collections at the exit take seconds
     # The one place where the core reaches up: `launch` is safe to import only after `zoray.own_process`.
     import_module("launch.cli").main()
 

@@ -21,8 +21,8 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
 
-_SMALL_WEIGHTS = 1 << 29
-"""Number of weights up to which a model is loaded about as fast as torch is imported."""
+_SMALL_WEIGHTS = 1 << 31
+"""Number of weights up to which a model is loaded about as fast as torch and transformers are imported."""
 
 _BNB_BLOCK = 64
 
