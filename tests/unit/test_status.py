@@ -114,6 +114,23 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
     ]
 
 
+@pytest.mark.parametrize("private", [False, True])
+def test_a_silent_phase_is_repeated_with_its_time(
+    folder: RunFolder, monkeypatch: pytest.MonkeyPatch, private: bool
+) -> None:
+    status = replace(STATUS, progress=replace(PROGRESS, activity="evaluating", hides_times=private))
+    output = io.StringIO()
+    with Display(folder, Console(file=output), follows_log=False) as display:
+        for second in range(3600):
+            monkeypatch.setattr("time.monotonic", lambda now=second: now)
+            display.show(status)
+    _, *repeated = output.getvalue().splitlines()
+    if private:
+        assert not repeated
+    else:
+        assert "0:10" in repeated[0] and "0:20" in repeated[1] and len(repeated) < 30
+
+
 @pytest.mark.parametrize("terminal", [False, True])
 def test_missing_replicas_are_shown_beside_the_target(folder: RunFolder, terminal: bool) -> None:
     replicas = (REPLICAS[0], replace(REPLICAS[1], state="starting"))

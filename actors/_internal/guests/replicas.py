@@ -7,7 +7,7 @@ import itertools
 import math
 import secrets
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -30,6 +30,8 @@ from zoray._core.transport import mail, records
 from zoray._core.transport.base import Link, RoomTaken, Stage, Transport
 from zoray._core.transport.mail import Answer, Order
 from zoray.errors import ConfigError, LedgerError, ResourceError, ZorayError
+
+_STAGES: dict[type, Stage] = {records.MakeTrainableFile: Stage.TRAINABLE, records.Identify: Stage.CHECKING}
 
 _REPORT_INTERVAL = 15.0
 
@@ -215,7 +217,8 @@ class OwnReplicas:
         self._require_loaded(replica)
         if isinstance(request, records.Join) and request.floor:  # the lead's path is never opened
             request = replace(request, floor=self._commits.floor_folder)
-        results = await replica.link.ask(request)
+        stage = _STAGES.get(type(request), Stage.REPLAYING)
+        results = await self._with_progress(replica, stage, replica.link.ask(request))
         if isinstance(request, records.MakeTrainableFile):  # it may be large, and the lead uses only the first
             results[1:] = [b""] * (len(results) - 1)
         if isinstance(results[0], records.HandshakeReply):
@@ -301,6 +304,12 @@ class OwnReplicas:
             config = config.model_copy(update={"task": config.task.model_copy(update={"functions_dir": folder})})
         link.run = self._run_address
         link.stores_tokens = self._terms.writes_snapshots and _are_uploads(config, self._run_address)
+        await self._with_progress(replica, Stage.LOADING, link.load(link.name, config, self._terms.snapshots))
+        self._say(f"replica {link.name} has loaded the model")
+
+    async def _with_progress(self, replica: _Replica, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
+        """Wait for the call that does a stage, and pass the replica's lines of progress on."""
+        link = replica.link
         numbers = itertools.count()
 
         def note_progress(line: str) -> None:
@@ -308,9 +317,9 @@ class OwnReplicas:
                 self._say(f"replica {link.name}: {line}")
             replica.progress = (next(numbers), line)  # the next heartbeat takes it to the lead
 
-        await link.reach(Stage.LOADING, link.load(link.name, config, self._terms.snapshots), on_progress=note_progress)
+        result = await link.reach(stage, call, on_progress=note_progress)
         replica.progress = None
-        self._say(f"replica {link.name} has loaded the model")
+        return result
 
     def _rebalance(self, event: membership.MembershipEvent) -> None:
         self.members, actions = membership.rebalance(self.members, event, time.monotonic())

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from launch._internal.policy import policy_of
-from launch._internal.runtime.traffic import Traffic
+from launch._internal.runtime.traffic import Traffic, gathered_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
 from launch._internal.watching.growth import describe_plan, planned_steps
@@ -83,6 +83,7 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
     traffic = Traffic.of(config, shapes)
+    gathered = gathered_bytes(config, shapes)
     storage = Storage.of(config, shapes)
     notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
     if as_json:
@@ -95,6 +96,7 @@ def plan(
             "ledger_bytes": ledger_bytes(config, shapes),
             "stored_bytes": storage._asdict(),
             "message_bytes": traffic.message,
+            "step_bytes": {"between_replicas": traffic.step, "inside_replicas": gathered},
             "object_store_bytes": traffic.store,
             "coordinator_bytes": traffic.coordinator,
             "notes": notes,
@@ -112,9 +114,11 @@ def plan(
             f"The run stores up to {size(sum(storage))}: {size(storage.ledger)} of commits, "
             f"{size(storage.snapshots)} of snapshots, and about {size(storage.tokens)} of tokens."
         )
+        inside = f", and about {size(gathered)} of weights inside them" if gathered else ""
+        print(f"A step moves {size(traffic.step)} between replicas{inside}.")
         print(
-            f"A step moves {size(traffic.step)}. On the coordinator's machine, Ray's object store needs "
-            f"{size(traffic.store)}, and the sum {size(traffic.coordinator)}."
+            f"On the coordinator's machine, Ray's object store needs {size(traffic.store)}, "
+            f"and the sum {size(traffic.coordinator)}."
         )
         for line in [*data_lines, *(f"note: {note}" for note in notes)]:
             print(line)
@@ -124,7 +128,9 @@ def plan(
 
 
 def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
-    """Yield what the numbers do not show: why they are larger than the files suggest."""
+    """Yield what the numbers do not show: what they leave out, and why they are larger than the files suggest."""
+    if config.memory.shards > 1 and (config.task.generates or config.privacy):
+        yield "shards also gather weights to generate tokens, and for a private run's examples: that is not counted"
     quantized = quantized_bits(config.model_keys, shapes)
     if shapes.format and not quantized and not config.engine_rule.is_external:
         yield f"the checkpoint is in {shapes.format}, and its weights are counted dequantized"

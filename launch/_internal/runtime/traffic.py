@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from launch._internal.policy import policy_of
 from zoray._core.codecs.slopes import SlopeCodec
 from zoray._core.loading.memory_plan import commit_bytes
-from zoray._core.loading.shapes import Shapes
+from zoray._core.loading.shapes import BYTES_PER_NUMBER, Shapes, parameter_bytes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
@@ -92,6 +92,21 @@ class Traffic:
             return 0
         held = min(SUMMER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message
         return _SUMMER_PROCESS + held + (0 if self.has_running_sum else self.messages * _ROBUST_BYTES)
+
+
+def gathered_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return about how many bytes of weights all shards receive inside their replicas, in a step of the first size.
+
+    In a sweep over the blocks, each shard receives the parts of the others. With SPSA, one sweep serves all passes of
+    a replica, if memory allows. With backprop, each round of passes takes two. Generation is not counted.
+    """
+    if config.trainable_rule.is_linear_probe:  # its steps read cached features
+        return 0
+    shards = config.memory.shards
+    weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
+    rounds = math.ceil(len(config.passes) / shards)
+    sweeps = min(rounds, config.replicas) if config.estimator == "spsa" else 2 * rounds
+    return policy_of(config).replica_groups() * sweeps * (shards - 1) * weights
 
 
 def most_passes(config: RunConfig) -> int | None:

@@ -10,9 +10,9 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from actors._internal.reporting.status import RunStatus
+from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.storage.run_log import LogLine, LogReader
-from launch._internal.terminal.console import plain_console
+from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.view import line, view
 from zoray._core.run.folder import RunFolder
 
@@ -27,7 +27,7 @@ class Display:
     """Shows a run while the block lasts.
 
     A terminal has a live view, and warnings above it. Elsewhere there is a line for everything that happens, and one
-    about the progress every 10 seconds.
+    about the progress every 10 seconds. A phase that has no progress to tell is repeated with its time.
 
     Args:
         follows_log: Whether to show the lines of the run's log. In a bucket, reading them takes requests.
@@ -42,6 +42,9 @@ class Display:
         self._last_activity = ""
         self._last_news = ""
         self._next_line_at = 0.0
+        self._phase = ""
+        self._phase_began = 0.0
+        self._next_reminder = _LINE_INTERVAL  # seconds into the phase
 
     def __enter__(self) -> Display:
         if self._live is not None:
@@ -77,12 +80,24 @@ class Display:
             self._live.update(Group(view(status, self.console.width), *log))
         elif not has_ended:
             self._print_line(status)
+            self._remind(status.progress)
 
     def show_warnings(self) -> None:
         """Show the warnings that came after the last status."""
         for logged in self._new_lines():
             if logged.level == "WARNING":
                 self.console.print(f"warning: {logged.text}")
+
+    def _remind(self, progress: Progress) -> None:
+        """Say how long the activity has not changed, ever more seldom: a run may wait for machines for hours."""
+        if progress.activity != self._phase:
+            self._phase = progress.activity
+            self._phase_began = time.monotonic()
+            self._next_reminder = _LINE_INTERVAL
+        seconds = time.monotonic() - self._phase_began
+        if seconds >= self._next_reminder and self._phase != "training" and not progress.hides_times:
+            self.console.print(f"{self._phase} (for {clock(seconds)})")
+            self._next_reminder = seconds + max(_LINE_INTERVAL, seconds / 4)
 
     def _print_line(self, status: RunStatus) -> None:
         text = line(status.progress)
