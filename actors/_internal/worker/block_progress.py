@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from torch import nn
+from torch import distributed, nn
 
 from zoray._core.data.progress import Ticker
 from zoray._core.memory.blocks import transformer_blocks
@@ -15,7 +15,8 @@ from zoray._core.memory.blocks import transformer_blocks
 @contextmanager
 def block_progress(model: nn.Module, doing: str) -> Iterator[None]:
     """Say every few seconds where the model is, as in "running the self-check: forward 3, block 12 of 24"."""
-    blocks = transformer_blocks(model)
+    is_first_shard = not distributed.is_initialized() or distributed.get_rank() == 0  # the others are in step with it
+    blocks = transformer_blocks(model) if is_first_shard else []
     calls = [0] * len(blocks)
     ticker = Ticker()
 
