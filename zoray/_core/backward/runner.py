@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from zoray._core.backward.fused import FusedLayers
+from zoray._core.backward.store_check import check_store
 from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
 from zoray._core.directions import SketchLayout, shape_of
 from zoray._core.forward.batch import Batch, batch_device
@@ -140,7 +141,7 @@ class BackwardRunner:
         """Try a backward pass, and warn of trained parameters that it does not reach.
 
         Raises:
-            ModelError: The model has no backward pass.
+            ModelError: The model has no backward pass, or its weight store spoils it.
         """
         try:
             _, taps = self.backward(0, batch, ranks, checkpointing)
@@ -149,6 +150,7 @@ class BackwardRunner:
                 raise
             what = f"The model cannot be backpropagated: {reason(error)}."
             raise ModelError(what, where="estimator", advice=_USE_SPSA) from error
+        check_store(self._model, self._memory, taps, lambda: self.backward(0, batch, ranks, checkpointing)[1])
         missed = [tap.spec.name for tap in taps.values() if not tap.reached]
         if missed:
             text = "the first example gives no gradient for %d of the trained parameters: %s"
