@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+from torch import nn
 
 from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.self_check.trials import first_forward
 from zoray._core.memory.base import is_partitioned, own_part
+from zoray._core.memory.blocks import listed_modules
 from zoray._core.models.bnb import unrounded_activations
 from zoray._core.models.outputs import difference, logits_of, moved, sample_batch, tolerance
 from zoray._core.schema.replica_keys import LoadCheckKeys
@@ -47,7 +53,7 @@ class Reference:
         self._logits: torch.Tensor | None = None
 
     def record(self, model: Any) -> None:
-        """Sample the weights, and run the model where it is. A sharded one is not run: no process has all of it."""
+        """Sample the weights, and run the model. A sharded one is not run: no process has all of it."""
         self._weights = [
             _RecordedWeight(name, parameter, is_partitioned(parameter), _sample_digest(parameter))
             for name, parameter in model.named_parameters()
@@ -56,8 +62,10 @@ class Reference:
             return
         with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
             self._batch = sample_batch(self._config, self._tokenizer, model)
-        with unrounded_activations(model), first_forward(model, "two short texts"):
-            self._logits = logits_of(model, moved(self._batch, model.device))
+        is_streamed = self._config.memory.kind == "streamed"
+        placing = _block_by_block(model, self._device) if is_streamed else nullcontext()
+        with unrounded_activations(model), placing, first_forward(model, "two short texts"):
+            self._logits = logits_of(model, moved(self._batch, self._device if is_streamed else model.device))
 
     def check(self, replica: Replica) -> None:
         """Compare a replica at step 0 with the record, after its self-check and its digests.
@@ -92,6 +100,36 @@ class Reference:
                     return [f"its loss is {loss:.4f}, and that of the plain model is {plain:.4f}"]
             error = difference(logits_of(model, batch), expected)
         return [] if error <= allowed else [f"its logits differ from those of the plain model by {error:.2g}"]
+
+
+@contextmanager
+def _block_by_block(model: nn.Module, device: str) -> Iterator[None]:
+    """Let a model in the host's memory compute on a device, without the store that is to be checked."""
+
+    def run(block: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with _on_device(block.parameters(), device):
+            return forward(*args, **kwargs)
+
+    blocks = list(listed_modules(model))
+    inside = {module for block in blocks for module in block.modules()}
+    outside = [module for module in model.modules() if module not in inside]
+    rest = [parameter for module in outside for parameter in module.parameters(recurse=False)]
+    forwards = {block: partial(run, block, block.forward) for block in blocks}
+    with _on_device([*rest, *model.buffers()], device), replaced_forwards(forwards):
+        yield
+
+
+@contextmanager
+def _on_device(tensors: Iterable[torch.Tensor], device: str) -> Iterator[None]:
+    """Give tensors a copy on a device during the block. Then they have their own memory again, which may be a file."""
+    originals = {tensor: tensor.data for tensor in tensors}
+    try:
+        for tensor, values in originals.items():
+            tensor.data = values.to(device)
+        yield
+    finally:
+        for tensor, values in originals.items():
+            tensor.data = values
 
 
 def _sample_digest(parameter: torch.Tensor) -> int:
