@@ -287,7 +287,9 @@ class Coordinator:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
             await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
-            self.state = await self._in_store(self._first_state, self.ledger, first.eval_batches, handover)
+            self.state = await self._in_store(
+                self._first_state, self.ledger, first.eval_batches, handover, first.is_quantized
+            )
             self.fleet.admit(self.ledger, self.state.workers)
         except BaseException as error:
             if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
@@ -411,10 +413,12 @@ class Coordinator:
         if self._handover_file is not None and self.finish is None:
             self._handover_file.update(self.fleet.members, self.state, stopping)
 
-    def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
+    def _first_state(
+        self, ledger: Ledger, eval_batches: int, handover: Handover | None, is_quantized: bool = False
+    ) -> State:
         end = read_end(ledger)
         config = self.config.model_copy(update={"grow": self.grow})
-        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers)
+        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers, is_quantized)
         self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)

@@ -217,6 +217,7 @@ class ReplicaActor:
             ZorayError: The model cannot run, or there is too little memory.
         """
         from zoray._core.loading.load import make_batches, make_replica
+        from zoray._core.models.bnb import quantized_layers
         from zoray._core.models.bnb_layers import count_weights
         from zoray._core.replica import base_checksum
 
@@ -251,6 +252,7 @@ class ReplicaActor:
             eval_digest=facts.eval_digest,
             rows=facts.rows,
             base_checksum=checksum,
+            is_quantized=bool(quantized_layers(self.replica.model)),
             swept=tuple(map(int, self.worker.swept)),
         )
 

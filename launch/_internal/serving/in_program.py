@@ -19,6 +19,7 @@ from launch._internal.serving.generation import Delta, Prompts, complete
 from launch._internal.serving.request import RequestError, parse
 from zoray._core.data.prompting import with_stops
 from zoray._core.ledger.header import Prompting
+from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.checkpoint import load_checkpoint, load_export
 from zoray._core.models.masked import is_masked
 from zoray._core.models.quiet import quiet
@@ -59,7 +60,9 @@ class Exported:
         if self.prompting and model.can_generate():
             settings = model.generation_config
             settings.eos_token_id = with_stops(settings.eos_token_id, self.prompting) or None
-        on_gpu = self.config.gpus_per_replica and torch.cuda.is_available() and not self.config.quantization
+        # bitsandbytes has placed its layers, and a merged export of them may be too large for the run's GPU.
+        stays = quantized_layers(model) or self.config.quantization
+        on_gpu = self.config.gpus_per_replica and torch.cuda.is_available() and not stays
         return (model.to("cuda") if on_gpu else model).eval()
 
     def generator(self) -> Generator:

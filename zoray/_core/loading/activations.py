@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from zoray._core.loading.shapes import BYTES_PER_NUMBER, ModelShapes, Shapes, by_block, is_experts, weight_counts
+from zoray._core.loading.shapes import (
+    BYTES_PER_NUMBER,
+    ModelShapes,
+    Shapes,
+    by_block,
+    is_experts,
+    quantized_bits,
+    weight_counts,
+)
 from zoray._core.rollouts.groups import backward_tokens
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import merges
@@ -136,7 +144,7 @@ def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
     prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
     of_prompts = prompts * _cache_bytes(config, shapes)
     of_rows = rows * task.sampled_tokens * _cache_bytes(config, shapes)
-    is_packed = config.quantization is not None or config.trainable_rule.trains_scales
+    is_packed = bool(quantized_bits(config.model_keys, shapes)) or config.trainable_rule.trains_scales
     can_merge = config.has_adapter and config.memory.kind == "resident" and not is_packed
     merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), BYTES_PER_NUMBER[config.dtype] == 4) else 0
     of_layer = of_rows // max(1, len(blocks))  # a layer's keys are copied, to float32 or into more room

@@ -26,8 +26,10 @@ from zoray._core.memory.arrival import loading_to_device, loading_to_host, notin
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.memory.streamed import Streamed
-from zoray._core.models.bnb_layers import is_quantized_part, scales_as_parameters
+from zoray._core.models.bnb_layers import freeze_scales, is_quantized_part, scales_as_parameters
 from zoray._core.models.checkpoint import Checkpoint, align
+from zoray._core.models.hub_kernels import DEQUANTIZED
+from zoray._core.models.prequantized import BITSANDBYTES, COMPRESSED_TENSORS, is_dequantized, loaded_format
 from zoray._core.models.quiet import quiet
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
@@ -70,8 +72,8 @@ def load_model(
 
 
 def without_store(config: RunConfig) -> RunConfig:
-    """Return the configuration for loading the model whole. A GPU that quantizes it would have to hold all of it."""
-    is_too_large = config.quantization and config.memory.kind != "resident"
+    """Return the configuration for loading the model whole. bitsandbytes would put all of it on a GPU."""
+    is_too_large = config.memory.kind != "resident" and loaded_format(config.model_keys) == BITSANDBYTES
     return config.model_copy(update={"gpus_per_replica": 0}) if is_too_large else config
 
 
@@ -121,7 +123,7 @@ def load_placed(
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
         _log.warning(text, keys.gpus_per_replica)
     with ExitStack() as stack:
-        for placing in _placings(keys, is_quantized=config.quantization is not None):
+        for placing in _placings(keys, loaded_format(config.model_keys)):
             stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
     if memory.kind == "zero3":
@@ -145,12 +147,16 @@ def _made_once(make: MakeMemory) -> MakeMemory:
     return store_of
 
 
-def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractContextManager[None]]:
+def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContextManager[None]]:
     """Yield the contexts that take each weight to its place when it is read, in the order in which they act on it.
 
     The replica's device quantizes, wherever the weights then wait. So all stores hold the same bits.
+
+    Args:
+        kind: The model's `loaded_format`.
     """
     memory = keys.memory
+    is_quantized = kind == BITSANDBYTES
     yield noting_progress()
     if is_quantized and memory.kind != "resident":
         yield reserving_nothing()
@@ -162,7 +168,11 @@ def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractConte
         offload = memory.offload == "cpu"
         if is_quantized:
             yield partitioning_on_arrival(is_quantized_part, dtype, offload)
+        elif kind in (*DEQUANTIZED, COMPRESSED_TENSORS):
+            yield partitioning_on_arrival(is_dequantized, dtype, offload)
         else:
+            if kind:
+                _log.warning("each shard loads a checkpoint in %s whole; name the original, and set quantization", kind)
             yield partitioned_loading(dtype, offload)
     elif memory.kind == "streamed":
         yield loading_to_host()
@@ -243,6 +253,7 @@ def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Che
         checkpoint = engine.load_base(labels)
         on_loaded(checkpoint)
         model = make_trainable(config).select(checkpoint.model, checkpoint.new)
+        freeze_scales(model)
         make_recipe(config).estimator.narrow(model, checkpoint.new)
     engine.release_base(model)
     align(model)

@@ -46,6 +46,18 @@ def on_arrival(
             os.environ[_NO_THREADS] = before
 
 
+def was_read(parameter: nn.Parameter) -> bool:
+    """Return whether a parameter has its values from the checkpoint."""
+    return getattr(parameter, "_is_hf_initialized", False) and not parameter.is_meta
+
+
+def announce(module: nn.Module, name: str) -> None:
+    """Let a parameter that was computed from the checkpoint's tensors arrive as one that was read."""
+    parameter = module.get_parameter(name)
+    vars(parameter)["_is_hf_initialized"] = True
+    module.register_parameter(name, parameter)
+
+
 @contextmanager
 def loading_to_device(device: str | torch.device) -> Iterator[None]:
     """Move the weights of a checkpoint to a device during the block. The caller moves the rest of the model after it.
@@ -55,8 +67,7 @@ def loading_to_device(device: str | torch.device) -> Iterator[None]:
     """
 
     def move(module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:
-        was_read = getattr(parameter, "_is_hf_initialized", False)
-        if not (was_read and parameter.is_cpu and type(parameter) is nn.Parameter):
+        if not (was_read(parameter) and parameter.is_cpu and type(parameter) is nn.Parameter):
             return None
         moved = nn.Parameter(parameter.detach().to(device), parameter.requires_grad)
         vars(moved).update(vars(parameter))

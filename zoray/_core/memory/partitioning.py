@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import distributed, nn
@@ -60,11 +61,12 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
 
 @contextmanager
 def partitioning_on_arrival(
-    chosen: Callable[[str, nn.Parameter], bool], dtype: torch.dtype, offload: bool = False
+    chosen: Callable[[nn.Module, str, nn.Parameter], bool], dtype: torch.dtype, offload: bool = False
 ) -> Iterator[None]:
     """Partition the chosen parameters during the block, each as soon as a module has it. `Zero3` does the others.
 
-    It is for models that are quantized as they load, which transformers would load whole under `partitioned_loading`.
+    It is for quantized models, which transformers would load whole under `partitioned_loading`. Only the parameters of
+    blocks are offered: transformers compares the embeddings with the head before it ties them.
 
     Raises:
         ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
@@ -73,13 +75,18 @@ def partitioning_on_arrival(
     from deepspeed.runtime.zero import Init
 
     partitioner: Any = Init(config_dict_or_path=deepspeed_settings(dtype, offload))
+    in_blocks: WeakSet[nn.Module] = WeakSet()
+
+    def note(parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        if child is not None and (isinstance(parent, nn.ModuleList) or parent in in_blocks):
+            in_blocks.update(child.modules())
 
     def partition(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-        if chosen(name, parameter):
+        if module in in_blocks and chosen(module, name, parameter):
             partitioner._convert_to_zero_parameters([parameter])
             trim_heap()
 
-    with on_arrival(partition):
+    with register_module_module_registration_hook(note), on_arrival(partition):
         yield
 
 

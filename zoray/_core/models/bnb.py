@@ -14,6 +14,7 @@ from torch.nn import functional
 from zoray._core.forward.experts import quantized_experts
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.lookup.versions import versioned
+from zoray._core.models.prequantized import BITSANDBYTES, loaded_format
 from zoray._core.models.source import digest_of, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
 
@@ -32,13 +33,17 @@ logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(lambda record: "gem
 
 
 def quantization_arguments(config: ModelKeys, device: str) -> dict[str, Any]:
-    """Return the arguments with which `from_pretrained` quantizes a model as the run asks."""
+    """Return the arguments with which `from_pretrained` quantizes a model as the run asks, and places bitsandbytes."""
     from transformers import BitsAndBytesConfig
 
-    if config.quantization is None:
+    if loaded_format(config) != BITSANDBYTES:
         return {}
+    # Without a device, transformers takes any GPU that it sees.
+    placement = {"device_map": {"": device if torch.cuda.is_available() else "cpu"}}
     # bitsandbytes warns of a cast to float16 in each call of each 8-bit layer.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
+    if config.quantization is None:
+        return placement
     settings = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
         load_in_4bit=config.quantization.bits == 4,
         load_in_8bit=config.quantization.bits == 8,
@@ -46,8 +51,7 @@ def quantization_arguments(config: ModelKeys, device: str) -> dict[str, Any]:
         bnb_4bit_compute_dtype=getattr(torch, config.dtype),
         llm_int8_skip_modules=_unquantized_modules(config),  # applies to 4 bits too
     )
-    # Without a device, transformers takes any GPU that it sees.
-    return {"quantization_config": settings, "device_map": {"": device if torch.cuda.is_available() else "cpu"}}
+    return {"quantization_config": settings, **placement}
 
 
 def four_bit_type(config: ModelKeys) -> str | None:

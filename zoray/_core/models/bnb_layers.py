@@ -48,9 +48,18 @@ def _register_scales(layer: Any, name: str, weight: Any) -> None:
     layer.register_parameter(SCALES, scales)
 
 
-def is_quantized_part(name: str, parameter: torch.Tensor) -> bool:
+def freeze_scales(model: nn.Module) -> None:
+    """Freeze the scales that a pattern has matched. They are no parameters in a resident replica."""
+    for layer in quantized_layers(model).values():
+        if SCALES in layer._parameters:
+            layer.get_parameter(SCALES).requires_grad_(False)
+
+
+def is_quantized_part(layer: nn.Module, name: str, parameter: torch.Tensor) -> bool:
     """Return whether a parameter holds quantized weights or their scales."""
-    return not parameter.is_meta and (name == SCALES or not parameter.is_floating_point())
+    # A checkpoint made for FSDP has its codes in a floating-point type.
+    has_codes = not parameter.is_floating_point() or getattr(parameter, "quant_state", None) is not None
+    return not parameter.is_meta and (name == SCALES or has_codes)
 
 
 def count_weights(model: nn.Module) -> int:
@@ -80,8 +89,11 @@ def replace_forwards(model: nn.Module, config: ModelKeys) -> None:
 
 @versioned("config.model_rules", rules_3="_quantized:multiplies_in_pieces")
 def _multiplies_in_pieces(config: ModelKeys) -> bool:
-    """Return whether a CPU uses `bnb_cpu.product`, which rounds otherwise than the library's."""
-    return True
+    """Return whether a CPU uses `bnb_cpu.product`, which rounds otherwise than the library's.
+
+    Under these rules, a run that only names a quantized checkpoint has the library's bits.
+    """
+    return config.quantization is not None
 
 
 def _has_4_bits(layer: Any) -> bool:
@@ -136,6 +148,10 @@ class _FourBits:
     def _with(self, scales: torch.Tensor) -> Any:
         state = copy(self._state)
         state.absmax = scales
+        if state.code.device != scales.device:  # a store moves only parameters; these few numbers then stay
+            state.to(scales.device)
+            self._state.code = state.code
+            self._state.offset = state.offset
         return state
 
 

@@ -26,7 +26,7 @@ from zoray._core.models.heads import HeadChoice, choose_head, default_names, out
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
 from zoray._core.models.masked import is_masked
-from zoray._core.models.prequantized import fit_scheme, unpack
+from zoray._core.models.prequantized import fit_scheme, reading_format, unpack
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import keep_packed, stays_packed
 from zoray._core.models.seq2seq import is_seq2seq
@@ -77,7 +77,7 @@ def load_checkpoint(
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
         scheme = fit_scheme(config, settings, lambda: meta_model(config), replaces_head)
-        with quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
+        with reading_format(config), quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
             model, report = from_pretrained(
                 auto,
                 **source,
@@ -95,7 +95,7 @@ def load_checkpoint(
     use_dtype(model, config)
     if stays_packed(config):
         keep_packed(model, config, scheme, new)
-    elif config.quantization:
+    elif quantized_layers(model):
         replace_forwards(model, config)
     else:
         unpack(model, config)

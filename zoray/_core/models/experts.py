@@ -12,7 +12,7 @@ from torch import nn
 
 from zoray._core.forward.experts import Format, pack_experts
 from zoray._core.lookup.versions import versioned
-from zoray._core.memory.arrival import on_arrival, reserving_nothing
+from zoray._core.memory.arrival import on_arrival, reserving_nothing, was_read
 from zoray._core.models.bnb import four_bit_type, quantization_arguments
 from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.target_names import default_of_peft, fused_experts, matches
@@ -73,8 +73,7 @@ def _adapts_experts(config: ModelKeys, model: nn.Module) -> bool:
 
 
 def _pack(kind: str, module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:
-    was_read = getattr(parameter, "_is_hf_initialized", False)
-    if not (was_read and _holds_experts(module, parameter)) or parameter.is_meta:
+    if not (was_read(parameter) and _holds_experts(module, parameter)):
         return None
     packed = pack_experts(module, name, parameter, kind)
     vars(packed).update(vars(parameter))

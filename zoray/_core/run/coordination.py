@@ -19,17 +19,22 @@ from zoray._core.system.files import timeouts_of
 
 
 def protocol_settings(
-    config: RunConfig, eval_batches: int, header: Header, summers: Callable[[Columns], Summers] = OneSummer
+    config: RunConfig,
+    eval_batches: int,
+    header: Header,
+    summers: Callable[[Columns], Summers] = OneSummer,
+    is_quantized: bool = False,
 ) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches.
 
     Args:
         summers: Function that makes the summers for messages of some format. It is called if the sum can be split.
+        is_quantized: Whether the replicas have loaded quantized layers, also if the run file asks for none.
     """
     recipe = make_recipe(config).for_ledger(header)
     recipe = replace(recipe, codec=recipe.codec.summed_by(summers))
     committer = Committer(recipe)
-    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
+    bits = 32 if config.dtype == "float32" and not (is_quantized or config.quantization) else 16
     settings = Settings(
         max_steps=config.max_steps,
         committer=committer,

@@ -58,6 +58,7 @@ class HandshakeReply:
         host, pids: Machine and ids of the replica's processes.
         rows: Number of training examples.
         base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
+        is_quantized: Whether the loaded model has layers of bitsandbytes, whose products round by the device.
         swept: Kinds of items of which a request to a process may have several.
     """
 
@@ -73,6 +74,7 @@ class HandshakeReply:
     eval_digest: str = ""
     rows: int = 0
     base_checksum: str = ""
+    is_quantized: bool = False
     swept: tuple[int, ...] = ()
 
 
