@@ -1,7 +1,7 @@
 """What the releases stored and offered still works.
 
 Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, bdb4d72 came later with
-the same version, 0.3.0 is commit 26f9306, and 0.4.0 is commit e9e16f71.
+the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, and 0.5.0 is commit 881d8c06.
 """
 
 import hashlib
@@ -35,7 +35,7 @@ from zoray.models.source import load_tokenizer
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0"]
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0"]
 MODEL = Path(__file__).resolve().parents[1] / "model"
 
 
@@ -87,7 +87,7 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
 
 
-ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace")
+ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted")
 
 
 @pytest.mark.parametrize(
@@ -97,6 +97,13 @@ def test_a_stored_run_has_the_same_bits_once_it_is_compacted(runs, name, tmp_pat
     compact(name, None, True, str(runs))
     assert open_run(name, str(runs))[2].floor
     test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, capsys)
+
+
+def test_a_snapshot_below_the_floor_of_a_stored_run_exports(runs, tmp_path, capsys):
+    rows = open_run("v5-compacted", str(runs))[0].rows("digests")
+    digest = next(row["digest"] for row in rows if row["step"] == 4)
+    export("v5-compacted", str(tmp_path / "export"), 4, True, str(runs))
+    assert digest in capsys.readouterr().out
 
 
 def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, tmp_path):
@@ -137,7 +144,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
 
 
 @pytest.mark.parametrize(
-    "name", ["v3-spsa", "v3-muon", "v3-adamw", "v3-classifier", "v3-dpo", "v3-policy", "v4-episodes"]
+    "name", ["v3-spsa", "v3-muon", "v3-adamw", "v3-classifier", "v3-dpo", "v3-policy", "v4-episodes", "v5-calibrated"]
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
     """They depend on the run's tokens and samples, and from the second step on on its gradients."""
@@ -158,7 +165,8 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
 @pytest.mark.parametrize(
     "name",
     [
-        *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python"]),
+        *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python", "v5-compacted"]),
+        pytest.param("v5-calibrated", marks=pytest.mark.release),
         pytest.param("v4-episodes", marks=pytest.mark.release),
     ],
 )

@@ -1,0 +1,60 @@
+model: "@MODEL@"
+revision: null
+model_rules: 4
+dtype: float32
+layers: null
+quantization: null
+trust_remote_code: false
+trainable:
+  calibrated:
+    r: 8
+    examples: null
+task:
+  kind: causal_lm
+  train: ../data/text.jsonl
+  eval: ../data/text-eval.jsonl
+  other_forms: []
+  max_length: 32
+  functions_dir: null
+  text_column: text
+  prompt: null
+  chat: false
+  chat_template: null
+  chat_template_kwargs: null
+data_rules: 5
+objective: loss
+method: grouped
+learning_rate: 0.014
+lr_scheduler_type: constant
+weight_decay: 0.0
+epsilon: 0.001
+seed: 0
+max_steps: 6
+expected_examples: null
+directions: 8
+per_direction_batch_size: 1
+directions_per_pass: 4
+grow: noise
+max_batch_size: 16
+replicas: 1
+threads_per_replica: 1
+gpus_per_replica: 0.0
+memory:
+  kind: resident
+  shards: 1
+  offload: none
+  nvme_path: null
+  max_tokens: null
+coordinator_node: head
+check_share: null
+eval_steps: null
+max_eval_samples: 8
+load_best_model_at_end: false
+save_steps: null
+save_total_limit: null
+compact: false
+snapshot_dir: null
+output_dir: ..
+run_name: v5-calibrated
+metrics_port: 0
+report_to: none
