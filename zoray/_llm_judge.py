@@ -10,13 +10,13 @@ import asyncio
 import json
 import os
 import random
-import re
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Any
 
+from zoray._core.user_code.verdicts import verdict_in
 from zoray.errors import ConfigError
 
 _CRITERIA = "The better response is more correct and more helpful, and follows the prompt's instructions."
@@ -38,23 +38,6 @@ _QUESTION = """Compare two responses to a prompt. {criteria}
 Which response is better? Reply with one word: A, B or tie."""
 
 _VERDICTS = {"a": "first", "b": "second", "tie": "tie"}
-
-_END_OF_THOUGHT = re.compile(r"</(?:\w+:)?think(?:ing)?>|\[/THINK\]|<\|channel\|>final<\|message\|>|assistantfinal")
-_THOUGHT = re.compile(r"<(?:\w+:)?think(?:ing)?>|\[THINK\]|<\|channel\|>analysis")
-_MARKUP = re.compile(r"</?(?:answer|verdict)>|\\boxed|\\text|[*`$\"'\[\]{}()<>]")
-
-_NAME = r"(?:response[ _])?(A|B|tie)"
-_LABEL = r"(?:(?:final|verdict|answer|winner)\W*)"
-_ALONE = re.compile(rf"\W*{_LABEL}*{_NAME}[.! ]*", re.I)
-_CLAIM = re.compile(
-    rf"(?:\b{_NAME} (?:is (?:\w+ly |much |the )?(?:better|best)(?: one| response)?|wins)"
-    rf"|\b(?:better (?:one|response) is|winner is|answer is|prefer|choose):? {_NAME})"
-    r"(?= *(?:[.,;:!]|$)| (?:than|because|since|as|overall)\b)",
-    re.I | re.M,
-)
-_CONCLUSION = re.compile(rf"\W*(?:(?:therefore|thus|so|hence|overall|in conclusion)\W+)?{_LABEL}*(?:the |I )?", re.I)
-_DOUBT = re.compile(r"\?|\b(?:but|however|although|though|yet|whereas|unless|if)\b", re.I)
-_HEADING = re.compile(rf"\W*{_NAME} *(?:[:.-].*)?", re.I)
 
 _RETRY_DELAYS = (1.0, 4.0)
 """Seconds before each retry when the server fails or restarts. Under a rate limit, the last one is repeated."""
@@ -87,7 +70,7 @@ async def llm_judge(
     reply = choice["message"].get("content") or ""
     if isinstance(reply, list):  # parts, of which the thought is one
         reply = "".join(part["text"] for part in reply if part.get("type") == "text")
-    if verdict := _verdict_in(reply):
+    if verdict := verdict_in(reply):
         return _VERDICTS[verdict]
     raise ValueError(f"the model's reply is not A, B or tie: {reply!r:.80}, with the finish_reason {ending!r}")
 
@@ -139,39 +122,6 @@ def _options() -> dict[str, Any]:
             return options
     advice = """Write fields of the request, as in '{"reasoning_effort": "low"}'."""
     raise ConfigError("ZORAY_JUDGE_OPTIONS is not a JSON object.", advice=advice)
-
-
-def _verdict_in(reply: str) -> str | None:
-    """Return the verdict that is the last or the first line of a reply, unless the reply leaves a doubt."""
-    answer = _END_OF_THOUGHT.split(reply)[-1]
-    lines = [line.strip() for line in _MARKUP.sub("", answer).splitlines() if any(map(str.isalnum, line))]
-    if not lines or _THOUGHT.search(answer):
-        return None
-    last = _stated(lines[-1])
-    if len(lines) == 1:
-        return last
-    headings = {match[1].lower() for match in map(_HEADING.fullmatch, lines[:-1]) if match}
-    if last:
-        # After one heading, a name alone may be the next one.
-        return None if _HEADING.fullmatch(lines[-1]) and len(headings) == 1 and last not in headings else last
-    named = {match[1].lower() for line in lines[1:] if (match := _HEADING.fullmatch(line) or _ALONE.fullmatch(line))}
-    is_heading = _HEADING.fullmatch(lines[0]) and ("response" in lines[0].lower() or lines[0].startswith("#"))
-    first = None if is_heading else _stated(lines[0])
-    return first if named | _claims("\n".join(lines)) <= {first} else None
-
-
-def _stated(line: str) -> str | None:
-    """Return the verdict that a line is, or that it begins with. A sentence that begins with `A` is none."""
-    if match := _ALONE.fullmatch(line):
-        return match[1].lower()
-    claim = _CLAIM.search(line)
-    if claim and _CONCLUSION.fullmatch(line[: claim.start()]) and not _DOUBT.search(line) and len(_claims(line)) == 1:
-        return _claims(line).pop()
-    return None
-
-
-def _claims(text: str) -> set[str]:
-    return {(match[1] or match[2]).lower() for match in _CLAIM.finditer(text)}
 
 
 def _as_text(chat: str | Sequence[Mapping[str, Any]]) -> str:
