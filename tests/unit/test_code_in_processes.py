@@ -197,3 +197,33 @@ def test_a_reward_gets_the_loggers_of_trl_and_the_run_says_what_is_lost(written,
 def test_a_reward_that_needs_the_state_of_trls_trainer_is_refused(function, written, tmp_path):
     with pytest.raises(ConfigError, match="TRL's trainer_state"):
         task_of(tmp_path, written(REWARDS), function)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("body", "is_serial"),
+    [
+        ("[await one(text) for text in answers]", True),
+        ("await in_turn(answers)", True),
+        ("await asyncio.gather(*map(one, answers))", False),
+        ("[await task for task in [asyncio.create_task(one(text)) for text in answers]]", False),
+        ("await asyncio.sleep(0.001, list(map(len, answers)))", False),
+    ],
+)
+def test_a_reward_that_awaits_in_a_loop_keeps_its_group_and_is_told_once(body, is_serial, written, tmp_path, caplog):
+    module = written(f"""
+        import asyncio
+        async def one(text): return await asyncio.sleep(0.002 * len(text), len(text))
+        async def in_turn(texts):
+            scores = []
+            for text in texts: scores.append(await asyncio.wait_for(one(text), 60))
+            return scores
+        async def score(answers):
+            scores = {body}
+            return [score / len(answers) for score in scores]
+        """)
+    process = RewardProcess(f"{module}:score", 60.0, str(tmp_path))
+    process.awaits_batch = True
+    for _ in range(2):
+        assert process({"answers": ["a", "bb", "ccc", "dddd"]}) == [0.25, 0.5, 0.75, 1]
+    assert caplog.text.count("asyncio.gather") == is_serial

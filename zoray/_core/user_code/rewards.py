@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
@@ -13,7 +14,10 @@ from zoray._core.user_code.calls import accepted, begin_call, call_all, describe
 from zoray._core.user_code.early_calls import EarlyCall, EarlyCalls
 from zoray._core.user_code.functions import import_function, import_name
 from zoray._core.user_code.host import Host
+from zoray._core.user_code.serial_awaits import SerialAwaits
 from zoray.errors import ConfigError
+
+_log = logging.getLogger(__name__)
 
 Arguments = Mapping[str, Sequence[object]]
 """`prompts`, `answers`, their names in TRL, and the columns of the data, with an element for each completion."""
@@ -26,6 +30,9 @@ _GRACE_SECONDS = 5.0
 
 _for_one: set[int] = set()
 """The `id` of each `async` function that has returned one number for several completions."""
+
+_serial_awaits = SerialAwaits()
+"""Watches the one function of this process."""
 
 NO_REWARD = "it returned None"
 """The result for a completion to which a function does not apply."""
@@ -132,6 +139,7 @@ class RewardProcess(FunctionProcess):
         self.awaits_batch = False
         self.loggers: Sequence[str] = ()
         self.takes_one = False
+        self._has_warned = False
 
     def begin(self, arguments: Arguments) -> None:
         """Begin to score completions that a later call has among others. The function must be one that `takes_one`."""
@@ -146,8 +154,18 @@ class RewardProcess(FunctionProcess):
         caller = partial(rate, awaits_batch=self.awaits_batch, loggers=self.loggers)
         results = self._call(caller, arguments, len(arguments["answers"]), advice, rounds=1 + self.awaits_batch)
         if self.awaits_batch and not self.takes_one and self.is_alive():
-            self.takes_one = self._call(_is_for_one, None, 1, advice) == [True]
+            (observed,) = self._call(_observed, None, 1, advice)
+            if not isinstance(observed, str):
+                self.takes_one, serial_await = observed
+                self._warn_of_loop(serial_await)
         return results
+
+    def _warn_of_loop(self, place: str) -> None:
+        if place and not (self.takes_one or self._has_warned):
+            self._has_warned = True
+            fix = "return await asyncio.gather(*(score_one(completion) for completion in completions))"
+            text = "%s awaits its completions one after another (%s), so their times add up. Await them at once: `%s`"
+            _log.warning(text, self.name, place, fix)
 
     def _calls(self, arguments: Arguments) -> Iterator[EarlyCall]:
         for row in range(len(arguments["answers"])):
@@ -175,7 +193,8 @@ def rate(
     """
     count = len(arguments["answers"])
     if not is_async(function) or (awaits_batch and count > 1 and id(function) not in _for_one):
-        (result,) = call_all([partial(_call_with, arguments, loggers, function)], seconds)
+        call = partial(_call_with, arguments, loggers, function)
+        (result,) = call_all([partial(_serial_awaits.watch, call, count) if is_async(function) else call], seconds)
         if count == 1 or not isinstance(result, BaseException):
             if not is_async(function) or (isinstance(result, Sized) and len(result) != 1):
                 return _checked(function, result, count)
@@ -184,8 +203,9 @@ def rate(
     return [_reward_of_one(function, result) for result in call_all(calls, seconds)]
 
 
-def _is_for_one(function: Callable[..., Any], arguments: None, seconds: float) -> list[bool]:
-    return [id(function) in _for_one]
+def _observed(function: Callable[..., Any], arguments: None, seconds: float) -> list[tuple[bool, str]]:
+    """Return whether an `async` function scores only one completion, and where it awaits them in turn, if it does."""
+    return [(id(function) in _for_one, _serial_awaits.place)]
 
 
 def _alone(arguments: Arguments, row: int) -> Arguments:
