@@ -16,6 +16,7 @@ from tests.unit.test_calls import own_module as own_module
 from zoray._core.user_code.copies import keep_code
 from zoray._core.user_code.functions import import_name
 from zoray._core.user_code.rewards import RewardProcess
+from zoray.errors import ConfigError
 
 SCORES = """
 import dataclasses, enum, functools, json, pathlib, threading, typing
@@ -185,3 +186,67 @@ def test_the_import_of_a_module_may_start_the_run(own_module, tmp_path):
     folder = own_module("my_experiment", textwrap.dedent(source)).KEYS[-1].partition("=")[2]
     script = f"import {import_name.__module__} as f\nprint(f.import_name('my_experiment:score', '', {folder})())"
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "4\n"
+
+
+def with_results(own_module, tmp_path, statements):
+    """Import a module, and then write a file into its output folder. Return the module and the file."""
+    results = tmp_path / "out/results.txt"
+    results.parent.mkdir()
+    results.touch()
+    head = f"import logging, os, pathlib, shutil, subprocess, tempfile, threading\nFILE = pathlib.Path('{results}')\n"
+    module = own_module("my_outputs", f"{head}OUT = FILE.parent\n{statements}")
+    results.parent.mkdir(exist_ok=True)
+    results.write_text("mine")
+    return module, results
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "shutil.rmtree(OUT, ignore_errors=True); os.makedirs(OUT)",
+        "for file in OUT.iterdir(): file.unlink()",
+        "def fresh():\n shutil.rmtree(OUT); return OUT\nOUT = fresh()",
+        "shutil.move(OUT, f'{OUT}.old')",
+        "FILE.write_text('')",
+        "with open(FILE, 'a') as file: file.write('imported')",
+        "file = open(FILE, 'w'); file.write('{}'); file.close()",
+        "shutil.copy(__file__, FILE)",
+        "os.system(f'rm -r {OUT}')",
+        "subprocess.run(['rm', FILE])",
+    ],
+)
+def test_a_second_import_is_announced_and_leaves_the_files_alone(statement, own_module, tmp_path, caplog):
+    module, results = with_results(own_module, tmp_path, f"{statement}\ndef score(): return OUT.name")
+    with pytest.warns(UserWarning, match=r"my_outputs\.py again.* line \d"):
+        name, folder = stored(tmp_path, module.score)
+    assert import_name(name, "", folder)() == "out"
+    assert results.read_text() == "mine" and "of my_outputs" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_second_import_still_prepares_its_process(own_module, tmp_path):
+    source = """
+    LOG = open(FILE, "w")
+    with tempfile.TemporaryDirectory() as folder, tempfile.NamedTemporaryFile():
+        pathlib.Path(folder, "a").write_text("a")
+        pathlib.Path(folder, "a").unlink()
+        os.environ["MY_SETTING"] = "set"
+    def score():
+        print(",", os.environ.pop("MY_SETTING"), file=LOG, flush=True)
+        FILE.rename(OUT / "moved")
+    """
+    module, results = with_results(own_module, tmp_path, textwrap.dedent(source))
+    name, folder = stored(tmp_path, module.score)
+    del module.os.environ["MY_SETTING"]
+    import_name(name, "", folder)()
+    assert results.with_name("moved").read_text() == "mine, set\n"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_variable_that_only_a_deletion_could_make_is_refused(own_module, tmp_path):
+    source = "LOCK = shutil.rmtree(OUT) or threading.Lock()\ndef score(): return LOCK"
+    module, results = with_results(own_module, tmp_path, source)
+    name, folder = stored(tmp_path, module.score)
+    with pytest.raises(ConfigError, match="Line 4 of my_outputs"):
+        import_name(name, "", folder)
+    assert results.read_text() == "mine"

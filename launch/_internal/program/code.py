@@ -22,7 +22,8 @@ from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
 from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
 from zoray._core.user_code.restored import Original
-from zoray.errors import ConfigError
+from zoray._core.user_code.second_import import repeated_calls
+from zoray.errors import ConfigError, shorten
 
 _CLASS_KEYS = {"optimizer": OPTIMIZERS, "loss": LOSSES, "task.kind": TASKS}
 """Keys whose class has a pickle of its own, because commands load it without the run's functions."""
@@ -102,7 +103,9 @@ class Code:
             (folder / file_name(pickled.content)).write_bytes(pickled.content)
             new |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
         if own:
-            content = pickle.dumps(_originals(folder, [pickled for _, pickled in pickles]))
+            originals = _originals(folder, [pickled for _, pickled in pickles])
+            _warn_of_imports(folder, originals)
+            content = pickle.dumps(originals)
             (folder / file_name(content)).write_bytes(content)
             for entry in new.values():
                 entry["originals"] = file_name(content)
@@ -166,6 +169,18 @@ def _originals(folder: Path, pickles: Sequence[Pickled]) -> dict[str, Original]:
                 entries=[_entry(pickled) for pickled in pickles if name in pickled.restores],
             )
     return originals
+
+
+def _warn_of_imports(folder: Path, originals: Mapping[str, Original]) -> None:
+    """Say what the run's processes will repeat, before the first of them starts."""
+    for path, original in originals.items():
+        if not original["starts_run"] and (calls := repeated_calls((folder / path).read_bytes())):
+            warnings.warn(
+                f"Each process of the run imports {path} again, and calls {shorten(calls)}. Its own code is kept from "
+                "deleting or overwriting files, but a library, a database or another program is not. Move what must "
+                "happen only once into your script.",
+                stacklevel=1,
+            )
 
 
 def _entry(pickled: Pickled, value: object = None) -> Entry:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import __future__
 
 import ast
+import logging
 import os
 import pickle
 from contextlib import suppress
@@ -17,7 +18,11 @@ from types import ModuleType
 from typing import TypedDict
 
 from zoray._core.user_code.pickles import STUB, Entry, loading, read_pickle, read_stub, stub_path
+from zoray._core.user_code.second_import import FileKeptError, append_to_logs, keeping_files
+from zoray._core.user_code.variables import instructions
 from zoray.errors import ConfigError
+
+_log = logging.getLogger(__name__)
 
 
 class Original(TypedDict):
@@ -67,17 +72,28 @@ class RestoringLoader(SourceFileLoader):
     def _run(self, module: ModuleType) -> list[str]:
         """Run each statement, and return the failures.
 
-        All of them ran in the program, so one that fails here lacks a file or an argument of that program. What the
-        run needs of its results is in the pickles, and those fail if anything else is missing.
+        All of them ran in the program, so one that fails here lacks a file or an argument of that program, or would
+        destroy a file. What the run needs of its results is in the pickles, and those fail if anything else is missing.
         """
         source = self.get_data(self.path)
-        flags = compile(source, self.path, "exec", dont_inherit=True).co_flags & __future__.annotations.compiler_flag
+        whole = compile(source, self.path, "exec", dont_inherit=True)
+        flags = whole.co_flags & __future__.annotations.compiler_flag
+        used = {step.argval for step in instructions(whole) if step.opname == "LOAD_GLOBAL"}
         failures = []
+        made: set[Path] = set()
         for statement in ast.parse(source).body:
+            append_to_logs(statement, used)
             try:
-                exec(compile(ast.Module([statement], []), self.path, "exec", flags, dont_inherit=True), vars(module))
+                code = compile(ast.Module([statement], []), self.path, "exec", flags, dont_inherit=True)
+                with keeping_files(statement, self._folder, made):
+                    exec(code, vars(module))
             except (Exception, SystemExit) as error:
-                failures.append(f"Line {statement.lineno} of {self.name} fails here: {error!r:.200}.")
+                line = f"Line {statement.lineno} of {os.path.relpath(self.path, self._folder)}"
+                if isinstance(error, FileKeptError):
+                    failures.append(f"{line} is cut short in the run: {error}. Move that into your script.")
+                    _log.warning("%s", failures[-1])
+                else:
+                    failures.append(f"{line} fails here: {error!r:.200}.")
                 for name, content in self._original["early"].items():
                     with suppress(Exception):  # its class may be defined further down
                         setattr(module, name, pickle.loads(content))
