@@ -20,7 +20,6 @@ from zoray._core.loading.load import without_store
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
 from zoray._core.models.bnb import (
     eight_bit_layers,
-    four_bit_type,
     prequantized_dtype,
     quantized_layers,
     unrounded_activations,
@@ -32,11 +31,12 @@ from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
 from zoray._core.models.placeholders import load_placeholders
-from zoray._core.models.prequantized import COMPRESSED_TENSORS, drop_format, stored_scheme
+from zoray._core.models.prequantized import COMPRESSED_TENSORS, drop_format
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import use_checkpoint_dtype
 from zoray._core.models.source import find, read_config
 from zoray._core.models.target_names import fused_experts
+from zoray._core.run.adapter_card import add_loading_code, quantization_code
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
@@ -121,11 +121,13 @@ class Export:
             if self._adapter:
                 if not self._has_base:
                     move_trained(model, "cpu")
-                self._note_class(self._trainable.inner_model(model))
-                if self._note_experts():
-                    self._note_quantization()
+                inner: Any = self._trainable.inner_model(model)
+                base = inner.get_base_model() if hasattr(inner, "get_base_model") else inner
+                self._note_class(base)
                 revision = find(self._keys, weights=False).get("revision")
                 self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
+                if self._note_experts():
+                    self._note_quantization(base, folder)
             else:
                 dequantize_experts(model)
                 model = self._merged(model)
@@ -170,10 +172,9 @@ class Export:
         effect = difference(self._base_logits.unrounded, trained.unrounded)
         return Comparison(difference(logits.actual, trained.actual), effect)
 
-    def _note_class(self, model: Any) -> None:
+    def _note_class(self, base: Any) -> None:
         """Name the class for an adapter of a multimodal model: in another one, its layers have other names."""
         if "text_config" in read_config(self._keys):
-            base = model.get_base_model() if hasattr(model, "get_base_model") else model
             self.notes.append(f"load the base model as {type(base).__name__}: the adapter may not act on another class")
 
     def _note_experts(self) -> bool:
@@ -187,13 +188,11 @@ class Export:
         )
         return not has_only_experts_quantized(model)
 
-    def _note_quantization(self) -> None:
-        """Say how to load a quantized base model. `BitsAndBytesConfig` would take FP4, and `peft` needs weights."""
-        if kind := four_bit_type(self._keys):
-            settings = f'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="{kind}")'
-            self.notes.append(f"for the trained model's outputs, load the base model with {settings}")
-        elif stored_scheme(self._keys).get("quant_method") == COMPRESSED_TENSORS:
-            self.notes.append("for peft, load the base model with CompressedTensorsConfig(dequantize=True)")
+    def _note_quantization(self, base: Any, folder: Path) -> None:
+        """Say how to load a quantized base model, also in the export: whoever gets it has not seen the notes."""
+        if settings := quantization_code(self._keys):
+            add_loading_code(self._keys, base, settings, folder / "README.md")
+            self.notes.append(f"load the base model with {settings}, as the export's README.md shows")
 
     def _add_unloaded(self, model: Any, folder: Path) -> None:
         """Give the export the checkpoint's other tensors if it has the checkpoint's form, and else name them."""
