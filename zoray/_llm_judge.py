@@ -16,7 +16,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Any
 
-from zoray._core.user_code.verdicts import verdict_in
+from zoray._verdicts import verdict_in
 from zoray.errors import ConfigError
 
 _CRITERIA = "The better response is more correct and more helpful, and follows the prompt's instructions."

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from zoray._core.user_code.verdicts import verdict_in
+from zoray._verdicts import verdict_in
 
 
 def verdicts(reply):
