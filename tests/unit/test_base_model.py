@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 
 import pytest
 from safetensors.torch import load_file, save_file
@@ -106,5 +107,12 @@ def test_a_file_that_another_version_has_saved_again_is_the_same(tmp_path, setti
         ({"model_type": "remote", "scale_depth": 1}, {"scale_depth": 2}, "scale_depth"),
     ],
 )
-def test_a_setting_that_changes_the_outputs_is_named(tmp_path, before, change, named):
-    assert named in str(changed_settings(settings_of(tmp_path, before), settings_of(tmp_path, before | change)))
+def test_a_setting_that_changes_the_outputs_is_named(tmp_path, before, change, named, monkeypatch):
+    records = [settings_of(tmp_path, settings) for settings in (before, before | change)]
+    monkeypatch.setitem(sys.modules, "transformers", None)  # the coordinator compares them
+    assert named in str(changed_settings(*records))
+
+
+def test_the_same_file_passes_whatever_another_version_makes_of_it(tmp_path):
+    now = settings_of(tmp_path, LLAMA)
+    assert "silu" in now and changed_settings(now.replace("silu", "swish"), now) == []

@@ -41,11 +41,12 @@ def new_replica(change: float = 0.0) -> Replica:
     return Replica(model, 0)
 
 
-IDENTITY = replace(identify(new_replica(), "da7a", config()), settings='{"scale": 1}')
+SETTINGS = '{"spelling": "1", "values": {"scale": 1}}'
+IDENTITY = replace(identify(new_replica(), "da7a", config()), settings=SETTINGS)
 
 
 def other_value(field: str) -> Any:
-    return {"proof": {"chunked": True}, "settings": '{"scale": 2}'}.get(field, "other")
+    return {"proof": {"chunked": True}, "settings": SETTINGS.replace("1", "2")}.get(field, "other")
 
 
 def header() -> dict[str, Any]:

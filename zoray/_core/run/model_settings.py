@@ -1,11 +1,13 @@
 """The settings in a base model's config.json that change its outputs, such as `rope_theta`. No weight tells them.
 
-A ledger records them as the file spells them, so the record does not depend on the version of transformers. If two
-spellings differ, the installed version reads both.
+A ledger records a digest of how the file spells them, and the values that transformers makes of that. The same spelling
+passes with any version of transformers, and another one if it gives the same values. Comparing needs no transformers,
+whose import would stall the coordinator.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -32,22 +34,25 @@ _UNDECLARED = {"is_causal", "sliding_window", "attention_chunk_size"}
 
 def read_settings(config: SourceKeys) -> str:
     """Return the model's settings as JSON. They stay text, because some are infinite, and a header cannot be."""
-    return json.dumps(_recorded(read_config(config)), sort_keys=True, separators=(",", ":"))
+    spelled = json.dumps(_recorded(read_config(config)), sort_keys=True)
+    try:
+        values = _with_defaults(spelled)
+    except Exception:  # the model has code of its own
+        values = json.loads(spelled)
+    settings = {"spelling": hashlib.sha256(spelled.encode()).hexdigest()[:16], "values": values}
+    return json.dumps(settings, sort_keys=True, separators=(",", ":"))
 
 
 def changed_settings(before: str, now: str) -> list[str]:
     """Describe each difference between two results of `read_settings`. An empty one is unknown, and has none."""
-    if not before or not now or before == now:
+    if not before or not now:
         return []
     try:
-        spelled = [dict(json.loads(text)) for text in (before, now)]
-    except (TypeError, ValueError):
-        return ["the settings are no JSON object"]
-    try:
-        old, new = (_with_defaults(text) for text in (before, now))
-    except Exception:  # the model has code of its own, or a value that its class refuses
-        old, new = spelled
-    return list(_differences(old, new))
+        old = json.loads(before)
+        new = json.loads(now)
+        return [] if old["spelling"] == new["spelling"] else list(_differences(old["values"], new["values"]))
+    except (AttributeError, KeyError, TypeError, ValueError):  # a guest may send anything
+        return ["the record of the settings is malformed"]
 
 
 def _recorded(settings: Mapping[Any, Any]) -> dict[str, Any]:
