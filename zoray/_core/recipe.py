@@ -134,7 +134,8 @@ def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: 
         return Recipe(DirectionPlan(passes), Examples(), Spsa(), ScalarCodec(passes), MethodOptimizer(Mezo()))
     loss = Likelihood()
     codec = optimizer.make_codec(budget, "mean", loss)
-    return Recipe(ExamplePlan(passes, 1), loss.source(), Backprop(loss, optimizer.fast_passes), codec, optimizer)
+    estimator = Backprop(loss, optimizer.fast_passes, model_rules=RunConfig.model_fields["model_rules"].default)
+    return Recipe(ExamplePlan(passes, 1), loss.source(), estimator, codec, optimizer)
 
 
 class BackpropRecipes(Recipes):

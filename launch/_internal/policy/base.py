@@ -56,7 +56,7 @@ class DataPolicy:
         rules = self.config.data_rules
         files = find_files(paths, rules=rules, held_out=held_out)
         with redacted_unless_terminal(self.config):
-            for form, of_form in files_by_form(self.config.task, files):
+            for form, of_form in files_by_form(self.config.task, files, rules):
                 rows = read_rows(of_form, form.columns, rules=rules, keep_empty=keeps_empty_rows(form, rules))
                 for cells, place in islice(rows, _ROWS):
                     if isinstance(form, LabelWordsTask):

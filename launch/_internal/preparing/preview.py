@@ -248,7 +248,7 @@ class _Preview:
         task = self._config.task
         return [
             (self._encoder if form is task else encoder_of_form(self._config, form, self._tokenizer), files)
-            for form, files in files_by_form(task, split.files(path))
+            for form, files in files_by_form(task, split.files(path), self._config.data_rules)
         ]
 
     def _examples(self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:

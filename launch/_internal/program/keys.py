@@ -168,7 +168,7 @@ class RunKeys(TypedDict, total=False):
     """Seconds after which steps go on without a site that has no replica. Default: they wait."""
     site: str | None
     """For commands that read data, such as `preview` and `eval`: this machine's site."""
-    data_rules: Literal[1, 2, 3, 4, 5]
+    data_rules: Literal[1, 2, 3, 4, 5, 6]
     """Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it
     began with.
     """

@@ -54,7 +54,7 @@ def check_inputs(config: RunConfig) -> None:
     policy.check_data()
     config.task.try_functions()
     if isinstance(config.task, RewardTask):
-        _try_imports(config.task)
+        _try_imports(config.task, config.data_rules)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
     # Only a dry run tells whether a model has scales to train.
@@ -64,7 +64,7 @@ def check_inputs(config: RunConfig) -> None:
         _check_disk(config, dry_run(config))
 
 
-def _try_imports(task: RewardTask) -> None:
+def _try_imports(task: RewardTask, rules: int) -> None:
     """Import each of the task's functions in a process of its own, as replicas will."""
     for name in listed(task.reward):
         if is_model(name):
@@ -74,7 +74,7 @@ def _try_imports(task: RewardTask) -> None:
         else:
             RewardProcess(name, task.reward_timeout, task.functions_dir).close()
     if task.has_turns:
-        ToolProcesses(task.toolbox, task.tool_timeout).close()
+        ToolProcesses(task.toolbox, task.tool_timeout, rules).close()
     if task.judge:
         JudgeProcess(task.judge, task.reward_timeout, task.functions_dir).close()
 

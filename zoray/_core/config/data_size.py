@@ -16,8 +16,8 @@ from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.progress import printing_progress, with_progress
-from zoray._core.data.source import Cells, Row, keeps_empty_rows, read_rows
-from zoray._core.lookup.versions import versioned
+from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
@@ -43,7 +43,7 @@ def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple
         counts = [
             _by_tokens(config.model_copy(update={"task": form}), of_form, enough)
             or _by_rows(form, of_form, enough, config.data_rules)
-            for form, of_form in files_by_form(config.task, files)
+            for form, of_form in files_by_form(config.task, files, config.data_rules)
         ]
     return sum(count for count, _ in counts), any(is_estimate for _, is_estimate in counts)
 
@@ -70,7 +70,8 @@ def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[flo
     task = config.task
     if not isinstance(task, CausalLMTask):
         return None
-    first_rows = islice(read_rows(files, dict.fromkeys(task.columns, "value")), _SAMPLE_ROWS)
+    rules = lookahead_rules(config.data_rules)
+    first_rows = islice(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules), _SAMPLE_ROWS)
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None
     can_fork = sys.platform != "darwin"  # macOS aborts a fork that looks for a proxy, as a download does
@@ -118,9 +119,14 @@ def _text(task: TaskSection, cells: Cells) -> Any:
 
 def _is_document(task: TaskSection, cells: Cells) -> bool:
     cell = _text(task, cells)
-    return isinstance(task, CausalLMTask) and task.prompt is None and isinstance(cell, str) and not is_chat(cell)
+    return (
+        isinstance(task, CausalLMTask)
+        and task.prompt is None
+        and isinstance(cell, str)
+        and not is_chat(cell, ANY_RULES)
+    )
 
 
 def _may_be_split(cell: Any) -> bool:
     """Return whether a cell may have several turns of the assistant, which some templates make an example each."""
-    return is_chat(cell) and (not isinstance(cell, list) or len(cell) > 3)
+    return is_chat(cell, ANY_RULES) and (not isinstance(cell, list) or len(cell) > 3)

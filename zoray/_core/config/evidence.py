@@ -17,9 +17,9 @@ from zoray._core.data.chat.turns import ROLES
 from zoray._core.data.class_labels.label_sets import SEPARATORS
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
-from zoray._core.data.source import CONTINUED, class_names, read_rows
+from zoray._core.data.source import CONTINUED, class_names, lookahead_rules, read_rows
 from zoray._core.data.unused import is_bookkeeping, is_media, is_token_column
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import columns
 from zoray._core.system.files import File
 from zoray.errors import ConfigError, shorten
@@ -65,10 +65,11 @@ class Doubt(NamedTuple):
 
 @dataclass
 class Sample:
-    """The first rows of files with the same columns."""
+    """The first rows of files with the same columns, and the run's `data_rules`."""
 
     rows: list[Cells]
     files: list[File]
+    rules: int
 
     @property
     def path(self) -> str:
@@ -93,7 +94,7 @@ class Sample:
 
     def texts(self, name: str) -> list[str]:
         """Return the cells of a column that are not empty, as texts."""
-        return [str(as_text(row[name])) for row in self.rows if not is_blank(row.get(name))]
+        return [str(as_text(row[name], self.rules)) for row in self.rows if not is_blank(row.get(name))]
 
     def is_within(self, name: str, other: str) -> bool:
         """Return whether, in most rows, the text of a column is a part of that of another."""
@@ -151,6 +152,7 @@ def check_classes(sample: Sample, column: str, is_multi_label: bool, rules: int)
 def advice_for_unknown(sample: Sample) -> str | None:
     """Return what to write for rows of no known form, if they are of a usual one."""
     prompt = sample.column(*PROMPTS)
+    has_chat = any(is_chat(cell, sample.rules) for cell in sample.cells.values())
     if sample.token_columns:
         return f"The rows are tokenized already. {_DECODE}"
     if sample.column("completions") and sample.column("labels"):
@@ -159,7 +161,7 @@ def advice_for_unknown(sample: Sample) -> str | None:
         )
     if sample.column("label") and sample.column("passage", "paragraph", "premise"):
         return "For the rows of SuperGLUE, set task.template (docs/tasks.md)."
-    if sample.column("label") and (sample.column(*COMPLETIONS) or any(map(is_chat, sample.cells.values()))):
+    if sample.column("label") and (sample.column(*COMPLETIONS) or has_chat):
         return _unpaired("label").advice
     if sample.column("tokens", "words"):
         return "Zoray labels no tokens. Write the wanted output as a text, in rows of prompt and completion."
@@ -186,7 +188,7 @@ def _needless_columns(keys: TaskKeys, sample: Sample) -> list[str]:
         sources = sample.texts(first)
         chosen = sample.cells[sample.column(keys["answer"]) or first]
         are_few = 4 * len(set(sources)) <= len(sources)
-        is_whole = (is_chat(chosen) and len(chosen) > 1) or str(chosen).lstrip().startswith("Human:")
+        is_whole = (is_chat(chosen, sample.rules) and len(chosen) > 1) or str(chosen).lstrip().startswith("Human:")
         return [first] if (are_few or is_whole) and all(is_bookkeeping(first, source) for source in sources) else []
     if normalized_name(first) != "prompt":
         return []
@@ -217,7 +219,7 @@ def _doubts(keys: TaskKeys, sample: Sample, task: TaskKeys) -> Iterator[Doubt]:
         return
     if keys["kind"] == "classification":
         yield from _of_classes(sample, text, sample.column(keys["label_column"]) or "")
-    elif keys.get("prompt") or is_chat(sample.cells[text]):
+    elif keys.get("prompt") or is_chat(sample.cells[text], sample.rules):
         for name in () if {"prompt", "text_column"} <= task.keys() else sample.matching(_VERDICT):
             verdicts = set(map(label_key, sample.texts(name)))
             if name != text and len(verdicts) <= 2 and verdicts & _BAD:
@@ -260,7 +262,7 @@ def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
     name = normalized_name(text)
     cell = sample.cells[text]
     is_prompt = name in ("prompt", "problem") and normalized_name(label) in ("gold", "result", "level", "task")
-    if is_chat(cell) or is_prompt or (name in PROMPTS and _REFERENCE.fullmatch(normalized_name(label))):
+    if is_chat(cell, sample.rules) or is_prompt or (name in PROMPTS and _REFERENCE.fullmatch(normalized_name(label))):
         what = f"The rows look like prompts for a reward, and {label} like its argument."
         yield Doubt(what, f"Give task.reward. To learn {label} as a text, {as_completions}. {as_classes}")
     if isinstance(cell, list | dict):
@@ -275,7 +277,8 @@ def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
         yield Doubt(what, f"Write each chat into one row, as a list in the column messages. {as_classes}")
     if not _are_unique(labels) or _look_like_classes(labels) or class_names(sample.files, label):
         return
-    if _are_unique([row.get(label) for row, _ in islice(read_rows(sample.files, {}, others=True), _ROWS)]):
+    rows = read_rows(sample.files, {}, others=True, rules=lookahead_rules(sample.rules))
+    if _are_unique([row.get(label) for row, _ in islice(rows, _ROWS)]):
         what = f"Hardly a value of the column {label} occurs twice, so it looks like ids or free text, not classes."
         yield Doubt(what, f"To learn it as a text, {as_completions}. {as_classes}")
 
@@ -328,7 +331,7 @@ def _is_part(cell: Any, text: str) -> bool:
 
 def _are_unique(labels: list[Any]) -> bool:
     """Return whether hardly a label occurs twice, though they are many or long. Scores are refused later."""
-    texts = [str(as_text(cell)) for cell in labels if not is_blank(cell)]
+    texts = [str(as_text(cell, ANY_RULES)) for cell in labels if not is_blank(cell)]
     counts = Counter(label_key(part) for text in texts for part in _items(text) or _SEPARATOR.split(text))
     is_prose = sum(len(text) > _LONGEST_CLASS for text in texts) > len(texts) / 2
     is_unique = sum(count == 1 for count in counts.values()) > 0.8 * counts.total()
@@ -346,7 +349,7 @@ def _look_like_classes(labels: list[str]) -> bool:
 
 def _items(cell: Any) -> list[Any]:
     """Return the items of a list, or of one that is written as text, with numbers as texts. Other cells have none."""
-    items = as_texts(cell)
+    items = as_texts(cell, ANY_RULES)
     return items if isinstance(items, list) else []
 
 

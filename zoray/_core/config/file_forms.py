@@ -18,8 +18,8 @@ from zoray._core.data.class_labels.label_sets import SEPARATORS, several_labels
 from zoray._core.data.forms import files_by_form, fits
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.source import Cells, find_column, find_files, read_rows
-from zoray._core.lookup.versions import versioned
+from zoray._core.data.source import Cells, find_column, find_files, lookahead_rules, read_rows
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import FORM_KEYS, TaskSection
@@ -90,17 +90,18 @@ def joined(training: list[Form], held_out: list[Form]) -> TaskKeys:
     """
     first = training[0]
     kind = first.keys["kind"]
+    rules = first.sample.rules
     known = [form for form in training if form.keys.get("kind") == kind]
 
     def generality(form: Form) -> tuple[int, int, bool]:
-        files = sum(fits(form.section, other.file) for other in known)
+        files = sum(fits(form.section, other.file, rules) for other in known)
         return files, -len(form.section.optional_columns), not form.keys.get("chat")
 
     # A file gets the first form that it fits, and one of Alpaca's may have a `text` too.
     ordered = sorted(known, key=generality)
     needed = ordered[:1]
     for form in (*ordered[1:], *training, *held_out):
-        if any(form.keys == other.keys or fits(other.section, form.file) for other in needed):
+        if any(form.keys == other.keys or fits(other.section, form.file, rules) for other in needed):
             continue
         if form.keys.get("kind") == kind:
             needed.append(form)
@@ -127,7 +128,7 @@ def with_held_out_forms(config: RunConfig) -> RunConfig:
     rules = config.data_rules
     try:
         files = find_files(task.eval, rules=rules, held_out=True)
-        files = [file for file in files if not any(fits(form, file) for form in task.forms)]
+        files = [file for file in files if not any(fits(form, file, rules) for form in task.forms)]
         if not files:
             return config
         training = forms_of(find_files(task.train, rules=rules), {}, rules)
@@ -161,14 +162,14 @@ def _by_columns(files: list[File], rules: int) -> list[list[File]] | None:
     groups: dict[frozenset[str], list[File]] = {}
     for file in files if len(files) > 1 else ():
         with suppress(DataError):  # an empty file does no harm, and the run reports a broken one
-            cells, _ = next(read_rows([file], {}, others=True))
+            cells, _ = next(read_rows([file], {}, others=True, rules=lookahead_rules(rules)))
             groups.setdefault(frozenset(name for name in cells if cells[name] is not None), []).append(file)
     return list(groups.values())
 
 
 def _sample(files: list[File], rules: int) -> Sample:
     rows = next(row_chunks(read_rows(files, {}, others=True, rules=rules)))
-    return Sample([cells for cells, _ in rows], files)
+    return Sample([cells for cells, _ in rows], files, rules)
 
 
 def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKeys:
@@ -179,7 +180,11 @@ def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKe
         return {"kind": kind}  # the defaults of the columns fit
     keys = keys_for_columns(cells, task)
     text = find_column(cells, str((keys | task).get("text_column")))
-    is_document = keys.get("kind") == "causal_lm" and "prompt" not in keys | task and not is_chat(cells.get(text or ""))
+    is_document = (
+        keys.get("kind") == "causal_lm"
+        and "prompt" not in keys | task
+        and not is_chat(cells.get(text or ""), ANY_RULES)
+    )
     if kind not in (None, "classification") or "label_column" in task or (keys and not is_document):
         return keys
 
@@ -201,7 +206,7 @@ class _Column:
     def add(self, cell: Any) -> None:
         if not self.is_possible or is_blank(cell):
             return
-        items = as_texts(as_text(cell))
+        items = as_texts(as_text(cell, ANY_RULES), ANY_RULES)
         for item in items if isinstance(items, list) else [items]:
             if not isinstance(item, str) or _DATE.match(item):
                 self.is_possible = False
@@ -231,7 +236,7 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     """
     columns = {name: _Column() for name in names}
     rows = characters = 0
-    for cells, _ in islice(read_rows(files, {}, others=True), _ROWS):
+    for cells, _ in islice(read_rows(files, {}, others=True, rules=lookahead_rules(rules)), _ROWS):
         rows += 1
         characters += sum(len(cell) for cell in cells.values() if isinstance(cell, str))
         for name, column in columns.items():
@@ -267,7 +272,7 @@ def check_labels(config: RunConfig) -> None:
     task = config.task
     assert isinstance(task, ClassificationTask)
     rules = config.data_rules
-    for form, files in files_by_form(task, find_files(task.train)):
+    for form, files in files_by_form(task, find_files(task.train, rules=lookahead_rules(rules)), rules):
         with suppress(DataError):  # a column that the run does not read may be too large
             check_classes(_sample(files, rules), form.label_column, bool(task.multi_label), rules)
 
@@ -277,9 +282,10 @@ def multi_label_keys(config: RunConfig) -> TaskKeys | None:
     """Return the keys for cells with several labels, if the first rows clearly have such."""
     task = config.task
     assert isinstance(task, ClassificationTask)
+    rules = config.data_rules
     cells: dict[str, None] = {}
-    for form, files in files_by_form(task, find_files(task.train)):
-        rows = read_rows(files, dict.fromkeys(form.columns, "value"))
+    for form, files in files_by_form(task, find_files(task.train, rules=lookahead_rules(rules)), rules):
+        rows = read_rows(files, dict.fromkeys(form.columns, "value"), rules=lookahead_rules(rules))
         cells |= dict.fromkeys(str(row[form.label_column]) for row, _ in islice(rows, _ROWS))
     evidence = several_labels(cells)
     if evidence is None or not evidence.is_sure:

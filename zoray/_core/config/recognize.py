@@ -112,7 +112,7 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
     given = set(task)
     task |= from_keys(task)
-    inferred = _from_columns(task, data.get("data_rules", 5), where)
+    inferred = _from_columns(task, data.get("data_rules", RunConfig.model_fields["data_rules"].default), where)
     task |= inferred | task
     task |= _from_labels(data, was_read=bool(inferred))
     if "kind" not in given and "max_length" not in task and (length := _shorter_length(data)):
@@ -174,11 +174,12 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
     from zoray._core.config.evidence import advice_for_unknown
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
-    from zoray._core.data.source import find_files
+    from zoray._core.data.source import find_files, lookahead_rules
 
     instead = f"max_steps, the columns, and task.kind: one of {KINDS}."
     try:
-        forms = forms_of(_training_files(task["train"], "task.kind", where(("task", "train")), instead), task, rules)
+        files = _training_files(task["train"], rules, "task.kind", where(("task", "train")), instead)
+        forms = forms_of(files, task, rules)
     except DataError:
         if kind is None:
             raise
@@ -197,17 +198,18 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
     held_out = []
     if _are_paths(task.get("eval")) and _is_local(task["eval"]):
         with suppress(DataError, ConfigError):  # the run reports it
-            files = [file for file in find_files(task["eval"], held_out=True) if not fits(first.section, file)]
+            files = find_files(task["eval"], rules=lookahead_rules(rules), held_out=True)
+            files = [file for file in files if not fits(first.section, file, rules)]
             held_out = forms_of(files, task, rules) if files else []
     return joined(forms, held_out)
 
 
-def _training_files(paths: Paths, key: str, where: str, instead: str) -> list[File]:
+def _training_files(paths: Paths, rules: int, key: str, where: str, instead: str) -> list[File]:
     """Return the files from which a key is inferred. If they may be on the cluster only, advise to give `instead`."""
-    from zoray._core.data.source import find_files
+    from zoray._core.data.source import find_files, lookahead_rules
 
     try:
-        return find_files(paths)
+        return find_files(paths, rules=lookahead_rules(rules))
     except DataError as error:
         if _is_local(paths):
             raise
@@ -249,7 +251,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     instead = "max_steps."
     if isinstance(config.task, LabelWordsTask):
         instead += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
-    files = _training_files(config.task.train, "max_steps", where(("max_steps",)), instead)
+    files = _training_files(config.task.train, config.data_rules, "max_steps", where(("max_steps",)), instead)
     from zoray._core.config.data_size import count_examples
 
     per_step = config.plan.distinct_examples

@@ -266,7 +266,7 @@ class Task(ABC, Generic[_Section]):
         files = split.files(path)
         warnings: list[str] = []
         preparation = current_preparation()
-        groups = files_by_form(self.settings, files)
+        groups = files_by_form(self.settings, files, self._rules)
         parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
         signatures = [self._signature(), *(task._signature() for task, _, _ in parts if task is not self)]
         recipe = [signatures, split.cache_keys, count, seed if count else None]

@@ -35,7 +35,7 @@ def as_text(cell: Any, rules: int = 3) -> Any:
 def as_texts(cell: Any, rules: int = 3) -> Any:
     """Return a list, or one that was written as text, with `as_text` items. Any other cell stays as it is."""
     if isinstance(cell, list):
-        return [as_text(item) for item in cell]
+        return [as_text(item, rules) for item in cell]
     if isinstance(cell, str) and _LIST.fullmatch(cell.strip()):
         with suppress(SyntaxError, ValueError):  # a wrong escape
             return [_unquoted(item) for item in _ITEM.findall(cell)]
@@ -45,7 +45,7 @@ def as_texts(cell: Any, rules: int = 3) -> Any:
 @versioned("rules", rules_2="_tables:as_it_is")
 def sole_item(cell: Any, rules: int = 3) -> Any:
     """Return the item of a list of one. Any other cell stays as it is."""
-    items = as_texts(cell)
+    items = as_texts(cell, rules)
     return items[0] if isinstance(items, list) and len(items) == 1 else cell
 
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Any
 
 from zoray._core.data.cells import as_texts, sole_item
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray.errors import DataError, shorten
@@ -73,7 +73,7 @@ def _find(text: str, labels: tuple[str, ...]) -> str | None:
     if label in labels:
         return label
     alike = [label for label in labels if label_key(label) == label_key(text)]
-    if not alike and (item := sole_item(text)) != text:
+    if not alike and (item := sole_item(text, ANY_RULES)) != text:
         return _find(item, labels)
     return alike[0] if len(alike) == 1 else None
 
@@ -92,8 +92,8 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
     where = f"{place}, column {task.label_column}"
     if cell is None or is_missing(label_key(str(cell))):
         raise no_label(cell, where)
-    cell = sole_item(cell)
-    if isinstance(as_texts(cell), list):
+    cell = sole_item(cell, ANY_RULES)
+    if isinstance(as_texts(cell, ANY_RULES), list):
         advice = "For any number of labels, leave out task.prompt and task.label_words: a head learns them."
         raise DataError(f"The cell is {cell!r:.60}, and label words need one label.", where=where, advice=advice)
     raise DataError(

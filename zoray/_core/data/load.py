@@ -75,7 +75,7 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
     assert config.privacy is not None
     return {
         **{name: value for name, value in fixed_keys(config).items() if name.startswith("task.")},
-        "data_rules": config.data_rules,
+        "data_rules": _bound_rules(config),
         "loss": config.loss,  # DPO ends each choice with the EOS token
         "privacy.unit": config.privacy.unit,
         "the model's chat template": getattr(tokenizer, "chat_template", None),
@@ -83,6 +83,12 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
         # Whoever trains on their own rows may give each machine another copy of the model.
         **(_file_digests(config, _TOKENIZER_FILES) if config.site else {}),
     }
+
+
+def _bound_rules(config: RunConfig) -> int:
+    """Return the `data_rules` that a key is bound to. 5 and 6 differ only for several forms or labels."""
+    looks_ahead = config.task.other_forms or getattr(config.task, "multi_label", False)
+    return 5 if config.data_rules == 6 and not looks_ahead else config.data_rules
 
 
 def _allowed_rows(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> PrivateRows:

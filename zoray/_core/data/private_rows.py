@@ -190,7 +190,7 @@ class PrivateRows:
     def _read(self, files: list[File], unit: str | None) -> dict[str, RowHashes]:
         """Return the rows of each file by its path, and note their units."""
         by_file: dict[str, bytearray] = defaultdict(bytearray)
-        for form, of_form in files_by_form(self._config.task, files):
+        for form, of_form in files_by_form(self._config.task, files, self._config.data_rules):
             needed = form.columns
             optional = form.optional_columns
             rows = read_rows(of_form, needed, bool(optional or unit), rules=self._config.data_rules)

@@ -122,6 +122,12 @@ def _files_of(path: str, held_out: bool, warn: Warn) -> list[File]:
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
 
 
+@versioned("rules", rules_5="_rows:lookahead_rules")
+def lookahead_rules(rules: int) -> int:
+    """Return the rules by which a run looks at rows to learn their form. They are those by which it reads them."""
+    return rules
+
+
 @versioned("rules", rules_4="_rows:never")
 def keeps_empty_rows(task: TaskSection, rules: int) -> bool:
     """Return whether an empty prompt alone is a row. It is if an environment may make up the task."""

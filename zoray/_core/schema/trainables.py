@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 from pydantic import PlainSerializer, PlainValidator, SerializerFunctionWrapHandler, TypeAdapter, model_serializer
 
 from zoray._core.lookup.registry import TRAINABLES
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.section import Section, invalid, key
 
 CORE = "core"
@@ -126,7 +126,8 @@ def _parse(value: Any) -> Any:
     if isinstance(value, Section):
         return value
     if isinstance(value, dict):
-        section = TrainableCore if CORE in value else TRAINABLES[trainable_name(value, classifies=False)].section
+        name = trainable_name(value, classifies=False, model_rules=ANY_RULES)
+        section = TrainableCore if CORE in value else TRAINABLES[name].section
         return section.model_validate(value)
     pattern = _TEXT.validate_python(value, strict=True)
     advice = f"Use {', '.join(TRAINABLES)}, {BIAS_AND_NORM}, or a regular expression for names of parameters."

@@ -90,7 +90,7 @@ class Calibrated(Trainable):
         rank = self.settings.r
         alpha = rank * self._scaling if self._is_for_spsa else _LORA_ALPHA
         lora = LoraConfig(r=rank, lora_alpha=alpha, target_modules=list(output_projections(model)))
-        model = add_adapters(model, lora, model_kind(keys), new)
+        model = add_adapters(model, lora, model_kind(keys), new, keys.model_rules)
         if self._is_for_spsa:
             for name, parameter in model.named_parameters():
                 parameter.requires_grad_(".lora_B." in name)

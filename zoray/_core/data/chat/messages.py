@@ -23,7 +23,7 @@ from zoray._core.data.chat.turns import (
     parse_json,
     parse_turn,
 )
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 
 SYSTEM_COLUMNS = ("system", "system_prompt")
 
@@ -57,7 +57,7 @@ def is_chat(cell: Any, rules: int = 3) -> bool:
         return bool(_LOOKS_LIKE_CHAT.match(cell) and _has_role(cell, rules) and _HAS_CONTENT.search(cell))
     if isinstance(cell, dict):
         return not cell.keys().isdisjoint(("role", "from", "messages"))
-    return isinstance(cell, list) and bool(cell) and isinstance(cell[0], dict) and is_chat(cell[0])
+    return isinstance(cell, list) and bool(cell) and isinstance(cell[0], dict) and is_chat(cell[0], rules)
 
 
 @versioned("rules", rules_2="_chat_encoders:has_role")
@@ -148,7 +148,9 @@ def _row_columns(cell: Any, cells: Mapping[str, Any]) -> Mapping[str, Any]:
 def parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
     """Return the turns of a cell; a text is one message of that role."""
     if isinstance(cell, str):
-        is_json = is_chat(cell) and HAS_ROLE.search(cell)  # encoders parse the rest, as far as their rules do
+        is_json = is_chat(cell, ANY_RULES) and HAS_ROLE.search(
+            cell
+        )  # encoders parse the rest, as far as their rules do
         cell = parse_json(cell, "chat", place) if is_json else [{"role": role, "content": cell}]
     if isinstance(cell, dict):
         cell = cell.get("messages") or [cell]

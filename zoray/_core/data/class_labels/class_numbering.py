@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from zoray._core.data.class_labels.label_counts import LabelCount
 from zoray._core.data.labels import find_label, integer, is_missing, is_score, label_key, no_label, spelling
+from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError, shorten
 
 _MAYBE_MISSING = ("none", "nil", "?", "-", "--", ".", "missing")
@@ -56,11 +57,11 @@ def from_run_file(labels: list[LabelCount], declared: list[str] | None, given: l
     """Return the classes of `task.labels`. A number means the name that the files declare for it, or else a place."""
     numbers = class_positions(given)
     if all(integer(label_key(name)) is None for name in given):
-        meanings = [find_label(name, tuple(given)) for name in declared or given]
+        meanings = [find_label(name, tuple(given), ANY_RULES) for name in declared or given]
         numbers |= {str(number): numbers[name] for number, name in enumerate(meanings) if name}
     known = tuple(numbers)
     for label in labels:
-        match = find_label(label.text, known)
+        match = find_label(label.text, known, ANY_RULES)
         if match is None:
             what = f"The label {label.text!r:.60} is not among task.labels: {shorten(given)}."
             advice = "Add it there, or change the row. For cells with several labels, set task.multi_label."
@@ -77,7 +78,7 @@ def _from_checkpoint_names(
         meanings = {text: declared[number] for text, number in _from_declared(labels, declared).numbers.items()}
     else:
         meanings = {label.text: label.text for label in labels}
-    matches = {text: find_label(meaning, tuple(trained)) for text, meaning in meanings.items()}
+    matches = {text: find_label(meaning, tuple(trained), ANY_RULES) for text, meaning in meanings.items()}
     if not all(matches[label.text] for label in labels):
         return None
     by_name = class_positions(trained)

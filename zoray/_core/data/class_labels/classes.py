@@ -99,21 +99,22 @@ def read_classes(config: DataConfig) -> Classes:
     labels = count_labels(files, task, config.data_rules)
     where = f"{named(task.train)}, column {task.label_column}"
     warnings: list[str] = []
-    declared = _declared(task, files)
+    declared = _declared(task, files, config.data_rules)
     if task.eval:
         # Only to refuse held-out data that declare other classes.
-        _declared(task, [*files, *find_files(task.eval, held_out=True)])
+        held_out = find_files(task.eval, rules=config.data_rules, held_out=True)
+        _declared(task, [*files, *held_out], config.data_rules)
     if task.labels:
         labels = [label for label in labels if label.text or not task.multi_label]
         numbering = class_numbering.from_run_file(labels, declared, task.labels)
         classes = _counted(numbering, labels, config.data_rules)
-        classes.vectors = bool(task.multi_label and vector_width(files, task))
+        classes.vectors = bool(task.multi_label and vector_width(files, task, config.data_rules))
         return classes
     trained = checkpoint_classes(config.model_keys)
     width = None
     if task.multi_label:
         labels = _without_empty(labels, where, warnings)
-        if width := vector_width(files, task):
+        if width := vector_width(files, task, config.data_rules):
             trained = trained if trained and len(trained) == width else None
             declared = trained or class_numbering.numerals(width)
     if not declared:
@@ -126,9 +127,9 @@ def read_classes(config: DataConfig) -> Classes:
     return classes
 
 
-def _declared(task: ClassificationTask, files: list[stores.File]) -> list[str] | None:
+def _declared(task: ClassificationTask, files: list[stores.File], rules: int) -> list[str] | None:
     """Return the names that the files give to the numbers of the classes, if they do."""
-    parts = files_by_form(task, files)
+    parts = files_by_form(task, files, rules)
     declared = [names for form, of_form in parts if (names := class_names(of_form, form.label_column))]
     for names in declared:
         if names != declared[0]:

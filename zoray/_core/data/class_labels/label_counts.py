@@ -19,7 +19,7 @@ from zoray._core.data.labels import label_key
 from zoray._core.data.parts.contents import Shared, local_key
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.progress import with_progress
-from zoray._core.data.source import find_files, read_rows
+from zoray._core.data.source import find_files, lookahead_rules, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import ClassificationTask
@@ -97,8 +97,8 @@ def _count(files: list[stores.File], task: ClassificationTask, rules: int) -> li
 
 def _labels(files: list[stores.File], task: ClassificationTask, rules: int) -> Iterator[tuple[str, str, str]]:
     """Yield each label of each row, with the row's place and the column."""
-    width = vector_width(files, task) if task.multi_label else None
-    for form, of_form in files_by_form(task, files):
+    width = vector_width(files, task, rules) if task.multi_label else None
+    for form, of_form in files_by_form(task, files, rules):
         column = form.label_column
         # All of the task's columns are asked for, because they decide which sheet of a workbook is read.
         for cells, place in read_rows(of_form, form.columns, rules=rules):
@@ -122,10 +122,10 @@ def label_set_of(cell: Any, form: ClassificationTask, width: int | None, place: 
     return [str(number) for number, flag in enumerate(flags) if flag]
 
 
-def vector_width(files: list[stores.File], task: ClassificationTask) -> int | None:
+def vector_width(files: list[stores.File], task: ClassificationTask, rules: int = 3) -> int | None:
     """Return the number of classes if the cells are multi-hot vectors, and None if they list their labels."""
-    form, of_form = files_by_form(task, files)[0]
-    for cells, place in read_rows(of_form, form.columns):
+    form, of_form = files_by_form(task, files, rules)[0]
+    for cells, place in read_rows(of_form, form.columns, rules=lookahead_rules(rules)):
         flags = as_flags(split_labels(cells[form.label_column], form.label_separator, place))
         if flags is None:
             return None

@@ -22,7 +22,7 @@ from zoray._core.data.labels import find_label, integer, label_key, number_of_la
 from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.masked import is_masked
 from zoray._core.schema.prompt import MASK, evaluate
 from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
@@ -224,7 +224,9 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
     else:
         given = [evaluate(expression, cells, place) for expression in task.choices]
     choices = as_texts(given, rules)
-    are_choices = isinstance(choices, list) and all(isinstance(choice, str) or is_chat(choice) for choice in choices)
+    are_choices = isinstance(choices, list) and all(
+        isinstance(choice, str) or is_chat(choice, ANY_RULES) for choice in choices
+    )
     if not are_choices or len(choices) < 2:
         advice = "Give the row two choices or more, or remove it. To split one text, write options.split('|')."
         raise DataError(f"task.choices gives {given!r:.200}, not several texts.", where=place, advice=advice)
@@ -232,7 +234,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
     has_numbers = isinstance(given, list) and given != choices
     if isinstance(task.choices, list) and task.answer in task.choices:  # it names a column, whatever that holds
         return choices, {task.choices.index(task.answer)} if has_numbers else _exactly(choices, answer)
-    named = as_text(answer) if has_numbers else answer
+    named = as_text(answer, ANY_RULES) if has_numbers else answer
     right = _exactly(choices, named) or _loosely(choices, named)
     if not right:
         what = f"task.answer gives {answer!r:.80}, which is none of the {len(choices)} choices: {choices!r:.200}."
@@ -251,7 +253,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
 
 def _exactly(choices: list[Any], answer: Any) -> set[int]:
     """Return the indices of the choices that an answer, or one of several, names by text or by number."""
-    if isinstance(answer, list) and not is_chat(answer):
+    if isinstance(answer, list) and not is_chat(answer, ANY_RULES):
         return {index for element in answer for index in _exactly(choices, element)}
     if answer in choices:
         return {i for i, choice in enumerate(choices) if choice == answer}
@@ -261,7 +263,7 @@ def _exactly(choices: list[Any], answer: Any) -> set[int]:
 
 def _loosely(choices: list[Any], answer: Any) -> set[int]:
     """Return the choices for an answer such as `1.0`, ` paris` or `B`, unless it has several readings."""
-    answer = as_texts(answer)
+    answer = as_texts(answer, ANY_RULES)
     if isinstance(answer, list):
         parts = [_loosely(choices, element) for element in answer]
         return set().union(*parts) if all(parts) else set()

@@ -19,7 +19,7 @@ from zoray._core.data.encoders.useless_rows import counting_blank, counting_empt
 from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, without_frame
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import evaluate
 from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask
 from zoray._core.system.files import File
@@ -107,7 +107,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
             pair = self.without_template(chat, required=True)
             return chat if pair is None else with_end(pair, self._eos)
         prompt = self.prompt(cells, place)
-        cell = as_text(cell)
+        cell = as_text(cell, ANY_RULES)
         has_messages = not isinstance(prompt, str) or is_chat(cell, self.rules)
         if not has_messages and not isinstance(cell, str):
             kind = "null" if cell is None else f"a {type(cell).__name__}, {cell!r:.60}"
@@ -151,7 +151,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
     def _references(self, cells: Cells, place: str) -> list[str]:
         """Return the reference answers of a row, without white space around them."""
         value = evaluate(self.task.answer, cells, place)
-        texts = as_texts(value if isinstance(value, list) else [value])
+        texts = as_texts(value if isinstance(value, list) else [value], ANY_RULES)
         answers = [self._without_ending(text.strip()) if isinstance(text, str) else "" for text in texts]
         if not answers or not all(answers):
             raise DataError(

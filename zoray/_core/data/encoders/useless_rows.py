@@ -15,7 +15,7 @@ from zoray._core.data.chat.turns import Message
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import CONTINUED, Cells, Row
 from zoray._core.data.tokens import Example
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray.errors import DataError
 
 FAULT = "\0fault"
@@ -138,7 +138,7 @@ def _counting(
 
 
 def _is_empty(cell: Any, has_prompt: bool, place: str) -> bool:
-    if not is_chat(cell):
+    if not is_chat(cell, ANY_RULES):
         return has_prompt and isinstance(cell, str) and not cell.strip()
     if not _BLANK_VALUE.search(str(cell)):
         return False
