@@ -44,6 +44,7 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 
 if TYPE_CHECKING:
     from zoray._core.batches import Batches
+    from zoray._core.data.base import Task
     from zoray._core.data.parallel import Spread
     from zoray._core.replica import Replica
     from zoray._core.run.snapshot import Agreed, Uploads
@@ -179,18 +180,20 @@ class ReplicaActor:
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
+            is_of_run = functools.partial(self._has_data, data_digest) if data_digest else None
+            open_task = functools.partial(load_task, config, tokenizer, preparation=preparation, is_of_run=is_of_run)
             # One process tokenizes for all, and the others load the model meanwhile. A classifier's head depends on the
             # data.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
             with self._redaction.errors():
-                task = load_task(config, tokenizer, preparation=preparation) if is_first else None
+                task = open_task() if is_first else None
                 if task is not None and data_digest:
                     check_training_data(config, self._redaction.data_facts(task).digest, data_digest)
             labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
             with self._reading_model():
                 model, memory = load_placed(config, **labels, reference=self._reference)
             with self._redaction.errors():
-                self.task = load_task(config, tokenizer, preparation=preparation) if task is None else task
+                self.task = open_task() if task is None else task
             check_lengths(config.model_keys, model)
             with self._redaction.errors():
                 check_tokens(self.task, model)
@@ -341,6 +344,9 @@ class ReplicaActor:
 
     def _redact_output(self) -> None:
         """Do nothing: what the process prints reaches the cluster only if Ray has started it."""
+
+    def _has_data(self, digest: str, task: Task) -> bool:
+        return self._redaction.data_facts(task).digest == digest
 
     def _spread(self, run: str) -> Spread:
         """Return what runs the pieces of large data: forks, unless Ray has started this process."""

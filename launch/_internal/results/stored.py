@@ -149,7 +149,13 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") 
     preparation = Preparation(RunTokens(run, may_write=False) if run else None)
     try:
         with redacted_unless_terminal(config), printing_progress(config.hides_data):
-            task = load_task(with_held_out_forms(config), tokenizer, for_training=False, preparation=preparation)
+            task = load_task(
+                with_held_out_forms(config),
+                tokenizer,
+                for_training=False,
+                preparation=preparation,
+                is_of_run=None if config.hides_data else lambda task: task.digest == ledger.header["identity"]["data"],
+            )
     except DataError as error:
         section = policy_of(config).data_section()
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib.metadata import version
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ from zoray._core.data.preparation import Preparation, preparing
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray._core.data.prompting import template_inputs
 from zoray._core.directions import shape_of
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
 from zoray._core.privacy.binding import bind
@@ -39,12 +40,14 @@ def load_task(
     *,
     for_training: bool = True,
     preparation: Preparation | None = None,
+    is_of_run: Callable[[Task], bool] | None = None,
 ) -> Task:
     """Open the task of a configuration. Its data are tokenized unless this machine or the run has the tokens.
 
     Args:
         for_training: Whether others may see the outcome. If not, a private site's key is neither needed nor bound.
         preparation: The run that shares the tokens, and the workers. Sites and private runs use neither.
+        is_of_run: For a run that has begun, a function that returns whether a task has its ledger's training data.
 
     Raises:
         DataError: Data are missing, empty or malformed, or do not fit the task.
@@ -56,8 +59,14 @@ def load_task(
     is_built_in = all(str(name).startswith("zoray._core.") for name in (section.implementation, section.encoder))
     with preparing(None if config.hides_data else preparation):
         task: Task = class_of(section.implementation)(config.data_keys if is_built_in else config, tokenizer)
-    if rows is not None and isinstance(task.train_split, PrivateSplit):
-        task.train_split.known_rows = rows
+        if rows is not None and isinstance(task.train_split, PrivateSplit):
+            task.train_split.known_rows = rows
+        return _as_trained(config, task, is_of_run) if is_of_run else task
+
+
+@versioned("config.data_rules", rules_5="_tokens:as_trained")
+def _as_trained(config: RunConfig, task: Task, is_of_run: Callable[[Task], bool]) -> Task:
+    """Return the task as it is: if it differs from the run's, the data have changed."""
     return task
 
 

@@ -9,8 +9,6 @@ import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from zoray._core import __version__
@@ -19,6 +17,7 @@ from zoray._core.lookup.versions import versioned
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.system.sources import code_digest as code_digest
 from zoray._core.user_code.functions import SOURCE, source_digests
 from zoray.errors import LedgerError, RunError
 
@@ -104,16 +103,6 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
 def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
     """Refuse a replica whose process has other code or another configuration than this process."""
     replace(identity, version=__version__, code=code_digest(), config=_config_digest(config)).check(identity, who)
-
-
-@cache
-def code_digest() -> str:
-    """Return the short digest (hex) of the sources of the package `zoray`."""
-    digest = hashlib.sha256()
-    root = Path(__file__).parents[2]
-    for path in sorted(root.rglob("*.py")):
-        digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
-    return digest.hexdigest()[:16]
 
 
 def _config_digest(config: RunConfig) -> str:
