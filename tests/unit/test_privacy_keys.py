@@ -304,3 +304,10 @@ def test_newer_data_rules_get_only_what_is_left_of_a_key(folder, site):
     replica = SimpleNamespace(step=0, digest=lambda: 0)
     assert second.draw(replica, 0).secret.name() != first.draw(replica, 0).secret.name()
     assert sums_left(second.budget) == 3
+
+
+@pytest.mark.slow
+def test_a_key_that_release_0_5_has_bound_takes_a_new_run(folder):
+    keygen(folder)
+    old, new = (curator_of(at_site(folder, "north", {"north": "rows"}, data_rules=rules)) for rules in (5, 6))
+    assert old.data_name == new.data_name
