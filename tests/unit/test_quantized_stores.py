@@ -19,7 +19,6 @@ from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.loading.check import Reference
 from zoray._core.loading.load import MakeMemory, load_model, load_placed, make_batches, make_replica
-from zoray._core.memory import arrival
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.memory.streamed import Streamed
 from zoray._core.models import bnb_cpu
@@ -138,7 +137,7 @@ def test_a_backward_pass_keeps_no_streamed_layer(tmp_path: Path, bits: int, monk
 def test_loading_tells_of_its_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(arrival, "_NOTE_SECONDS", 0.0)
+    monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(logging.getLogger("zoray.progress"), "handlers", [caplog.handler])
     load_placed(load(write_config(tmp_path)))
     assert len({record.getMessage() for record in caplog.records if record.name == "zoray.progress"}) > 10

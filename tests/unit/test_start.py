@@ -10,9 +10,9 @@ from actors.replica import ReplicaActor
 from launch._internal.runtime.traffic import gathered_bytes
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
-from zoray._core.data.progress import progress
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.schema import RunConfig
+from zoray._core.system.progress import progress
 
 SPSA = {"directions": 16, "directions_per_pass": 1}
 ADAMW = {"optimizer": "adamw", "batch_size": 16, "per_pass_batch_size": 1}
@@ -37,7 +37,7 @@ def test_each_block_of_the_checks_tells_of_progress_and_no_block_of_a_pass(tmp_p
     calls = []
     for block in transformer_blocks(actor._model):
         block.register_forward_pre_hook(lambda *_: calls.append(None))
-    monkeypatch.setattr("zoray._core.data.progress._PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(progress, "filters", [])
     reply = actor.handshake(actor.make_trainable_file())
     assert len({line for line in caplog.messages if "block" in line}) == len(calls) > 0

@@ -23,11 +23,11 @@ from zoray._core.data.load import load_task, task_of_worker
 from zoray._core.data.parts import with_run
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
-from zoray._core.data.progress import progress
 from zoray._core.data.tokens import token_ids
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import ENVIRONMENT, render
+from zoray._core.system.progress import progress
 from zoray.errors import DataError
 
 PAIRS = {"kind": "causal_lm", "prompt": "{question}", "text_column": "text"}

@@ -23,7 +23,7 @@ def in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small files are treated as large ones."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
     monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 1)
-    monkeypatch.setattr("zoray._core.data.progress._PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(parallel, "usable_cpus", lambda: 2)
 
 

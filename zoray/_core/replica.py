@@ -30,6 +30,7 @@ from zoray._core.memory.optimizer_state import OptimizerState
 from zoray._core.memory.turns import alone
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
+from zoray._core.system.progress import with_progress
 from zoray._core.update.digest import moments_digest, tensor_digest
 from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, RunError
@@ -408,7 +409,8 @@ def base_digest(model: nn.Module) -> int:
 
     If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
     """
-    return sum(tensor_digest(name, *own_part(tensor)) for name, tensor in _base_tensors(model))
+    tensors = with_progress(_base_tensors(model), "hashing the weights", "tensors")
+    return sum(tensor_digest(name, *own_part(tensor)) for name, tensor in tensors)
 
 
 def base_checksum(model: nn.Module) -> str:

@@ -8,8 +8,8 @@ from functools import partial
 
 from torch import distributed, nn
 
-from zoray._core.data.progress import Ticker
 from zoray._core.memory.blocks import transformer_blocks
+from zoray._core.system.progress import Ticker
 
 
 @contextmanager

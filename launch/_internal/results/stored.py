@@ -18,7 +18,6 @@ from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.load import load_task
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
-from zoray._core.data.progress import printing_progress
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
@@ -35,6 +34,7 @@ from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.schema.section import listed, named
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system.files import exists
+from zoray._core.system.progress import printing_progress
 from zoray.errors import DataError, LedgerError, ModelError, RunError
 
 

@@ -15,7 +15,6 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.progress import printing_progress, with_progress
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
 from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.source import load_tokenizer
@@ -23,6 +22,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.supervised import CausalLMTask
 from zoray._core.system.files import File
+from zoray._core.system.progress import printing_progress, with_progress
 from zoray.errors import ModelError
 
 _CHARACTERS_PER_TOKEN = 4

@@ -28,7 +28,6 @@ from zoray._core.data.parts.cache import Cache
 from zoray._core.data.parts.contents import Shared, key_of, local_key
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.private_rows import make_split
-from zoray._core.data.progress import with_progress
 from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
@@ -43,6 +42,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.files import cache_root
+from zoray._core.system.progress import with_progress
 from zoray._core.user_code.functions import import_function
 from zoray.errors import ConfigError, DataError
 

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 from zoray._core.data.parts.cache import Cache
 from zoray._core.data.parts.drafts import decode_draft, encode_draft
-from zoray._core.data.progress import Ticker
-from zoray._core.data.progress import progress as progress
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, sized_chunks
 from zoray._core.system.cpus import logical_cpus
 from zoray._core.system.devices import free_host_bytes
+from zoray._core.system.progress import Ticker
+from zoray._core.system.progress import progress as progress
 from zoray.errors import ResourceError
 
 _CHUNK_ROWS = 1024

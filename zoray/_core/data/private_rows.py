@@ -21,7 +21,6 @@ from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Encode
-from zoray._core.data.progress import with_progress
 from zoray._core.data.readers.columns import Warn, short
 from zoray._core.data.readers.streams import suffix
 from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_files, read_rows
@@ -32,6 +31,7 @@ from zoray._core.privacy.rows import HASH_BYTES, RowHashes
 from zoray._core.schema.section import Paths
 from zoray._core.schema.sites import data_section
 from zoray._core.system.files import File, resolved, shown
+from zoray._core.system.progress import with_progress
 from zoray.errors import DataError, ModelError, shorten
 
 _WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")

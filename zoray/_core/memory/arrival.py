@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,11 +11,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-_progress = logging.getLogger("zoray.progress")
-_progress.setLevel(logging.INFO)
-
-_NOTE_SECONDS = 60.0
-"""Seconds between two notes of progress."""
+from zoray._core.system.progress import Ticker
 
 _NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, transformers reads ahead in threads, faster than weights are moved."""
@@ -110,14 +104,12 @@ def reserving_nothing() -> Iterator[None]:
 def noting_progress() -> Iterator[None]:
     """Say now and then during the block how much has been loaded, which shows that the process does not hang."""
     count = 0
-    noted = time.monotonic()
+    ticker = Ticker()
 
     def note(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-        nonlocal count, noted
+        nonlocal count
         count += not parameter.is_meta
-        if time.monotonic() - noted >= _NOTE_SECONDS:
-            noted = time.monotonic()
-            _progress.info("has loaded %d tensors of the model", count)
+        ticker.say("loading the model: {:,} tensors so far", count)
 
     with register_module_parameter_registration_hook(note):
         yield

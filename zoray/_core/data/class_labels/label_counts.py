@@ -18,12 +18,12 @@ from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
 from zoray._core.data.parts.contents import Shared, local_key
 from zoray._core.data.preparation import current_preparation
-from zoray._core.data.progress import with_progress
 from zoray._core.data.source import find_files, lookahead_rules, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.system import files as stores
+from zoray._core.system.progress import with_progress
 from zoray.errors import DataError
 
 MAX_CLASSES = 1 << 16

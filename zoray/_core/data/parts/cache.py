@@ -13,9 +13,9 @@ from filelock import FileLock, Timeout
 from zoray._core.data.parts.contents import Shared
 from zoray._core.data.parts.drafts import decode_draft
 from zoray._core.data.parts.index import Index, Part, read_file, write_file, write_parts
-from zoray._core.data.progress import noting_progress, repeat_note, with_progress
 from zoray._core.data.tokens import Example
 from zoray._core.system.files import is_uri
+from zoray._core.system.progress import noting_progress, repeat_note, with_progress
 
 TRANSFERS = 16
 """Number of parts that are uploaded or downloaded at a time."""

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from zoray._core.data.parts.index import read_file, write_file
 from zoray._core.data.parts.with_run import RunTokens
-from zoray._core.data.progress import Ticker
 from zoray._core.system import files as stores
 from zoray._core.system.files import File
+from zoray._core.system.progress import Ticker
 from zoray._core.system.sources import code_digest
 from zoray.errors import DataError, reason
 

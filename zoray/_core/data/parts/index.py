@@ -22,9 +22,9 @@ import numpy.typing as npt
 from pydantic import BaseModel, ConfigDict, Field
 
 from zoray._core.data.parts.with_run import MAX_BYTES
-from zoray._core.data.progress import with_progress
 from zoray._core.data.prompting import VARIABLES, VariableCounts
 from zoray._core.data.tokens import Example, sized_chunks
+from zoray._core.system.progress import with_progress
 
 INTEGER = np.dtype("<i4")
 

@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from zoray._core.data.progress import noting_progress, repeat_note
 from zoray._core.store import open_store
 from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.system import files as stores
+from zoray._core.system.progress import noting_progress, repeat_note
 from zoray.errors import reason
 
 _log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Lines of progress while large data are read. Each one renews the timeouts of the replica that loads."""
+"""Lines of progress in the long phases of a start. Each one renews the timeouts of the replica that loads."""
 
 from __future__ import annotations
 
