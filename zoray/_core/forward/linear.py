@@ -14,7 +14,7 @@ SMALL_MATRIX = 1 << 16
 """Number of weights below which another form takes longer to set up than it saves."""
 
 _LARGE_MATRIX = 1 << 21
-"""Number of weights from which oneDNN is faster than MKL on an AMD CPU with AVX2: those of a model of 1B or more."""
+"""Number of weights from which oneDNN is faster than MKL on most CPUs: those of a model of 1B or more."""
 
 FEW_ROWS = 32
 """Number of rows up to which a product is bound by reading the weights, as in sampling."""
@@ -38,8 +38,10 @@ def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = No
 
 def _prefers_onednn(rows: int, weight: torch.Tensor) -> bool:
     """Return whether oneDNN beats MKL, torch's choice for float32. On AMD's CPUs, MKL does not use AVX-512."""
-    if not (_is_amd() and _has_onednn()):
+    if not _has_onednn():
         return False
+    if not _is_amd():
+        return _has_avx512() and rows > FEW_ROWS and weight.numel() >= _LARGE_MATRIX
     return _has_avx512() or (rows > 2 and weight.numel() >= _LARGE_MATRIX and weight.is_contiguous())
 
 
