@@ -20,11 +20,7 @@ from zoray.errors import ConfigError, ModelError, ResourceError
 
 _STAGE3 = {
     "stage": 3,
-    # DeepSpeed must not keep parameters gathered between two forwards.
-    "stage3_param_persistence_threshold": 0,
-    "stage3_max_reuse_distance": 0,
-    # No prefetch: besides its parts, a process has only one module in memory.
-    "stage3_prefetch_bucket_size": 0,
+    "stage3_param_persistence_threshold": 0,  # small parameters are partitioned and offloaded too
     # Otherwise DeepSpeed replaces torch's linear layer, in the whole process, by one that rounds differently.
     "memory_efficient_linear": False,
 }
@@ -92,7 +88,8 @@ def partitioning_on_arrival(
 
 def deepspeed_settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
     """Return DeepSpeed's configuration."""
-    offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
+    # `Zero3` moves the parts into pinned memory. If they were pinned before, torch would keep both.
+    offloading = {"offload_param": {"device": "cpu", "pin_memory": False}} if offload else {}
     return {
         "train_micro_batch_size_per_gpu": 1,
         "zero_optimization": {**_STAGE3, **offloading},
@@ -162,7 +159,7 @@ def import_deepspeed() -> None:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     deepspeed.init_distributed(verbose=False)
     if torch.cuda.is_available():
-        pin_exact_sizes()  # DeepSpeed pins each part that it offloads
+        pin_exact_sizes()  # for the parts that are offloaded
 
 
 def _missing(package: str) -> ConfigError:
