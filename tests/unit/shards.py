@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -22,6 +23,7 @@ import pytest
 import torch
 from torch import distributed, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
+from transformers import AutoConfig
 
 from launch._internal.doctor.hardware import check_prefetch
 from tests.local_run import LocalRun
@@ -312,6 +314,38 @@ def check_sweeps(folder: Path, **keys: Any) -> None:
     assert len(ran) == 2
 
 
+def check_family(base: Path, **keys: Any) -> None:
+    """A family's passes and evaluations on shards are those of a resident replica, and its forwards take turns."""
+    path = write_config(base.parent / f"run-{RANK}", base=str(base), **keys)
+    resident = LocalRun(load_config(path), device=DEVICE)
+    config = load_config(path, [f"memory={{kind: zero3, shards: {SIZE}}}"])
+    model, memory = load_placed(config)
+    replica = make_replica(config, model, resident.trainable_file, resident.task.objective, memory)
+    sharded = Worker(make_recipe(config), replica, resident.batches)
+    sharded.follow(sharded.prepare())
+    assert replica.memory.takes_turns
+    passes = [partial(sharded.run_pass, step, RANK) for step in range(2)]
+    results = replica.memory.sweep(passes) if config.estimator == "spsa" else [run() for run in passes]
+    expected = [resident.worker.run_pass(step, RANK) for step in range(2)]
+    assert [(repr(one), one.sketches) for one in results] == [(repr(one), one.sketches) for one in expected]
+    rows = resident.batches.of_evaluation(0)
+    assert sharded.evaluate(rows) == resident.worker.evaluate(rows)
+
+
+def check_families(folder: Path) -> None:
+    """Check all families in a folder, and name each that fails."""
+    failed = []
+    for base in sorted(folder.glob("*/base")):
+        kind = {"kind": "generation"} if AutoConfig.from_pretrained(base).is_encoder_decoder else {}
+        for keys in ({"method": "mezo", "directions_per_pass": 1}, {"optimizer": "adamw"}):
+            try:
+                check_family(base, **keys, **kind)
+            except Exception as error:
+                failed.append(f"{base.parent.name}, {keys}: {error!r:.300}")
+                traceback.print_exc(-4)
+    assert not failed, "\n".join(failed)
+
+
 class ReadsAhead(nn.Module):
     """Uses a weight of its last block before it calls any."""
 
@@ -409,11 +443,7 @@ def check_death_of_a_peer() -> None:
         assert peer_failed(error) and not peer_failed(ValueError(str(error)))
 
 
-def main() -> None:
-    place, folder = sys.argv[3], Path(sys.argv[4])
-    torch.set_num_threads(1)
-    os.environ["DS_ACCELERATOR"] = DEVICE
-    join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
+def check_all(folder: Path) -> None:
     check_run(folder / "gpt2", "float32", offload=False)
     check_run(folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
     check_run(folder / "mixtral", "float32", offload=False)
@@ -437,6 +467,14 @@ def main() -> None:
     check_order_of_modules()
     if DEVICE == "cpu":
         check_death_of_a_peer()
+
+
+def main() -> None:
+    place, folder = sys.argv[3], Path(sys.argv[4])
+    torch.set_num_threads(1)
+    os.environ["DS_ACCELERATOR"] = DEVICE
+    join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
+    (check_families if folder.name == "families" else check_all)(folder)
     print("all checks passed", flush=True)
     # The threads of torch and DeepSpeed do not always end with the interpreter.
     os._exit(0)

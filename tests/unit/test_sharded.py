@@ -12,6 +12,7 @@ import pytest
 from actors.replica import ReplicaActor
 from tests.commands import PYTHON
 from tests.conftest import TinyModel
+from tests.unit.families import FAMILIES, make_family
 from zoray._core.memory.process_group import Rendezvous, peer_failed
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, ResourceError
@@ -50,6 +51,13 @@ def run_checks(tiny_model: TinyModel, folder: Path, size: int, device: str) -> N
 def test_sharded_replica_computes_the_same_as_a_resident_one(tiny_model: TinyModel, tmp_path: Path) -> None:
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")
     run_checks(tiny_model, tmp_path, 2, "cpu")
+
+
+@pytest.mark.release
+def test_every_family_computes_the_same_on_shards(tiny_model: TinyModel, tmp_path: Path) -> None:
+    for family in FAMILIES:
+        make_family(family, tmp_path / "families" / family)
+    run_checks(tiny_model, tmp_path / "families", 2, "cpu")
 
 
 def test_an_error_of_the_model_is_no_dead_peer() -> None:
