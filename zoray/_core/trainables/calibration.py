@@ -348,13 +348,23 @@ def _slope(
     model: Any = loss.model
     examples = []
     for batch, _ in task.gradient_batches(model, ids, 1):
-        # A direction a b^T of B changes the weight by a (b^T A).
-        changes = {}
-        for name, factor in factors.items():
-            left = torch.randn(_shape(targets[name])[0], 1).sign()
-            changes[targets[name].layer] = left, torch.randn(1, len(factor)).sign() @ factor
+        changes = _random_changes(targets, factors)
         examples.append(partial(_squared_slope, loss, task, changes, moved(batch, model.device)))
     return math.sqrt(sum(memory.divide(examples)) / len(examples))
+
+
+def _random_changes(
+    targets: Mapping[str, Target], factors: Factors
+) -> dict[nn.Module, tuple[torch.Tensor, torch.Tensor]]:
+    """Return a and b^T A for each layer: a direction a b^T of B changes its weight by their product."""
+    changes = {}
+    for name, factor in factors.items():
+        left = torch.randn(_shape(targets[name])[0], 1).sign()
+        changes[targets[name].layer] = left, torch.randn(1, len(factor)).sign() @ factor
+    # These draws change no distribution. With them, a seed gives the same factors in every release.
+    for _ in changes:
+        torch.rand(1)
+    return {layer: (left * torch.randn(1).sign(), right) for layer, (left, right) in changes.items()}
 
 
 def _squared_slope(
