@@ -111,6 +111,14 @@ def test_every_snapshot_is_written_though_the_passes_of_its_step_are_done(own, g
     assert {step for step, *_ in simulation.usable_snapshots()} == {0, 5, 10, 15, 20}
 
 
+def test_an_evaluated_step_waits_for_the_writer_of_the_snapshot_before_it():
+    problem = Problem(settings(1, 13, save_steps=3, eval_steps=4, eval_batches=1, saves_results=True))
+    simulation = Simulation(0, problem, Faults(3, longest_start=5.0, delay=0.0))
+    simulation.speeds = dict.fromkeys(("r0", "r1", "r2"), 1.0)
+    delayed(simulation, 1).run()
+    assert {step for step, *_ in simulation.usable_snapshots()} >= {4, 8, 12}
+
+
 @pytest.mark.parametrize("fatal", [False, True])
 def test_a_pass_that_always_fails_ends_the_run_at_its_own_step(fatal, monkeypatch):
     run = simulator.Replica._run

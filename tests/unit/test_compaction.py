@@ -26,8 +26,8 @@ from zoray._core.ledger import log as ledger_log
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.floor import CONTEXT, Floor, first_kept
 from zoray._core.ledger.log import Files, Ledger, decode_header
-from zoray._core.run.compaction import check_floor
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.only_copy import check_floor
 from zoray._core.run.retention import Shelf, snapshot_steps
 from zoray._core.schema import RunConfig
 from zoray._core.store import ledger as bucket_ledger
@@ -80,7 +80,7 @@ def digest_at(folder, step):
 
 def floor_of(folder):
     with RunFolder(folder.address).store.open_ledger() as ledger:
-        check_floor(ledger)
+        check_floor(ledger, Shelf(folder, folder.config()))
         assert ledger.next_step == STEPS
         return ledger.floor_step
 
@@ -98,7 +98,7 @@ def test_a_compacted_run_verifies_exports_and_is_copied(trained, place, tmp_path
     verify(folder.address, "runs")
 
     compact(folder.address, None, True, "runs")
-    assert snapshot_steps(folder.store.locate("ledger/floor")) == [BEST, STEPS]
+    assert snapshot_steps(folder.store.locate("ledger/floor")) == [BEST, 4, 8, STEPS]
     back = copy_of(copy_of(folder, f"{place}/b"), str(tmp_path / "back"))
     shutil.rmtree(back.snapshots)
     (back.path / "metrics/digests.jsonl").unlink()
@@ -126,11 +126,11 @@ def test_a_compacted_run_is_evaluated_at_its_last_step_and_its_best(trained, tmp
     shutil.rmtree(folder.snapshots)
     assert evaluations() == before and [step for step, *_ in before] == [STEPS, BEST]
     with pytest.raises(RunError, match="out of reach"):
-        evaluate(folder.address, 8, "runs", [])
+        evaluate(folder.address, 7, "runs", [])
 
 
 @pytest.mark.slow
-def test_nothing_is_dropped_unasked_or_for_a_snapshot_that_is_not_whole(trained, tmp_path, monkeypatch, capsys):
+def test_nothing_is_dropped_unasked_or_for_weights_that_replay_does_not_give(trained, tmp_path, monkeypatch, capsys):
     folder = copy_of(trained.folder, str(tmp_path / "a"))
     before = (folder.ledger / "commits.bin").read_bytes()
     for answer in ("", "\n", "n\n"):
@@ -143,13 +143,9 @@ def test_nothing_is_dropped_unasked_or_for_a_snapshot_that_is_not_whole(trained,
         compact(folder.address, 7, True, "runs")
     with folder.store.lock(), pytest.raises(RunError, match="in progress"):
         compact(folder.address, 8, True, "runs")
-    (folder.snapshots / "step-4/moments.safetensors").unlink()
-    part = folder.snapshots / "step-8/part-0-of-1.safetensors"
-    part.write_bytes(part.read_bytes()[:-1] + b"\x07")
-    for step in (4, 8):
-        with pytest.raises(LedgerError, match="digest"):
-            compact(folder.address, step, True, "runs")
-    folder.append("digests", {"step": STEPS, "digest": "0" * 16})
+    # A replica that was alone has gone wrong: its snapshot has the digest that it reported.
+    shutil.copytree(folder.snapshots / "step-8", folder.snapshots / f"step-{STEPS}")
+    folder.append("digests", {"step": STEPS, "digest": f"{trained.digests[8]:016x}"})
     with pytest.raises(ZorayError, match="the replicas had"):
         compact(folder.address, None, True, "runs")
     assert (folder.ledger / "commits.bin").read_bytes() == before
@@ -167,7 +163,8 @@ def test_readers_that_lag_behind_the_floor_go_on_or_are_told(trained, tmp_path):
     compact(folder.address, 8, True, "runs")
     server.follow()
     assert server._replica.digest() == trained.digests[STEPS]
-    shutil.rmtree(folder.ledger / "floor/step-8")
+    for snapshot in list(folder.path.rglob("step-8*")):
+        shutil.rmtree(snapshot)
     with pytest.raises(LedgerError, match="step-8"):
         verify(folder.address, "runs")
 
@@ -218,7 +215,7 @@ def test_a_fault_at_any_write_in_a_folder_loses_nothing(once_compacted, tmp_path
         floors.add(floor_of(folder))
         compact(folder.address, 8, True, "runs")
         assert floor_of(folder) == 8 and sorted(os.listdir(folder.ledger)) == ["commits.bin", "floor"]
-        assert snapshot_steps(str(folder.ledger / "floor")) == [BEST, 8]
+        assert snapshot_steps(str(folder.ledger / "floor")) == [BEST, 4, 8]
         if len(calls) < count:
             break
     assert floors == {4, 8} and count > 15
@@ -232,18 +229,18 @@ def test_a_kill_at_any_request_to_a_bucket_loses_nothing(once_compacted, s3, mon
 
     def looking(function):
         def call(*arguments, **keys):
-            if "/ledger/" in str(arguments[1:]):
+            if "/ledger/" in str(arguments[1:]) or "/snapshots/" in str(arguments[1:]):
                 floors.append(floor_of(folder))
             return function(*arguments, **keys)
 
         return call
 
     with monkeypatch.context() as patch:
-        for name in ("write", "create", "upload", "delete"):
+        for name in ("write", "create", "upload", "copy", "delete"):
             patch.setattr(Client, name, looking(getattr(Client, name)))
         compact(folder.address, 8, True, "runs")
     assert floors.count(4) >= 6 and floors.count(8) >= 2 and floor_of(folder) == 8
-    assert snapshot_steps(folder.store.locate("ledger/floor")) == [BEST, 8]
+    assert snapshot_steps(folder.store.locate("ledger/floor")) == [BEST, 4, 8]
 
 
 def new_run(output_dir, **keys):
@@ -355,7 +352,7 @@ def test_the_snapshots_that_stay_are_those_of_transformers(tmp_path, keys, best,
         folder.append("digests", {"step": step, "digest": "0"})
         folder.append("evaluations", evaluation(step, abs(step - best)))
     shelf = Shelf(folder, config)
-    shelf.prune(shelf.look(8))
+    shelf.prune(shelf.look(8, None))
     assert snapshot_steps(shelf.place) == [*kept, 9]
 
 

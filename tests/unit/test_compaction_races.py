@@ -101,9 +101,9 @@ def test_a_snapshot_of_commits_that_were_cut_during_a_round_is_no_floor(tmp_path
     extend(ledger, 8)
     add_snapshot(folder, 8, "wrong")
     looked, recomputed = threading.Event(), threading.Event()
-    monkeypatch.setattr(keeper_module, "sweep", lambda _: looked.set() or recomputed.wait())
+    monkeypatch.setattr(keeper_module, "sweep", lambda *_: looked.set() or recomputed.wait())
     monkeypatch.setattr(
-        keeper_module, "prepare_floor", lambda _, digests, *__: replace(floor_at(ledger, 8), digests=digests)
+        keeper_module, "prepare_floor", lambda _, __, stock, *___: replace(floor_at(ledger, 8), digests=stock.usable)
     )
     keeper = Keeper(folder, config, lambda: None, print)
     keeper.note(SimpleNamespace(step=8, has_snapshot=True), ledger)
@@ -129,7 +129,7 @@ def test_snapshots_do_not_pile_up_without_digests_or_once_their_coordinator_has_
         prune_unclaimed(shelf.place, step, keep=2)
         if step <= 5:
             shelf.claim(step)
-            shelf.prune(shelf.look(step))
+            shelf.prune(shelf.look(step, None))
     assert snapshot_steps(shelf.place) == [4, 5, *range(12, 20)] and len(os.listdir(shelf.place)) == 11
 
 

@@ -35,8 +35,8 @@ from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.recipe import make_recipe
 from zoray._core.records import NOT_FINITE, Step
 from zoray._core.replica import Replica
-from zoray._core.run.compaction import stored_digest
 from zoray._core.run.identity import check_header, identify
+from zoray._core.run.only_copy import stored_digests
 from zoray._core.run.snapshot import load_newest, write
 from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.step import Worker
@@ -173,7 +173,7 @@ def test_all_ways_to_a_step_lead_to_the_same_passes_also_over_a_skipped_step(key
     assert [commit.applied for commit in commits].count(False) == 1
     write(str(tmp_path / "snapshots"), run.replica)
     digest = f"{run.replica.digest():016x}"
-    assert stored_digest(tmp_path / "snapshots" / "step-6") == digest
+    assert stored_digests(str(tmp_path / "snapshots" / "step-6")).whole == digest
 
     def worker(**memory):
         replica = make_replica(run.config, load_model(run.config), b"", run.task.objective, **memory)

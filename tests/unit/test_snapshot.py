@@ -117,10 +117,9 @@ def flip(place: Path) -> None:
         flip,
         lambda place: (place / "part-0-of-1.safetensors").write_bytes(b"\0" * 9),
         lambda place: (place / "part-0-of-1.safetensors").unlink(),
-        lambda place: (place / "snapshot.json").write_text("{"),
         lambda place: (place / "snapshot.json").unlink(),
     ],
-    ids=["bit", "cut", "no weights", "no json", "incomplete"],
+    ids=["bit", "cut", "no weights", "incomplete"],
 )
 def test_a_damaged_snapshot_is_not_used(tmp_path: Path, ledger: Ledger, damage: Callable[[Path], object]) -> None:
     agreed = save_all(ledger, str(tmp_path), 2, 4)
@@ -164,6 +163,34 @@ def test_another_model_or_step_is_refused(ledger: Ledger) -> None:
         next(other.model.parameters())[0, 0] += 1
     with pytest.raises(LedgerError, match="another base model"):
         replay(other, ledger)
+
+
+def test_a_damaged_manifest_does_not_lose_weights_that_have_their_digest(tmp_path, ledger):
+    agreed = save_all(ledger, str(tmp_path), 4)
+    (tmp_path / "step-4/snapshot.json").write_text("{")
+    assert load_newest(str(tmp_path), new_replica(), agreed) == ledger.hash_before(4)
+
+
+def test_a_run_that_compacts_leaves_no_snapshot_out_for_an_upload(ledger, tmp_path, monkeypatch):
+    awaited = threading.Semaphore(0)
+    finish = snapshot._finish
+    ends_within = snapshot._Upload.ends_within
+
+    def wait(upload, seconds):
+        if seconds > snapshot._BETWEEN_SNAPSHOTS:
+            awaited.release()
+        return ends_within(upload, seconds)
+
+    monkeypatch.setattr(snapshot, "_finish", lambda *arguments: awaited.acquire() and finish(*arguments))
+    monkeypatch.setattr(snapshot._Upload, "ends_within", wait)
+    folder = f"memory://{tmp_path.name}"
+    replica = new_replica()
+    uploads = snapshot.Uploads(folder, replica, keep=None, waits=True)
+    for commit in ledger.commits(0, 3):
+        replica.apply(commit)
+        uploads.save(is_last=False)
+    uploads.finish()
+    assert all(snapshot.is_complete(folder, step) for step in (1, 2, 3))
 
 
 def test_a_frozen_store_costs_only_snapshots(ledger, tmp_path, monkeypatch, caplog):

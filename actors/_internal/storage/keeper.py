@@ -16,11 +16,13 @@ from contextlib import suppress
 from zoray._core.ledger.floor import Floor
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.messages import StepRecord
-from zoray._core.run.compaction import needed_snapshots, prepare_floor, sweep
+from zoray._core.run.compaction import highest_floor, prepare_floor, sweep
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import Shelf, Stock
+from zoray._core.run.keeping import Stock, floor_candidates, lacking_steps
+from zoray._core.run.only_copy import SnapshotError
+from zoray._core.run.retention import Shelf
 from zoray._core.schema import RunConfig
-from zoray.errors import LedgerError, ZorayError
+from zoray.errors import LedgerError, ZorayError, shorten
 
 _FIRST_PAUSE = 0.25
 """Seconds until the next look for a snapshot that is still on its way. They double with each look."""
@@ -104,10 +106,11 @@ class Keeper:
         timeout = _COMPACTING_AT_END if self._config.compact else _PRUNING_AT_END
         if await self._ends_within(timeout):
             self._floor = None
+            self._refused = 0
             self._start_round(ledger, ledger.next_step)
             if await self._ends_within(timeout) and self.ready is not None:
                 await self.drop(ledger)
-                self._start(lambda: sweep(ledger))
+                self._start(lambda: self._tidy(ledger, ledger.next_step))
                 await self._ends_within(timeout)
         if self._is_busy:
             self._warn(f"old snapshots or commits may be left: {self._shelf.place} has not replied for {timeout:g} s")
@@ -129,13 +132,14 @@ class Keeper:
             self._was_cut = False
         self._start(lambda: self._round(ledger, end))
 
-    def _start(self, work: Callable[[], None]) -> None:
+    def _start(self, work: Callable[[], object]) -> None:
         def run() -> None:
             try:
                 work()
             except (OSError, ZorayError) as error:
                 cause = f"{error.what} ({error.where})" if isinstance(error, ZorayError) else error
-                self._warnings.append(f"old snapshots or commits are left for now: {cause}")
+                advice = f"; {error.advice}" if isinstance(error, SnapshotError) else ""
+                self._warnings.append(f"old snapshots or commits are left for now: {cause}{advice}")
 
         self._thread = threading.Thread(target=run, daemon=True)  # nothing interrupts a call to a mount that hangs
         self._thread.start()
@@ -148,34 +152,50 @@ class Keeper:
     def _round(self, ledger: Ledger, end: int) -> None:
         self._shelf.claim(end)
         awaited = self._awaited
-        stock = self._shelf.look(end)
-        self._confirm()
-        self._shelf.prune(stock)
+        stock = self._tidy(ledger, end)
         if awaited in stock.usable:
             self._unseen = 0
         else:
             self._pause *= 2
             self._due = min(self._due, time.monotonic() + self._pause)
-        if self._must_sweep:
-            sweep(ledger)
-            self._must_sweep = False
-        if self._config.compact and self._floor is None:
-            self._prepare(ledger, stock)
+        if self._floor is None:
+            step = self._next_floor(ledger, stock, end) if self._config.compact else ledger.floor_step
+            if step > self._refused:
+                self._prepare(ledger, stock, step)
 
-    def _prepare(self, ledger: Ledger, stock: Stock) -> None:
-        """Prepare a floor at the newest snapshot that is kept. It then waits until the checks have passed it."""
-        step = max(stock.kept, default=0)
-        if step <= max(ledger.floor_step, self._refused):
-            if self._unseen > _UNSEEN and not stock.usable:
-                advice = "make room there, or name a snapshot_dir that all machines share"
-                self._warnings.append(f"compact: no snapshot has reached {self._shelf.place}; {advice}")
-            return
-        needed = needed_snapshots(ledger, stock, step)
-        digests = {kept: digest for kept, digest in needed.items() if digest is not None}
-        if digests != needed and self._config.load_best_model_at_end:
+    def _tidy(self, ledger: Ledger, end: int) -> Stock:
+        """Delete what is not kept, and return what is left."""
+        stock = self._shelf.look(end, ledger.floor)
+        self._confirm()
+        stock = self._shelf.prune(stock, spared=self._floor.digests if self._floor else ())
+        if self._must_sweep:
+            sweep(ledger, self._shelf, self._confirm)
+            self._must_sweep = False
+        return stock
+
+    def _next_floor(self, ledger: Ledger, stock: Stock, end: int) -> int:
+        """Return the newest snapshot that passes neither a divergence nor a best step without a snapshot."""
+        if self._unseen > _UNSEEN and stock.complete.isdisjoint(stock.usable):
+            advice = "make room there, or name a snapshot_dir that all machines share"
+            self._warnings.append(f"compact: no snapshot has reached {self._shelf.place}; {advice}")
+        for step in floor_candidates(stock, self._config, highest_floor(ledger, stock, end)):
+            lacking = lacking_steps(stock, self._config, step)
+            if not lacking:
+                return step
             advice = "stop the run, and `zoray compact` makes one"
-            self._warnings.append(f"compact waits, because the best step, {stock.best}, has no snapshot; {advice}")
-            return
+            self._warnings.append(f"compact waits, because the best step, {lacking[0]}, has no snapshot; {advice}")
+        return ledger.floor_step
+
+    def _prepare(self, ledger: Ledger, stock: Stock, step: int) -> None:
+        """Prepare a floor, which waits until the checks have passed it. At the same step, it keeps other snapshots."""
         self._refused = step  # unless it succeeds: reading a damaged snapshot again would not help
-        self._floor = prepare_floor(ledger, digests, self._shelf.place, self._confirm)
+        floor = prepare_floor(ledger, self._shelf, stock, step, self._confirm)
         self._refused = 0
+        self._floor = None if floor == ledger.floor else floor
+        interval = self._config.save_steps
+        if interval and not self._config.save_total_limit:
+            saved = stock.promised if floor.sizes else range(0, step, interval)  # a batch that changes shifts them
+            passed = sorted(other for other in saved if ledger.floor_step < other < step and other not in floor.digests)
+            if passed:
+                steps = shorten([str(other) for other in passed])
+                self._warnings.append(f"compact: steps of save_steps without a snapshot go out of reach: {steps}")

@@ -25,6 +25,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.section import listed
 from zoray._core.schema.sites import NAME_ADVICE, SiteConfig, is_site_name
+from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import is_uri, local_paths
 from zoray.errors import ConfigError, DataError
 
@@ -129,7 +130,7 @@ class PrivatePolicy(DataPolicy):
                 "\nThe adapter's bases came from a file, and the guarantee does not cover the data that they were "
                 "computed from.\n"
             )
-        with folder.store.open_ledger(quick=True) as ledger:
+        with open_salvaged(folder.store) as ledger:
             text += _mechanisms(ledger.header)
         with card.open("a", encoding="utf-8") as file:
             file.write(text)

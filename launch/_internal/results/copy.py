@@ -11,10 +11,10 @@ from typing import get_args
 from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.results.stored import open_run
 from launch._internal.terminal.console import plain_console
-from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
-from zoray._core.run.compaction import check_floor
 from zoray._core.run.folder import RunFolder, Table, table_name
+from zoray._core.run.only_copy import SnapshotError, faults, secure
+from zoray._core.run.retention import Shelf, snapshot_place
 from zoray._core.store.base import LOG, StorageError
 from zoray._core.system import files as stores
 from zoray.errors import RunError
@@ -31,7 +31,7 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     source, config, ledger = open_run(run, output_dir, overrides=overrides)
     if source.store.in_progress():
         raise RunError(f"{source.name} is in progress.", advice=f"stop it first: `zoray stop {source.reference}`")
-    snapshots = source.snapshots_of(config)
+    shelf = Shelf(source, config)
     place = RunFolder.at(to)
     if f"{place.address}/".startswith(f"{source.address}/") or place.output_dir.endswith(":"):
         raise RunError(f"A copy cannot be at {to}.", advice="name a new folder, such as s3://BUCKET/runs/NAME")
@@ -42,15 +42,13 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
         try:
             target.write_config(with_inputs_in_bucket(config, target.output_dir))
             _copy_files(source.address, target.address, source.store.own_names)
-            _copy_files(snapshots, target.snapshots_of(config))
-            for step in ledger.floor.digests if ledger.floor else {}:
-                _copy_files(f"{ledger.floor_folder}/step-{step}", target.store.locate(f"{FOLDER}/step-{step}"))
+            _copy_files(shelf.place, target.snapshots_of(config))
             _copy_texts(source, target, ledger)
             # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.
             target.store.write(target.store.ledger_file, ledger.stored_header)
             with target.store.open_ledger(writable=True) as copied:
                 copied.fill_from(ledger)
-                check_floor(copied)
+                _copy_floor(ledger, shelf, copied, Shelf(target, config))
             target.write_state(source.read_state())
             target.store.flush()
         except BaseException as error:
@@ -60,6 +58,24 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
                 raise StorageError(f"The run cannot be copied: {error}.", where=target.address) from error
             raise
     plain_console().print(f"{ledger.next_step} steps of {source.name} are copied to {target.address}")
+
+
+def _copy_floor(source: Ledger, source_shelf: Shelf, target: Ledger, target_shelf: Shelf) -> None:
+    """Fill the floor's folder, by links to the copied snapshots where it can. Damage is copied too, with a warning."""
+    floor = source.floor
+    if floor is None:
+        return
+    for step in filter(floor.holds, floor.digests):
+        try:
+            secure(target.floor_folder, target_shelf.place, step, floor.digests[step], lambda: None)
+        except SnapshotError:
+            place = snapshot_place(source.floor_folder, step, floor.digests[step])
+            _copy_files(place, f"{target.floor_folder}/step-{step}-{floor.digests[step]}")
+    for step, error in faults(target, target_shelf).items():
+        if not faults(source, source_shelf, [step]):
+            what = f"The snapshot of step {step} has not arrived whole."
+            raise StorageError(what, where=error.where, advice="check that storage, and try again")
+        plain_console(stderr=True).print(f"warning: {error.what}")
 
 
 def _copy_files(source: str, target: str, left_out: Container[str] = ()) -> None:

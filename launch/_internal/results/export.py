@@ -63,7 +63,7 @@ def _export(
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = files.expanded(to)
-    folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides)
+    folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides, salvages=True)
     step = step_to_load(folder, config, ledger.next_step, step)
     stored.require_step(ledger, step)
     _require_exportable(config, folder.name, adapter)
@@ -79,11 +79,11 @@ def _export(
         with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
             scratch = scratch_folder(config, staging.parent)
             with weights_in_files(scratch) if has_base else nullcontext():
-                replica = proven or stored.base_replica(folder, config, ledger)
+                replica, digest = proven or (stored.base_replica(folder, config, ledger), "")
                 exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger), has_base)
                 if has_base:
-                    stored.advance(replica, folder, config, ledger, goal)
-                described = f"{'adapter' if adapter else 'model'} of step {goal}, digest {replica.digest():016x}"
+                    digest = stored.advance_weights(replica, folder, config, ledger, goal)
+                described = f"{'adapter' if adapter else 'model'} of step {goal}, digest {digest}"
                 exporter.write(replica.model, staging)
             del replica, proven  # the trained model and the reloaded one may not both fit
             with weights_in_files(scratch, read_only=True) if has_base else nullcontext():
@@ -109,15 +109,16 @@ def _export(
     plain_console().print(f"{described}: {to}")
 
 
-def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int) -> Replica | None:
-    """Return a replica at the step without base weights, or None if the adapter or its proof needs them.
+def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int) -> tuple[Replica, str] | None:
+    """Return a replica at the step without base weights, and its digest; or None if it or its proof needs them.
 
     The proof is the last recorded digest up to the step, or else the first one after it.
 
     Raises:
         NumericsError: The replay does not give that digest.
     """
-    recorded = {number: digest for number, (digest, _) in folder.agreed_digests(ledger).items()}
+    agreed = folder.agreed_digests(ledger)
+    recorded = {number: digest for number, (digest, _) in agreed.items()}
     replica = stored.replica_without_base(folder, config, ledger)
     if replica is None:
         why = "the adapter's first weights depend on it"
@@ -131,11 +132,14 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
         proof = max((number for number in recorded if number <= step), default=min(recorded))
         if step < ledger.floor_step:
             proof = step  # no commit leads there from an earlier one
-        if proof <= step:
-            stored.advance(replica, folder, config, ledger, proof)
+        if proof == step:
+            digest = stored.advance_weights(replica, folder, config, ledger, step)
         else:
-            replay(replica, ledger, step=proof)  # a snapshot would prove nothing of the first weights
-        if (digest := f"{replica.digest():016x}") != recorded[proof]:
+            # A later snapshot would prove nothing of the first weights.
+            snapshots = folder.snapshots_of(config) if proof < step else None
+            replay(replica, ledger, snapshots, agreed, proof)
+            digest = f"{replica.digest():016x}"
+        if digest != recorded[proof]:
             what = f"Replay gives the digest {digest} at step {proof}, and the replicas had {recorded[proof]}."
             advice = "run `zoray verify --check-base`; with --check-base, export does not need this digest"
             raise NumericsError(what, where=folder.address, advice=advice)
@@ -144,7 +148,7 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
             assert replica is not None
         for commits in ledger.chunks(replica.step, step):
             replica.apply(commits)
-        return replica
+        return replica, digest if proof == step else f"{replica.digest():016x}"
     plain_console(stderr=True).print(f"note: the base model is loaded, because {why}")
     return None
 

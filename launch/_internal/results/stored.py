@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 
 from actors._internal.worker.redaction import redacted_unless_terminal
 from launch._internal.policy import policy_of
+from launch._internal.terminal.console import plain_console
 from launch._internal.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
@@ -28,24 +29,28 @@ from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import check_base, check_settings
 from zoray._core.run.model_settings import read_settings
-from zoray._core.run.snapshot import replay
+from zoray._core.run.only_copy import SnapshotError
+from zoray._core.run.retention import Shelf
+from zoray._core.run.snapshot import load_weights, replay
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.schema.section import listed, named
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import exists
 from zoray._core.system.progress import printing_progress
 from zoray.errors import DataError, LedgerError, ModelError, RunError
 
 
 def open_run(
-    run: str, output_dir: str, quick: bool = True, overrides: Sequence[str] = ()
+    run: str, output_dir: str, quick: bool = True, overrides: Sequence[str] = (), salvages: bool = False
 ) -> tuple[RunFolder, RunConfig, Ledger]:
     """Open a run for reading, and return its folder, its configuration and its ledger.
 
     Args:
         quick: Whether to check only the ledger's end (see `Ledger.open`).
         overrides: `key=value` for what does not change the run, such as where its model and its data are.
+        salvages: Whether a damaged commit is only a warning, until it is read.
 
     Raises:
         RunError: There is no such run, it has no ledger, or an override would make it another run.
@@ -57,13 +62,28 @@ def open_run(
         what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
         advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="
         raise RunError(what, where=f"the command line, {key}", advice=advice)
-    ledger = open_ledger(folder, quick)
+    ledger = _salvaged(folder, config) if salvages else open_ledger(folder, quick)
     keys = fixed_keys(config)
     for key, recorded in sorted(ledger.header["mathematics"].items()):
         if keys.get(key) != recorded:
             text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
             raise LedgerError(text, where=folder.store.locate("config.yaml"), advice="put the old value back")
     return folder, config, ledger
+
+
+def _salvaged(folder: RunFolder, config: RunConfig) -> Ledger:
+    if not folder.store.has_ledger():
+        return open_ledger(folder)  # it says why there is none
+    ledger = open_salvaged(folder.store)
+    # A damaged last commit looks like one that a crash has cut short, but no snapshot would follow that.
+    end = ledger.next_step + 1
+    with suppress(OSError):
+        if ledger.warnings and end in Shelf(folder, config).look(end, None).usable:
+            ledger.close()
+            ledger = open_salvaged(folder.store, end)
+    for text in ledger.warnings:
+        plain_console(stderr=True).print(f"warning: {text}")
+    return ledger
 
 
 def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tuple[RunFolder, RunConfig, Ledger]:
@@ -214,6 +234,18 @@ def advance(replica: Replica, folder: RunFolder, config: RunConfig, ledger: Ledg
     advance(adapter, folder, config, ledger, step)
     trained = {shard.spec.name: shard.values for shard in adapter.shards()}
     replica.load(lambda spec, start, stop: trained[spec.name][start:stop], adapter.step, adapter.moments)
+
+
+def advance_weights(replica: Replica, folder: RunFolder, config: RunConfig, ledger: Ledger, step: int) -> str:
+    """Do as `advance`, also if the step's moments are damaged, and return its digest (hex). No commit may follow."""
+    try:
+        advance(replica, folder, config, ledger, step)
+    except SnapshotError:
+        if ledger.floor is None or not load_weights(replica, ledger, folder.snapshots_of(config), step):
+            raise
+        plain_console(stderr=True).print(f"warning: the snapshot of step {step} is damaged, but its weights are intact")
+        return ledger.floor.digests[step]
+    return f"{replica.digest():016x}"
 
 
 def _has_gpu() -> bool:

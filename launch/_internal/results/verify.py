@@ -12,9 +12,10 @@ from zoray._core.ledger.commits import Commit
 from zoray._core.pacing.history import PaceCheck
 from zoray._core.pacing.pace import Pacing, pace_before
 from zoray._core.run import identity
-from zoray._core.run.compaction import check_floor
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.snapshot import load_floor
+from zoray._core.run.only_copy import check_floor
+from zoray._core.run.retention import Shelf
+from zoray._core.run.snapshot import replay
 from zoray.errors import LedgerError, NumericsError
 
 
@@ -48,8 +49,9 @@ def verify(
         paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
         if ledger.floor:
             console.print(f"the run is compacted: replay begins at its snapshot of step {ledger.floor_step}")
-            check_floor(ledger)
-            load_floor(replica, ledger, end)
+            shelf = Shelf(folder, config)
+            check_floor(ledger, shelf)
+            replay(replica, ledger, shelf.place, folder.agreed_digests(ledger), ledger.floor_step)
             paces.last = pace_before(ledger, replica.step)
         wrong_steps = []
         for step in [*sorted(step for step in recorded if ledger.floor_step <= step < end), end]:

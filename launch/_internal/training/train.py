@@ -34,6 +34,8 @@ from zoray._core.pacing.pace import pace_before, progress_at
 from zoray._core.protocol.messages import Finish
 from zoray._core.recipe import make_recipe
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.only_copy import restore_floor
+from zoray._core.run.retention import Shelf
 from zoray._core.schema import RunConfig
 from zoray._core.schema.batch_schedule import LARGEST_SIZES
 from zoray._core.schema.fixed import changed
@@ -189,6 +191,8 @@ def continue_run(
                 plain_console(stderr=True).print(f"warning: {text}")
             step = ledger.next_step
             pace = pace_before(ledger)
+            for fault in restore_floor(ledger, Shelf(folder, config), lock.term.check, reads_all=repair):
+                plain_console(stderr=True).print(f"warning: {fault}")
         check_length(config, step, pace)
         status = stored_status(folder)
         if status.state == "done" and progress_at(step, pace) >= config.max_steps:

@@ -282,6 +282,8 @@ class Ledger(AbstractContextManager["Ledger"]):
         with self._guard, _disk_errors("the ledger cannot be read", self.path, _ReadError):
             if self.floor and step in (0, self.first_step):
                 return self.floor.previous if step else self.genesis
+            if self.floor and step == self.floor.step:
+                return self.floor.head
             end, _ = self._span(step, step)
             return self._read(end - HASH_SIZE, end)
 
@@ -359,7 +361,9 @@ class Ledger(AbstractContextManager["Ledger"]):
         )
 
     def _repair_advice(self, step: int, advice: str = _REPAIR) -> str:
-        return advice if step >= self.floor_step else "restore the run from a copy: it cannot go back below its floor"
+        if step >= self.floor_step:
+            return advice
+        return "restore the run from a copy: it cannot go back below its floor. `zoray export` still gives its weights"
 
     def _span(self, start: int, stop: int) -> tuple[int, int]:
         """Return the byte range of the records of steps `start` to `stop - 1`."""

@@ -184,10 +184,9 @@ def give_up(state: State, actions: list[Action]) -> None:
         advice = "the model overflows before any update: set dtype to bfloat16 or float32, or with spsa lower epsilon"
     else:
         text = f"no loss was finite in the {skipped} steps from step {step - skipped} on"
-        advice = (
-            "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows; "
-            f"`zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
-        )
+        advice = "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows"
+        if step - skipped > state.floor:
+            advice += f"; `zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
     state.end(Finish("numerics", step, text, advice), actions)
 
 

@@ -137,10 +137,12 @@ def is_save_step(state: State) -> bool:
 def awaits_snapshot(state: State, now: float) -> bool:
     """Return whether the commit should wait for a snapshot that is being written, and takes no longer than a pass may.
 
-    With a delay, the next steps may take no time. A step of `save_steps` among them would then go without a snapshot.
+    With a delay, the next steps may take no time. A step of `save_steps` among them would then go without a snapshot,
+    and so would an evaluated one, which may be the best.
     """
-    interval = state.settings.save_steps
-    if interval is None or interval - state.progress % interval > state.settings.delay:
+    settings = state.settings
+    intervals = (settings.save_steps, settings.eval_steps if settings.saves_results else None)
+    if not any(interval and interval - state.progress % interval <= settings.delay for interval in intervals):
         return False
     writers = (member for member in state.members.values() if member.owes(Kind.SNAPSHOT))
     return any(now - member.asked_at <= deadline(state, Kind.PASS, member.owner) for member in writers)

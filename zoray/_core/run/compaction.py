@@ -1,145 +1,95 @@
-"""Compaction: a snapshot takes the place of the commits before it. A kill at any point leaves a whole run.
+"""Compaction: snapshots take the place of the commits before a step. A kill at any point leaves a whole run.
 
-1. `prepare_floor` puts the snapshot into the run's own store, makes it durable, reads it back and checks its digest.
-2. `Ledger.drop` records the floor, in one atomic write.
-3. `sweep` deletes what only a lower floor has needed. The next compaction finishes it after a kill.
+1. `prepare_floor` makes each snapshot that `keeping` names durable, reads it back and checks its digest.
+2. `Ledger.drop` records the floor, with these digests, in one atomic write.
+3. `sweep` deletes what only an earlier floor has needed. The next compaction finishes it after a kill.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import shutil
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from pathlib import Path
-from typing import Any
+import math
+from collections.abc import Callable
 
-from zoray._core.ledger.floor import CONTEXT, Floor, first_kept
+from zoray._core.ledger.floor import Floor, Home, Kept, first_kept
 from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.history import recorded_sizes
-from zoray._core.run.retention import MANIFEST, MOMENTS, Stock, part_name, snapshot_steps
+from zoray._core.run.keeping import Reason, Stock, kept_steps
+from zoray._core.run.only_copy import SnapshotError, secure
+from zoray._core.run.retention import Shelf, snapshot_names
 from zoray._core.system import files as stores
-from zoray.errors import LedgerError, RunError
 
 
-def needed_snapshots(ledger: Ledger, stock: Stock, step: int) -> dict[int, str | None]:
-    """Return the digests of the snapshots that a floor at `step` keeps: its own, and that of an earlier best step.
+def highest_floor(ledger: Ledger, stock: Stock, end: int) -> int:
+    """Return the last step up to `end` with a finite loss. A run that has diverged must be able to export it.
 
-    The digest is None if there is no snapshot yet, and replay can still make one.
+    No training loss follows the ledger's last step. It counts if the loss before it and its evaluation are finite.
     """
-    known = stock.usable | (ledger.floor.digests if ledger.floor else {})
-    best = stock.best
-    is_within_reach = best is not None and (best in known or best >= ledger.floor_step)
-    steps = [best, step] if best is not None and best < step and is_within_reach else [step]
-    return {needed: known.get(needed) for needed in steps}
+    for step in reversed(range(ledger.floor_step, min(end + 1, ledger.next_step))):
+        if next(ledger.commits(step, step + 1)).applied:
+            is_finite = all(math.isfinite(losses.get(end, 0.0)) for losses in stock.losses.values())
+            return end if step + 1 == end == ledger.next_step and is_finite else step
+    return ledger.floor_step
 
 
-def prepare_floor(ledger: Ledger, digests: Mapping[int, str], snapshots: str, confirm: Callable[[], None]) -> Floor:
-    """Secure some snapshots, and return the floor at the latest of them. Nothing is dropped yet.
+def prepare_floor(ledger: Ledger, shelf: Shelf, stock: Stock, step: int, confirm: Callable[[], None]) -> Floor:
+    """Secure the snapshots that are kept up to a step, and return the floor there. Nothing is dropped yet.
 
     Args:
-        digests: Digest (hex) that each snapshot must have, by step. The floor is void if the ledger was cut since.
-        snapshots: Path or URI of the run's snapshots.
+        stock: What is stored, with no `lacking_steps`. The floor is void if the ledger was cut since.
         confirm: Function that raises unless this process still has the run.
 
     Raises:
-        LedgerError: A snapshot is damaged, or cannot be stored.
-        RunError: The run could not go on from there.
+        SnapshotError: A snapshot that must stay is damaged, and replay can still make it again.
+        OSError: A store fails.
     """
-    step = max(digests)
     head = ledger.hash_before(step)
-    if [commit.applied for commit in ledger.commits(first_kept(step), step)] == [False] * CONTEXT:
-        what = f"The {CONTEXT} steps before step {step} have no finite loss, and a resume must compute them again."
-        raise RunError(what, where=str(ledger.path), advice="name an earlier snapshot with --before")
-    for kept, digest in digests.items():
-        _secure(f"{snapshots}/step-{kept}", f"{ledger.floor_folder}/step-{kept}", digest, confirm)
-    return Floor(step, head, ledger.hash_before(first_kept(step)), dict(digests), recorded_sizes(ledger, step))
-
-
-def sweep(ledger: Ledger) -> None:
-    """Delete the dropped commits, and the snapshots of lower floors. Higher ones may be a successor's."""
-    if floor := ledger.floor:
-        ledger.sweep()
-        for step in snapshot_steps(ledger.floor_folder):
-            if step < floor.step and step not in floor.digests:
-                stores.remove(f"{ledger.floor_folder}/step-{step}")
-
-
-def check_floor(ledger: Ledger) -> None:
-    """Raise a `LedgerError` unless the snapshots of the ledger's floor, if it has one, are whole."""
-    for step, digest in (ledger.floor.digests if ledger.floor else {}).items():
-        _check(f"{ledger.floor_folder}/step-{step}", digest, "restore it from a copy, unless the floor has moved")
-
-
-def stored_digest(folder: Path) -> str:
-    """Return the digest (hex) of the weights and moments in a local snapshot. It holds one tensor at a time."""
-    from safetensors import safe_open  # late: a coordinator that does not compact needs no torch
-
-    from zoray._core.update.digest import moments_digest, tensor_digest
-
-    total = 0
-    for name in _tensor_files(folder):
-        file: Any = safe_open(folder / name, framework="pt")
-        if name == MOMENTS:
-            total += sum(moments_digest({key: file.get_tensor(key)}) for key in file.offset_keys())
-        else:
-            starts = json.loads(file.metadata()["starts"])
-            total += sum(tensor_digest(key, file.get_tensor(key), start) for key, start in starts.items())
-    return f"{total % 2**64:016x}"
-
-
-def _tensor_files(folder: Path) -> list[str]:
-    size = json.loads((folder / MANIFEST).read_text())["parts"]
-    parts = [part_name(rank, size) for rank in range(size)]
-    return [*parts, MOMENTS] if (folder / MOMENTS).exists() else parts
-
-
-def _check(place: str, digest: str, advice: str) -> None:
-    try:
-        with stores.local_folder(place) as local:
-            actual = stored_digest(local)
-    except Exception as error:
-        raise LedgerError(f"The snapshot cannot be read: {error}", where=place, advice=advice) from error
-    if actual != digest:
-        what = f"The snapshot has the digest {actual}, and the replicas agreed on {digest}."
-        raise LedgerError(what, where=place, advice=advice)
-
-
-def _secure(source: str, target: str, digest: str, confirm: Callable[[], None]) -> None:
-    """Make `target` a durable snapshot with this digest. On the disk of `source`, it takes no room."""
-    advice = "nothing is dropped; name another snapshot with --before, or delete this one"
-    is_there = False
-    with suppress(LedgerError):
-        _check(target, digest, advice)
-        is_there = True
-    try:
-        if not is_there:
-            _check(source, digest, advice)
-            with stores.local_folder(source) as local, stores.new_files(target, last=MANIFEST) as staging:
-                for name in (*_tensor_files(local), MANIFEST):
-                    _link_or_copy(local / name, staging / name)
-                confirm()
-        if not stores.is_uri(target):
-            _sync_folders(Path(target))
-    except OSError as error:
-        what = f"The snapshot cannot be stored with the ledger: {error}"
-        raise LedgerError(what, where=target, advice="nothing is dropped; make room there, and try again") from error
-    if not is_there:
-        _check(target, digest, "nothing is dropped; check that storage, and try again")
-
-
-def _link_or_copy(source: Path, target: Path) -> None:
-    try:
-        os.link(source, target)  # snapshots are replaced by renaming, and never changed in place
-    except OSError:
-        shutil.copyfile(source, target)
-
-
-def _sync_folders(snapshot: Path) -> None:
-    for folder in (snapshot, *snapshot.parents[:2]):
-        descriptor = os.open(folder, os.O_RDONLY)
+    recorded = ledger.floor.kept if ledger.floor else {}
+    entries = {}
+    for kept, reason in kept_steps(stock, shelf.config, step).items():
+        if kept > step:
+            break
+        home = _home(shelf, reason, kept == step)
+        entry = recorded.get(kept)
         try:
-            stores.flush_to_disk(descriptor)
-        finally:
-            os.close(descriptor)
+            if entry and entry.home == home:
+                weights = entry.weights
+            else:
+                folder = shelf.place if home == "snapshots" else ledger.floor_folder
+                weights = secure(folder, shelf.place, kept, stock.usable[kept], confirm)
+        except SnapshotError:
+            if not (entry or reason.is_promised or reason.best or kept == step):
+                continue
+            if kept > ledger.floor_step:
+                raise
+            # Waiting would not bring it back. Whatever is left of it stays where it is.
+            weights = entry.weights if entry else ""
+            home = entry.home if entry else "both"
+        entries[kept] = Kept(weights, home, reason.is_promised, reason.best)
+    digests = {kept: stock.usable[kept] for kept in entries}
+    return Floor(step, head, ledger.hash_before(first_kept(step)), digests, recorded_sizes(ledger, step), entries)
+
+
+def sweep(ledger: Ledger, shelf: Shelf, confirm: Callable[[], None]) -> None:
+    """Delete the dropped commits, and the copies that earlier floors have made. A later one may be prepared."""
+    floor = ledger.floor
+    if floor is None:
+        return
+    ledger.sweep()
+    in_floor = snapshot_names(ledger.floor_folder)
+    on_shelf = snapshot_names(shelf.place)
+    confirm()  # after the listings, which then have nothing of a successor
+    for name, (step, digest) in in_floor.items():
+        if step <= floor.step and not (floor.holds(step) and digest in ("", floor.digests[step])):
+            stores.remove(f"{ledger.floor_folder}/{name}")
+    for name, (step, digest) in on_shelf.items():
+        if digest and step <= floor.step and (floor.holds(step) or digest != floor.digests.get(step)):
+            stores.remove(f"{shelf.place}/{name}")
+
+
+def _home(shelf: Shelf, reason: Reason, is_floor: bool) -> Home:
+    """Return where a snapshot is kept. Those of `save_steps` may be many, and must not take their room twice."""
+    if is_floor or reason.best:
+        return "both"
+    if shelf.config.snapshot_dir is not None:
+        return "snapshots"
+    return "floor" if reason.is_promised and stores.is_uri(shelf.place) else "both"

@@ -1,7 +1,7 @@
 """The folder of a run. A bucket holds the same, in another layout (docs/formats.md).
 
 config.yaml      the configuration as resolved
-ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshot that they begin at
+ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshots in their place
 core.safetensors the scale of a linear probe, or what adapters take from the data
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl, events.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
@@ -224,8 +224,13 @@ class RunFolder:
         self.store.append(table_name(table), json.dumps(row) + "\n")
 
     def rows(self, table: Table) -> Iterator[dict[str, Any]]:
-        """Yield the rows of a table by step; of several rows of a step, the last."""
+        """Yield the rows of a table by step; of several rows of a step, the last.
+
+        An evaluation on the data of the latest one comes before those on other data.
+        """
         rows = {int(row["step"]): row for row in self.scan(table)}
+        if table == "evaluations" and rows and (data := rows[max(rows)].get("data")):
+            rows |= {int(row["step"]): row for row in self.scan(table) if row.get("data") == data}
         yield from (rows[step] for step in sorted(rows))
 
     def last(self, table: Table) -> dict[str, Any] | None:

@@ -1,16 +1,25 @@
-"""Which snapshots a run has, and which of them stay: those of `save_steps`, and that of the best evaluation.
+"""The folder of a run's snapshots: which ones it has, and deleting those that `keeping` does not keep.
 
 It needs no torch. The coordinator prunes the folder, because only it knows the best evaluation.
 """
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Collection
-from typing import NamedTuple
+import re
+from collections.abc import Container, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 from zoray._core.evaluation import comparable_rows
+from zoray._core.ledger.floor import Floor
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.keeping import Stock, unneeded_steps
+from zoray._core.run.keeping import best_of as best_of
+from zoray._core.run.keeping import kept_by_replica as kept_by_replica
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores
 
@@ -23,23 +32,8 @@ _CLAIM = ".pruned-by-coordinator-up-to-"
 _BEYOND_CLAIM = 8
 """Snapshots behind a claim's step that a replica leaves. If there are more, the claim's coordinator has gone."""
 
-_WITHOUT_SAVE_STEPS = 2
-"""Default number of the newest snapshots that stay, of those that only save replay time."""
-
-
-class Stock(NamedTuple):
-    """The complete snapshots of a run up to a step.
-
-    Attributes:
-        usable: Digest (hex) that replicas agreed on, by the step of each snapshot that has one.
-        kept, unneeded: Steps of the snapshots that stay, and of those that may be deleted, in ascending order.
-        best: Step of the best evaluation, whether or not it has a snapshot.
-    """
-
-    usable: dict[int, str]
-    kept: list[int]
-    unneeded: list[int]
-    best: int | None
+_NAME = re.compile(r"step-(\d+)(?:-([0-9a-f]{16}))?")
+"""Name of a snapshot. That of a floor's copy ends with the digest, unless release 0.5.0 made it."""
 
 
 class Shelf:
@@ -52,7 +46,7 @@ class Shelf:
     def __init__(self, folder: RunFolder, config: RunConfig) -> None:
         self.place = folder.snapshots_of(config)
         self._folder = folder
-        self._config = config
+        self.config = config
         self._complete: set[int] = set()
 
     def claim(self, end: int) -> None:
@@ -64,32 +58,31 @@ class Shelf:
         for other in set(claims) - {end}:
             stores.remove(f"{self.place}/{_CLAIM}{other}")
 
-    def look(self, end: int) -> Stock:
-        """Return the snapshots up to a step, whose evaluation and digest are in the tables."""
-        steps = (step for step in snapshot_steps(self.place) if step <= end)
+    def look(self, end: int, floor: Floor | None) -> Stock:
+        """Return what is stored up to a step, whose evaluation and digest are in the tables."""
+        steps = (step for step in _numbers(self.place, "step-") if step <= end)
         self._complete = {step for step in steps if step in self._complete or is_complete(self.place, step)}
-        rows = [row for row in self._folder.scan("digests") if row["step"] in self._complete]
-        usable = {int(row["step"]): str(row["digest"]) for row in rows}
-        interval = self._config.save_steps
+        rows = [row for row in self._folder.scan("digests") if row["step"] in self._complete or row.get("saved")]
+        usable = {int(row["step"]): str(row["digest"]) for row in rows if row["step"] in self._complete}
+        interval = self.config.save_steps
         # The table also knows those of an earlier `save_steps`, and of a batch that has grown.
-        saved = {int(row["step"]) for row in rows if row.get("saved") or (interval and row["step"] % interval == 0)}
-        best = best_of(eval_losses(self._folder, end))
-        kept = _kept(sorted(usable), saved, best, self._config)
-        unneeded = sorted(self._complete.difference(kept))
-        if not kept:  # the table of digests may be lost, and come back
-            unneeded = unneeded[: -(kept_by_replica(self._config) or len(unneeded))]
-        return Stock(usable, kept, unneeded, best)
+        promised = {int(row["step"]) for row in rows if row.get("saved") or (interval and row["step"] % interval == 0)}
+        if floor:
+            usable |= floor.digests
+            promised |= {step for step, entry in floor.kept.items() if entry.is_promised}
+            if not floor.kept:  # release 0.5.0 did not record which snapshots it had promised
+                promised |= {step for step in usable if step <= floor.step}
+        return Stock(frozenset(self._complete), usable, frozenset(promised), _series(self._folder, end), floor)
 
-    def prune(self, stock: Stock) -> None:
-        """Delete the snapshots that are not kept."""
-        for step in stock.unneeded:
+    def prune(self, stock: Stock, spared: Container[int] = ()) -> Stock:
+        """Delete the snapshots that are neither kept nor `spared`, and return what is left."""
+        deleted = {step for step in unneeded_steps(stock, self.config) if step not in spared}
+        for step in sorted(deleted):
             self._complete.discard(step)
             stores.remove(f"{self.place}/step-{step}")
-
-
-def kept_by_replica(config: RunConfig) -> int | None:
-    """Return how many of the newest snapshots stay in a folder that the coordinator does not see. None is all."""
-    return config.save_total_limit or (None if config.save_steps else _WITHOUT_SAVE_STEPS)
+        usable = {step: digest for step, digest in stock.usable.items() if step not in deleted}
+        recorded = stock.floor.digests if stock.floor else {}
+        return replace(stock, complete=stock.complete - deleted, usable=usable | recorded)
 
 
 def prune_unclaimed(folder: str, step: int, keep: int) -> None:
@@ -103,27 +96,22 @@ def prune_unclaimed(folder: str, step: int, keep: int) -> None:
         stores.remove(f"{folder}/step-{old}")
 
 
-def _kept(steps: list[int], saved: Collection[int], best: int | None, config: RunConfig) -> list[int]:
-    """Return the snapshots that stay. As in transformers, the limit counts the best, and spares it and the newest."""
-    limit = config.save_total_limit
-    newest = steps[-(limit or _WITHOUT_SAVE_STEPS) :] if config.save_steps is None else [] if saved else steps[-1:]
-    regular = sorted({*saved, *newest})
-    spared = {*regular[-1:], *(step for step in steps if step == best)}
-    others = [step for step in reversed(regular) if step not in spared]
-    return sorted({*spared, *others[: None if limit is None else max(0, limit - len(spared))]})
-
-
 def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
     """Return the losses of the evaluations on the same data as the last. As in TRL, the base model's is left out."""
-    rows = [row for row in comparable_rows(folder.rows("evaluations")) if 0 < row["step"] <= end]
+    return _comparable_losses(folder.rows("evaluations"), end)
+
+
+def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
+    """Return the losses of each series of evaluations. A resume with other held-out data or batches begins one."""
+    rows = [row for row in folder.scan("evaluations") if row["step"] <= end]
+    stops = {f"{row.get('data', '')}/{len(row['part_losses'])}": stop for stop, row in enumerate(rows, 1)}
+    return {series: _comparable_losses(rows[:stop], end) for series, stop in stops.items()}
+
+
+def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
+    rows = [row for row in comparable_rows(evaluations) if 0 < row["step"] <= end]
     comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
-
-
-def best_of(losses: dict[int, float]) -> int | None:
-    """Return the step with the lowest loss, and the latest of several."""
-    finite = [step for step in sorted(losses, reverse=True) if math.isfinite(losses[step])]
-    return min(finite, key=losses.__getitem__, default=None)
 
 
 def is_complete(folder: str, step: int) -> bool:
@@ -133,12 +121,34 @@ def is_complete(folder: str, step: int) -> bool:
 
 def snapshot_steps(folder: str) -> list[int]:
     """Return the steps that have a snapshot, complete or not, in ascending order."""
-    return _numbers(folder, "step-")
+    return sorted({step for step, _ in snapshot_names(folder).values()})
+
+
+def snapshot_names(folder: str) -> dict[str, tuple[int, str]]:
+    """Return by its name the step of each snapshot in a folder, and the digest (hex) if the name has one."""
+    matches = filter(None, map(_NAME.fullmatch, stores.list_names(folder)))
+    return {match[0]: (int(match[1]), match[2] or "") for match in matches}
+
+
+def snapshot_place(folder: str, step: int, digest: str) -> str:
+    """Return the path or URI of a step's snapshot in a folder: with the digest in its name, if there is such a one."""
+    place = f"{folder}/step-{step}"
+    return f"{place}-{digest}" if stores.list_names(f"{place}-{digest}") else place
 
 
 def _numbers(folder: str, prefix: str) -> list[int]:
     names = (name.removeprefix(prefix) for name in stores.list_names(folder) if name.startswith(prefix))
     return sorted(int(name) for name in names if name.isdecimal())
+
+
+def part_names(snapshot: Path) -> list[str]:
+    """Return the names of a local snapshot's parts. If its manifest is damaged, the files tell their number."""
+    sizes = {int(file.stem.rpartition("-")[2]) for file in snapshot.glob("part-*-of-*.safetensors")}
+    size = max(sizes, default=1)
+    with suppress(FileNotFoundError, KeyError, TypeError, ValueError):
+        if (stated := json.loads((snapshot / MANIFEST).read_text())["parts"]) in sizes:
+            size = stated
+    return [part_name(rank, size) for rank in range(size)]
 
 
 def part_name(rank: int, size: int) -> str:

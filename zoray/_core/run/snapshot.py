@@ -2,7 +2,7 @@
 
 A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
 used only if its weights have the digest that the replicas agreed on at its step. `Uploads` writes it beside a replica's
-passes, so that a slow or frozen folder or bucket costs only snapshots. `retention` says which ones stay.
+passes, so that a slow or frozen folder or bucket costs only snapshots. `keeping` says which ones stay.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import struct
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from pathlib import Path
@@ -30,11 +30,21 @@ from zoray._core.directions import ParamSpec
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
 from zoray._core.run.identity import check_base
-from zoray._core.run.retention import MANIFEST, MOMENTS, is_complete, part_name, prune_unclaimed, snapshot_steps
+from zoray._core.run.only_copy import SnapshotError, stored_digests
+from zoray._core.run.retention import (
+    MANIFEST,
+    MOMENTS,
+    is_complete,
+    part_name,
+    part_names,
+    prune_unclaimed,
+    snapshot_place,
+    snapshot_steps,
+)
 from zoray._core.system import files as stores
 from zoray._core.system.devices import trim_heap
 from zoray._core.update.digest import tensor_digest
-from zoray.errors import LedgerError, ResourceError, RunError
+from zoray.errors import ResourceError, RunError
 
 _log = logging.getLogger(__name__)
 
@@ -159,9 +169,11 @@ class Uploads:
 
     Args:
         keep: Number of the newest snapshots that stay in a folder which the coordinator does not see. None keeps all.
+        waits: Whether a snapshot waits for a slow upload before it: a run that compacts cannot make it again.
     """
 
-    def __init__(self, folder: str, replica: Replica, keep: int | None) -> None:
+    def __init__(self, folder: str, replica: Replica, keep: int | None, waits: bool = False) -> None:
+        self._waits = waits
         self._folder = folder
         self._replica = replica
         self._keep = keep
@@ -179,6 +191,8 @@ class Uploads:
         replica = self._replica
         digest = replica.digest()
         timeout = self._final_timeout() if is_last else _BETWEEN_SNAPSHOTS
+        if self._waits and not is_last:
+            timeout = min(self._final_timeout(), stores.timeouts_of(self._folder).write / 2)
         if replica.memory.total(int(not self._ends_within(timeout))):
             _log.warning("snapshots are left out while an earlier one is still on its way to %s", self._folder)
             return digest
@@ -281,7 +295,7 @@ def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
             return None
         digest, head = agreed[step]
         try:
-            _load(f"{folder}/step-{step}", replica, step, digest)
+            _load(folder, replica, step, digest)
             return head
         except ResourceError:
             raise
@@ -335,15 +349,33 @@ def load_floor(replica: Replica, ledger: Ledger, goal: int) -> None:
         what = f"Step {goal} is out of reach: the run is compacted up to step {ledger.floor_step}."
         advice = f"give a step from {ledger.floor_step} to {ledger.next_step}, or one whose snapshot is kept"
         raise RunError(what, where=str(ledger.path), advice=advice)
-    place = f"{ledger.floor_folder}/step-{step}"
+    digest = ledger.floor.digests[step]
     try:
-        _load(place, replica, step, ledger.floor.digests[step])
+        _load(ledger.floor_folder, replica, step, digest)
     except ResourceError:
         raise
     except Exception as error:
         what = f"The snapshot of step {step}, which stands in for dropped commits, cannot be used: {error}"
-        advice = "if the run was compacted meanwhile, try again; otherwise restore that folder from a copy"
-        raise LedgerError(what, where=place, advice=advice) from error
+        advice = "if the run was compacted meanwhile, try again; otherwise `zoray verify` says what is left of it"
+        raise SnapshotError(what, where=ledger.floor_folder, advice=advice) from error
+
+
+def load_weights(replica: Replica, ledger: Ledger, snapshots: str, step: int) -> bool:
+    """Load only the weights of a step that the floor records, and return whether any copy has them intact.
+
+    The replica has one process. It keeps its moments, so it must apply no commit afterwards.
+    """
+    floor = ledger.floor
+    if floor and floor.weights(step):
+        for folder in (ledger.floor_folder, snapshots):
+            place = snapshot_place(folder, step, floor.digests[step])
+            if not stores.list_names(place):
+                continue
+            with stores.local_folder(place, {MOMENTS}) as local:
+                if stored_digests(str(local)).weights == floor.weights(step):
+                    replica.load(_Weights(local, {MOMENTS}), step, replica.moments)
+                    return True
+    return False
 
 
 class _Weights:
@@ -351,10 +383,9 @@ class _Weights:
 
     def __init__(self, folder: Path, unneeded: Container[str]) -> None:
         self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
-        self.moments = load_file(folder / MOMENTS) if (folder / MOMENTS).exists() else {}
-        size = json.loads((folder / MANIFEST).read_text())["parts"]
-        for rank in range(size):
-            part = part_name(rank, size)
+        has_moments = MOMENTS not in unneeded and (folder / MOMENTS).exists()
+        self.moments = load_file(folder / MOMENTS) if has_moments else {}
+        for part in part_names(folder):
             if part in unneeded:
                 continue
             file: Any = safe_open(folder / part, framework="pt")
@@ -367,14 +398,14 @@ class _Weights:
         return torch.cat([values[max(start - first, 0) : max(stop - first, 0)] for first, values in parts])
 
 
-def _load(place: str, replica: Replica, step: int, digest: str) -> None:
+def _load(folder: str, replica: Replica, step: int, digest: str) -> None:
     memory = replica.memory
     # If as many processes wrote the snapshot, each has the same part of every parameter again.
     unneeded = {part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
     with ExitStack() as stack:
 
         def open_weights() -> _Weights:
-            local = stack.enter_context(stores.local_folder(place, unneeded))
+            local = stack.enter_context(stores.local_folder(snapshot_place(folder, step, digest), unneeded))
             return _Weights(local, unneeded)
 
         def part_digest() -> int:
@@ -391,17 +422,19 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
             replica.load(weights, step, weights.moments)
         except Exception as error:
             what = f"The snapshot of step {step} could not be read to its end: {error}"
-            raise ResourceError(what, where=place, advice="check its storage and this machine's free memory") from error
+            advice = "check its storage and this machine's free memory"
+            raise ResourceError(what, where=folder, advice=advice) from error
 
 
-def _newest(folder: str, steps: Iterable[int]) -> int:
-    """Return the latest of `steps` that has a complete snapshot, or 0 if there is none."""
+def _newest(folder: str, agreed: Agreed) -> int:
+    """Return the latest agreed step that has a complete snapshot, or 0 if there is none."""
     newest: Future[int] = Future()
 
     def find() -> None:
         try:
-            newest_first = [step for step in reversed(snapshot_steps(folder)) if step in steps]
-            newest.set_result(next((step for step in newest_first if is_complete(folder, step)), 0))
+            newest_first = (step for step in reversed(snapshot_steps(folder)) if step in agreed)
+            places = ((step, snapshot_place(folder, step, agreed[step][0])) for step in newest_first)
+            newest.set_result(next((step for step, place in places if MANIFEST in stores.list_names(place)), 0))
         except Exception as error:
             newest.set_exception(error)
 

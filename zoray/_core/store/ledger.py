@@ -159,6 +159,8 @@ class BucketLedger(Ledger):
     def hash_before(self, step: int) -> bytes:
         if step and self.floor and step == self.first_step:
             return self.floor.previous
+        if self.floor and step == self.floor.step:
+            return self.floor.head
         return self.records(step - 1, step)[-HASH_SIZE:] if step else self.genesis
 
     def close(self) -> None:

@@ -122,6 +122,9 @@ class Client:
     def download(self, paths: list[str], targets: list[str]) -> None:
         self._filesystem.get(paths, targets)
 
+    def copy(self, path: str, target: str) -> None:
+        self._filesystem.cp_file(path, target)
+
     def upload(self, file: Path, path: str) -> None:
         """Copy a local file of any size, or a folder. A part of a file that fails is sent again, and no other."""
         if file.is_dir():

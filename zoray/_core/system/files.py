@@ -188,6 +188,12 @@ def download(files: Sequence[File], folder: Path) -> None:
             client.download([file.path for file in files], [str(folder / file.name) for file in files])
 
 
+def copy_within_store(source: str, target: str) -> None:
+    """Have an object store copy a file to another URI of the same protocol."""
+    with _connected(target, uploads=True) as client:
+        client.copy(source, target)
+
+
 @cache
 def local_copy(path: str) -> str:
     """Return a local path as it is, and for a URI a copy of its file or folder, which a machine's processes share.
