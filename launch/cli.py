@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from launch._internal.commands import job
 from launch._internal.commands.cluster import download, logs, render, submit, upload
 from launch._internal.commands.prepare import doctor, init, keygen, plan, preview, tune
 from launch._internal.commands.results import answers, compact, copy, evaluate, export, migrate, serve, verify
@@ -80,6 +81,7 @@ def _add_commands() -> None:
             settings = {"ignore_unknown_options": command in _OVERRIDES_LIKE_OPTIONS}
             app.command(_RENAMED.get(command.__name__), rich_help_panel=panel, context_settings=settings)(command)
     app.add_typer(pod_commands.app, name="pod", hidden=True)
+    app.add_typer(job.app, name="job", hidden=True)
 
 
 _add_commands()

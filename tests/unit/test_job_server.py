@@ -120,6 +120,7 @@ def test_logs_have_all_jobs_of_a_run_and_advice_that_works_here(head: Head, caps
         "GET again/logs": {"logs": "  zoray export a --to DIR\n"},
     }
     logs("a", head.address)
-    first, second = capsys.readouterr().out.splitlines()
+    heading, first, next_heading, second = capsys.readouterr().out.splitlines()
+    assert "failed" in heading and "again" in next_heading
     assert f"`zoray resume a --address http://{head.address}`" in first
-    assert "head" in second and shlex.split(second, comments=True) == ["zoray", "export", "a", "--to", "DIR"]
+    assert shlex.split(second) == ["zoray", "export", "a", "--to", "DIR", "--address", f"http://{head.address}"]

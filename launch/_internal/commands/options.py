@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from zoray._core import __version__
+from zoray.errors import ConfigError
 
 Config = Annotated[str, typer.Argument(help="The run's YAML file.")]
 Overrides = Annotated[
@@ -27,7 +29,14 @@ Step = Annotated[
 ]
 Json = Annotated[bool, typer.Option("--json", help="JSON instead of text.")]
 Address = Annotated[
-    str | None, typer.Option("--address", help="Ray's job server, as http://HEAD:8265, if the run is on a cluster.")
+    str | None,
+    typer.Option(
+        "--address", help="Ray's dashboard, as HEAD:8265, if the run is on a cluster.", envvar="ZORAY_ADDRESS"
+    ),
+]
+Env = Annotated[
+    list[str] | None,
+    typer.Option("--env", help="A variable for the job on a cluster: NAME for its value here, or NAME=VALUE."),
 ]
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="Show what the run prints until it ends.")]
 WorkingDir = Annotated[
@@ -57,3 +66,49 @@ def on_cluster(address: str | None, output_dir: str, command: str, run: str, *wo
 
         run_on_head(server, command, run, *words, output_dir=output_dir)
     return server is not None
+
+
+def read_on_cluster(
+    address: str | None,
+    output_dir: str,
+    command: str,
+    runs: Sequence[str],
+    words: Sequence[str] = (),
+    result: tuple[str, Path | str] | None = None,
+    env: Sequence[str] | None = None,
+) -> bool:
+    """Run a command that reads runs on the head of a cluster if there is an address, and return whether there is.
+
+    Args:
+        result: The option that names what the command writes, and its value. Unless that is in a bucket, the file or
+            folder is brought to this machine.
+    """
+    if not address:
+        refuse_without_address({"--env": env})
+        return False
+    from launch._internal.jobs import environment, replies
+    from launch._internal.jobs.job_client import JobServer
+
+    server = JobServer(address)
+    runtime_env = environment.of_run(server, runs[0], environment.given(env or ()))
+    arguments = [command, *(server.folder(run, output_dir) for run in runs), *words]
+    if result is None or "://" in str(result[1]):
+        replies.fetch(server, [*arguments, *map(str, result or ())], runtime_env)
+    else:
+        replies.fetch(server, [*arguments, result[0]], runtime_env, Path(result[1]))
+    return True
+
+
+def refuse_without_address(options: Mapping[str, object]) -> None:
+    """Raise ConfigError if one of these options is given: it would have no effect."""
+    for name in filter(options.get, options):
+        raise ConfigError(f"{name} is for a job on a cluster.", where=name, advice="add --address, or leave it out")
+
+
+def as_words(overrides: Sequence[str] | None = None, **options: object) -> list[str]:
+    """Return overrides and options as they are typed: `step=3, check_base=True` is `--step=3 --check-base`."""
+    words = list(overrides or ())
+    for name, value in options.items():
+        if value is not None and value is not False:
+            words.append(f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}"))
+    return words

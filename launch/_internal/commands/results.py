@@ -6,15 +6,35 @@ from typing import Annotated
 
 import typer
 
-from launch._internal.commands.options import Json, Places, Run, Runs, Step, Trust
+from launch._internal.commands.options import (
+    Address,
+    Env,
+    Json,
+    Places,
+    Run,
+    Runs,
+    Step,
+    Trust,
+    as_words,
+    read_on_cluster,
+)
 
 CheckBase = Annotated[bool, typer.Option("--check-base", help="Load and check the base weights, also for an adapter.")]
 
 
 def evaluate(
-    run: Run, step: Step = None, as_json: Json = False, output_dir: Runs = "runs", overrides: Places = None
+    run: Run,
+    step: Step = None,
+    as_json: Json = False,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
-    """Evaluate a run's weights on all of its held-out data, in this process."""
+    """Evaluate a run's weights on all of its held-out data, in one process."""
+    words = as_words(overrides, step=step, json=as_json)
+    if read_on_cluster(address, output_dir, "eval", [run], words, env=env):
+        return
     from launch._internal.results import evaluate
 
     evaluate.evaluate(run, step, as_json, output_dir, overrides or [])
@@ -25,8 +45,13 @@ def answers(
     count: Annotated[int, typer.Option("--count", "-n", help="How many to show.")] = 3,
     output_dir: Runs = "runs",
     overrides: Places = None,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
     """Show answers to held-out examples that training has changed."""
+    words = as_words(overrides, count=count)
+    if read_on_cluster(address, output_dir, "answers", [run], words, env=env):
+        return
     from launch._internal.results import evaluate
 
     evaluate.show_answers(run, count, output_dir, overrides or [])
@@ -41,8 +66,13 @@ def export(
     overrides: Places = None,
     trust: Trust = False,
     check_base: CheckBase = False,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
     """Write a run's model as a Hugging Face folder for `from_pretrained`."""
+    words = as_words(overrides, step=step, adapter=adapter, trust=trust, check_base=check_base)
+    if read_on_cluster(address, output_dir, "export", [run], words, ("--to", to), env=env):
+        return
     from launch._internal.results import export
 
     export.export(run, to, step, adapter, output_dir, overrides or [], trust, check_base)
@@ -62,9 +92,18 @@ def serve(
 
 
 def verify(
-    run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False, check_base: CheckBase = False
+    run: Run,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    trust: Trust = False,
+    check_base: CheckBase = False,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
     """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
+    words = as_words(overrides, trust=trust, check_base=check_base)
+    if read_on_cluster(address, output_dir, "verify", [run], words, env=env):
+        return
     from launch._internal.results import verify
 
     verify.verify(run, output_dir, overrides or [], trust, check_base)
@@ -77,8 +116,13 @@ def compact(
     output_dir: Runs = "runs",
     overrides: Places = None,
     trust: Trust = False,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
     """Free disk space: drop the commits before a snapshot. It first says which steps will be out of reach."""
+    words = as_words(overrides, before=before, yes=yes, trust=trust)
+    if read_on_cluster(address, output_dir, "compact", [run], words, env=env):
+        return
     from launch._internal.results import compact
 
     compact.compact(run, before, yes, output_dir, overrides or [], trust)
@@ -89,8 +133,13 @@ def copy(
     to: Annotated[str, typer.Option(help="Path or address of the copy, with its name: s3://bucket/runs/NAME.")],
     output_dir: Runs = "runs",
     overrides: Places = None,
+    address: Address = None,
+    env: Env = None,
 ) -> None:
-    """Copy a run from a folder to a bucket, or back."""
+    """Copy a run from a folder to a bucket, or back; with --address, from a cluster's head to this machine."""
+    words = as_words(overrides)
+    if read_on_cluster(address, output_dir, "copy", [run], words, ("--to", to), env=env):
+        return
     from launch._internal.results.copy import copy as copy_run
 
     copy_run(run, to, output_dir, overrides or [])
@@ -101,8 +150,13 @@ def migrate(
     overrides: Places = None,
     to: Annotated[str | None, typer.Option(help="Folder of the new run; by default RUN-migrated, beside it.")] = None,
     output_dir: Runs = "runs",
+    address: Address = None,
+    env: Env = None,
 ) -> None:
     """Convert a run from before release 0.2.0 into a new run. The original is not changed."""
+    words = as_words(overrides, to=to)
+    if read_on_cluster(address, output_dir, "migrate", [run], words, env=env):
+        return
     from launch._internal.compat import migrate
 
     migrate.migrate(run, to, output_dir, overrides or [])

@@ -7,7 +7,16 @@ from typing import Annotated
 
 import typer
 
-from launch._internal.commands.options import Address, Json, Run, Runs, job_server, on_cluster
+from launch._internal.commands.options import (
+    Address,
+    Json,
+    Run,
+    Runs,
+    as_words,
+    job_server,
+    on_cluster,
+    read_on_cluster,
+)
 
 
 def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
@@ -35,7 +44,7 @@ def watch(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
     if server := job_server(address):
         from launch._internal.jobs import remote
 
-        remote.logs(run, server, follow=True)
+        remote.watch(run, server, output_dir)
         return
     from launch._internal.watching import status
 
@@ -51,8 +60,12 @@ def log(
     schedule: Annotated[
         bool, typer.Option("--schedule", help="Only the schedule of batch sizes that gives the same weights again.")
     ] = False,
+    address: Address = None,
 ) -> None:
     """Show the steps in a run's ledger."""
+    words = as_words(json=as_json, last=last, schedule=schedule)
+    if read_on_cluster(address, output_dir, "log", [run], words, ("--parquet", parquet) if parquet else None):
+        return
     from launch._internal.watching import log
 
     log.log(run, as_json, parquet, last, output_dir, schedule)
@@ -62,8 +75,11 @@ def plot(
     run: Run,
     to: Annotated[Path | None, typer.Option(help="The PNG; by default plot.png in the run's folder.")] = None,
     output_dir: Runs = "runs",
+    address: Address = None,
 ) -> None:
     """Draw loss, evaluations, gradient size and step time."""
+    if read_on_cluster(address, output_dir, "plot", [run], result=("--to", to or f"{Path(run).name}.png")):
+        return
     from launch._internal.watching import plot
 
     plot.plot(run, to, output_dir)

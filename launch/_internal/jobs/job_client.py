@@ -6,22 +6,24 @@ import json
 import logging
 import os
 import re
+import secrets
 import shlex
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from http.client import BadStatusLine, HTTPException, UnknownProtocol
 from ipaddress import ip_address
 from pathlib import Path, PurePath
-from typing import Any
+from typing import IO, Any, NoReturn
 from urllib.error import HTTPError
 from urllib.parse import urlencode, urlsplit
 from urllib.request import Request, proxy_bypass, urlopen
 
 from pydantic import TypeAdapter
-from pydantic_core import to_json
 
 from actors._internal.reporting.status import RunStatus
+from launch._internal.jobs.published import FOLDER, STATUS, file_name
+from zoray._core import __version__
 from zoray.errors import ConfigError, ResourceError, RunError
 
 Job = dict[str, Any]
@@ -30,14 +32,24 @@ Job = dict[str, Any]
 FOLDER_KEY = "zoray_run"
 """Key in the metadata of a run's job. The value is the run's folder on the cluster."""
 
-_STATUS_FILE = "zoray-status-{}.json"
-"""Name of the file with a run's status, by the id of its job."""
+NAME_KEY = "job_name"
+"""Key in a job's metadata for the name that Ray's dashboard shows."""
+
+INPUTS_PACKAGE = "gcs://_ray_pkg_zoray_"
+"""Start of the URI of a package with a run's inputs."""
 
 ENDED = ("SUCCEEDED", "FAILED", "STOPPED")
-_REQUIRE_ZORAY = (
-    "command -v zoray >/dev/null || { echo 'error: The head of the cluster has no command `zoray`.'; "
-    "echo '  to do: start Ray in the environment in which Zoray is installed'; exit 7; }; "
-)
+
+_VARIABLES = {
+    "RAY_JOB_STOP_WAIT_TIME_S": "3600",  # `ray job stop` gives a run an hour to finish its step, not three seconds
+    "ZORAY_ADDRESS": "",  # or a head that has it would send the command on
+}
+_NO_COMMAND = 127
+_WRONG_USAGE = 2
+_STOP_TIMEOUT = 10.0
+_LONGEST_STREAM = 7 * 24 * 3600
+"""Seconds after which the dashboard cuts a file off. Its default is 30."""
+
 _LINES_OF_RAY = re.compile(r"^Running entrypoint for job |INFO job_manager\.py:\d+ -- Runtime env is setting up")
 
 
@@ -55,22 +67,48 @@ class JobServer:
         token = _find_token()
         self.headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._has_replied = False
+        self._folders: dict[str, bytes] = {}
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
         """Start a job that runs a `zoray` command. Return its id."""
-        entrypoint = _REQUIRE_ZORAY + command
-        job: dict[str, Any] = {"entrypoint": entrypoint, "metadata": metadata, "runtime_env": runtime_env}
-        if "working_dir" not in runtime_env:
+        runtime_env = runtime_env | {"env_vars": _VARIABLES | runtime_env.get("env_vars", {})}
+        job: dict[str, Any] = {"entrypoint": command, "metadata": metadata, "runtime_env": runtime_env}
+        if NAME_KEY in metadata:
+            name = re.sub(r"[^A-Za-z0-9._-]+", "-", metadata[NAME_KEY])[:100]
+            job["submission_id"] = f"{name}-{secrets.token_hex(4)}"
+        if not _names_local_files(runtime_env):
             return str(self._request("POST", body=job)["submission_id"])
         from ray.job_submission import JobSubmissionClient
 
-        logging.getLogger("ray").setLevel(logging.WARNING)
         self._request("GET")  # fails at once if there is no server; Ray's client would retry for minutes
+        logging.disable(logging.INFO)  # Ray's loggers set their own levels
         try:
             return str(JobSubmissionClient(self.address, headers=self.headers).submit_job(**job))
-        except (RuntimeError, ValueError) as error:
-            reason = str(error).splitlines()[0]
-            raise ConfigError(f"The folder cannot be uploaded: {reason}", where="--working-dir") from None
+        except (RuntimeError, ValueError, TypeError, OSError) as error:
+            reason = str(error).partition("\n")[0]
+            advice = "Ray takes 100 MiB: list large files in .rayignore, and give the run an output_dir in a bucket"
+            raise ConfigError(
+                f"The job's files cannot be uploaded: {reason}",
+                where="--working-dir or --runtime-env",
+                advice=advice if isinstance(error, RuntimeError | ConnectionError) or "size" in reason else None,
+            ) from None
+        finally:
+            logging.disable(logging.NOTSET)
+
+    def has_package(self, uri: str) -> bool:
+        """Return whether the head has an uploaded package. Ray keeps one that was asked for, for ten minutes."""
+        with suppress(OSError, HTTPException), urlopen(self._package(uri), timeout=60):
+            return True
+        return False
+
+    def put_package(self, uri: str, chunks: Iterable[bytes], size: int) -> None:
+        """Upload a zip file of `size` bytes, which a runtime environment can then name."""
+        request = self._package(uri, data=chunks, method="PUT")
+        request.add_header("Content-Length", str(size))
+        self._send(request, timeout=300)
+
+    def _package(self, uri: str, **options: Any) -> Request:
+        return Request(f"{self.address}/api/packages/{uri.replace('://', '/')}", headers=self.headers, **options)
 
     def job(self, job: str) -> Job:
         """Return Ray's description of a job."""
@@ -86,9 +124,19 @@ class JobServer:
 
     def history(self) -> list[tuple[str, Job]]:
         """Return the jobs of all runs, oldest first, each with its run's name."""
-        jobs = [job for job in self._request("GET") if FOLDER_KEY in (job["metadata"] or {})]
+        jobs = [job for job in map(self._with_folder, self._request("GET")) if FOLDER_KEY in job["metadata"]]
         jobs.sort(key=lambda job: job["start_time"])
         return [(PurePath(job["metadata"][FOLDER_KEY]).name, job) for job in jobs]
+
+    def _with_folder(self, job: Job) -> Job:
+        """Add the run's folder to a job of plain `ray job submit`, which publishes it once it has connected to Ray."""
+        metadata = job["metadata"] or {}
+        if FOLDER_KEY not in metadata and job.get("job_id") and "zoray" in job["entrypoint"]:
+            folder = self._folders.get(job["submission_id"]) or self.published(job, FOLDER)
+            if folder:
+                self._folders[job["submission_id"]] = folder
+                metadata[FOLDER_KEY] = os.fsdecode(folder)
+        return job | {"metadata": metadata}
 
     def run(self, name: str) -> Job:
         """Return the latest job of a run, or raise RunError if there is none."""
@@ -113,13 +161,24 @@ class JobServer:
 
     def run_status(self, job: Job) -> RunStatus | None:
         """Return the latest status of a job's run, or None if it has published none."""
-        if job["status"] != "RUNNING" or not job.get("job_id"):
-            return None
-        query = {"node_id": job["driver_node_id"], "filename": _STATUS_FILE.format(job["job_id"]), "lines": -1}
-        request = Request(f"{self.address}/api/v0/logs/file?{urlencode(query)}", headers=self.headers)
-        with suppress(OSError, ValueError, HTTPException), urlopen(request, timeout=10) as response:
-            return TypeAdapter(RunStatus).validate_json(response.read())
+        if job["status"] == "RUNNING" and (content := self.published(job, STATUS)):
+            with suppress(ValueError):
+                return TypeAdapter(RunStatus).validate_json(content)
         return None
+
+    def published(self, job: Job, name: str) -> bytes | None:
+        """Return a file that a run's job has published, or None if the dashboard does not have it."""
+        if job.get("job_id") and job.get("driver_node_id"):
+            with suppress(OSError, HTTPException), self.open_file(job, file_name(name, job["job_id"])) as stream:
+                return stream.read()
+        return None
+
+    def open_file(self, job: Job, name: str, timeout: float = 10) -> IO[bytes]:
+        """Open a file among Ray's logs on a job's machine. It raises what `urlopen` does."""
+        query = {"node_id": job["driver_node_id"], "filename": name, "lines": -1, "timeout": _LONGEST_STREAM}
+        request = Request(f"{self.address}/api/v0/logs/file?{urlencode(query)}", headers=self.headers)
+        stream: IO[bytes] = urlopen(request, timeout=timeout)
+        return stream
 
     def output(self, job: str) -> list[str]:
         """Return the lines that a job has printed so far."""
@@ -131,27 +190,67 @@ class JobServer:
         shown = 0
         ended = False
         while not ended:
-            ended = self.job(job)["status"] in ENDED
+            described = self.job(job)
+            if described["driver_exit_code"] == _NO_COMMAND:
+                advice = "start Ray in the environment in which Zoray is installed"
+                raise ResourceError(
+                    "The head of the cluster has no command `zoray`.", where=self.address, advice=advice
+                )
+            ended = described["status"] in ENDED
             lines = self.output(job)
             yield from lines[shown:]
             shown = len(lines)
             time.sleep(0 if ended else seconds)
 
-    def run_command(self, *arguments: str) -> tuple[str, int]:
+    @contextmanager
+    def running(self, arguments: Sequence[str], runtime_env: dict[str, Any], label: Sequence[str]) -> Iterator[str]:
+        """Yield the id of a job that runs `zoray ARGUMENTS`. After the block, stop it and delete it."""
+        job = self.submit(entrypoint(*arguments), {NAME_KEY: " ".join(["zoray", *label])}, runtime_env)
+        try:
+            yield job
+        finally:
+            with suppress(ResourceError):  # the block's own error or result matters more
+                deadline = time.monotonic() + _STOP_TIMEOUT
+                while self.job(job)["status"] not in ENDED and time.monotonic() < deadline:
+                    self._request("POST", f"{job}/stop")
+                    time.sleep(0.2)
+                self.delete(job)
+
+    def run_command(self, *arguments: str, runtime_env: dict[str, Any] | None = None) -> tuple[str, int]:
         """Run `zoray ARGUMENTS` on the head. Return its output and its exit status."""
-        job = self.submit(shlex.join(["zoray", *arguments]), {}, {})
-        output = "\n".join(self.follow(job, seconds=0.05))
+        with self.running(arguments, runtime_env or {}, label=arguments[:2]) as job:
+            output = "\n".join(self.follow(job, seconds=0.1))
+            ended = self.job(job)
+        if ended["status"] == "SUCCEEDED":
+            return output, 0
+        has_run = output and ended["driver_exit_code"] is not None
+        return output if has_run else ended["message"], ended["driver_exit_code"] or 1
+
+    def check_version(self, runtime_env: dict[str, Any] | None = None) -> None:
+        """Raise ResourceError if the head has another version of Zoray than this machine."""
+        output, _ = self.run_command("--version", runtime_env=runtime_env)
+        if (match := re.search(r"^zoray (\S+)$", output, re.MULTILINE)) and match[1] != __version__:
+            what = f"The cluster has Zoray {match[1]}, and this machine has {__version__}."
+            raise ResourceError(what, where=self.address, advice="install the same version on both")
+
+    def raise_failure(self, job: str, runtime_env: dict[str, Any]) -> NoReturn:
+        """End this command as a job has ended, whose output is printed already."""
         ended = self.job(job)
-        self.delete(job)
-        status = 0 if ended["status"] == "SUCCEEDED" else ended["driver_exit_code"] or 1
-        return output or ended["message"], status
+        if ended["driver_exit_code"] == _WRONG_USAGE:
+            self.check_version(runtime_env)
+        if not ended["driver_exit_code"]:
+            raise ResourceError(f"The job on the head has ended early: {ended['message']}", where=self.address)
+        raise SystemExit(ended["driver_exit_code"])
 
     def _request(self, method: str, path: str = "", body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = Request(f"{self.address}/api/jobs/{path}", data, self.headers, method=method)
+        return self._send(request, timeout=60 if body or self._has_replied else 10)
+
+    def _send(self, request: Request, timeout: float) -> Any:
         try:
-            with urlopen(request, timeout=60 if body else 10) as response:
-                reply = json.load(response)
+            with urlopen(request, timeout=timeout) as response:
+                reply = None if request.method == "PUT" else json.load(response)
             self._has_replied = True
             return reply
         except HTTPError as error:
@@ -161,6 +260,9 @@ class JobServer:
                     where=self.address,
                     advice="set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head",
                 ) from None
+            if error.code in (400, 413) and request.data and self._has_replied:
+                last_line = error.read().decode(errors="replace").strip().rpartition("\n")[2]
+                raise ConfigError(f"The cluster refuses the job ({error}): {last_line}", where=self.address) from None
             reason = str(error)
             address_is_right = self._has_replied or error.code >= 500
         except (OSError, ValueError, HTTPException) as error:
@@ -184,6 +286,21 @@ class JobServer:
         )
 
 
+def entrypoint(*arguments: str) -> str:
+    """Return the shell command of a job that runs `zoray ARGUMENTS`.
+
+    Without `exec`, `ray job stop` would end the shell first, and may wait for an orphan that nobody reaps.
+    """
+    return shlex.join(["exec", "zoray", *arguments])
+
+
+def _names_local_files(runtime_env: dict[str, Any]) -> bool:
+    """Return whether Ray's own client must upload or read files of this machine for a runtime environment."""
+    paths = [*map(runtime_env.get, ("working_dir", "pip", "uv", "conda")), *runtime_env.get("py_modules", ())]
+    paths += [section.get("packages") for section in paths if isinstance(section, dict)]
+    return any(isinstance(path, str) and "://" not in path for path in paths)
+
+
 def _find_token() -> str:
     """Return Ray's token, from where Ray's own client takes it. It is empty if there is none."""
     if token := os.environ.get("RAY_AUTH_TOKEN"):
@@ -200,25 +317,3 @@ def _bypass_proxy(host: str) -> None:
     if local and not proxy_bypass(host):
         known = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
         os.environ["no_proxy"] = f"{known},{host}" if known else host
-
-
-def publishing(show: Callable[[RunStatus], None]) -> Callable[[RunStatus], None]:
-    """Return a function that shows a status, and writes it as a file among Ray's logs for `JobServer.run_status`.
-
-    The dashboard serves that file, so `zoray status --address` needs no job. This process must be connected to Ray.
-    """
-    import ray
-
-    from actors._internal.cluster.ray_private import logs_folder
-
-    name = _STATUS_FILE.format(ray.get_runtime_context().get_job_id())
-
-    def publish(status: RunStatus) -> None:
-        show(status)
-        # A driver on Ray Client has no node. Without the file, `zoray status` starts a job on the head.
-        with suppress(OSError, AttributeError):
-            temporary = Path(logs_folder(), f"{name}.tmp")
-            temporary.write_bytes(to_json(status) + b"\n")
-            temporary.replace(temporary.with_name(name))
-
-    return publish

@@ -76,6 +76,13 @@ class DataPolicy:
     def check_doctor(self, on_cluster: bool) -> None:
         """Raise ConfigError if `zoray doctor` may not run trial steps on the data."""
 
+    def check_distant_evaluation(self) -> None:
+        """Raise ConfigError if what `zoray eval` and `answers` print may not pass through Ray's dashboard."""
+        privacy = self.config.privacy
+        if self.config.sites or (privacy and not privacy.public_eval):
+            what = "The output would tell of this run's hidden data, so it is not sent through Ray's dashboard."
+            raise ConfigError(what, where="--address", advice="run the command on a machine that has the data")
+
     def allow_held_out(self) -> list[str]:
         """Return the overrides with which a command may print held-out scores. Warn if these are secret."""
         return []

@@ -30,14 +30,19 @@ class Display:
     about the progress every 10 seconds. A phase that has no progress to tell is repeated with its time.
 
     Args:
+        folder: The run. For one on another machine, a function that returns the new lines of its log.
         follows_log: Whether to show the lines of the run's log. In a bucket, reading them takes requests.
     """
 
-    def __init__(self, folder: RunFolder, console: Console | None = None, follows_log: bool = True) -> None:
+    def __init__(
+        self, folder: RunFolder | Callable[[], list[LogLine]], console: Console | None = None, follows_log: bool = True
+    ) -> None:
         self.console = console or plain_console()
         self.console.soft_wrap = not self.console.is_terminal  # a live view must know how many lines it has
         self._live = Live(console=self.console, transient=True) if self.console.is_terminal else None
-        self._new_lines: Callable[[], list[LogLine]] = LogReader(folder).new_lines if follows_log else list
+        self._new_lines: Callable[[], list[LogLine]] = list
+        if follows_log:
+            self._new_lines = folder if callable(folder) else LogReader(folder).new_lines
         self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
         self._last_activity = ""
         self._last_news = ""

@@ -14,7 +14,7 @@ from actors._internal.reporting.status import Progress, counted
 from actors._internal.storage.scaling import forget_replaced, scaled
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
 from launch._internal.inputs import with_inputs_in_bucket
-from launch._internal.jobs.job_client import publishing
+from launch._internal.jobs.published import publishing
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect, importing_ahead
 from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
@@ -247,7 +247,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
-            show = display.show if embedded else publishing(display.show)
+            show = display.show if embedded else publishing(display.show, folder)
             supervisor = job.enter_context(Supervisor(folder, current, lock, embedded, show))
             try:
                 display.console.print(_describe_run(config, supervisor.prepare()))
