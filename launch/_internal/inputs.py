@@ -29,8 +29,33 @@ _DATASET_FILES = ("dataset_dict.json", "dataset_info.json", "state.json")
 
 
 @dataclass(frozen=True)
+class Input:
+    """A model, data or code of this machine, which may be copied to where the run is.
+
+    Attributes:
+        written: Its path in the configuration.
+        path: Its absolute path: a file, a folder or a pattern.
+    """
+
+    written: str
+    path: Path
+    find_files: Callable[[Path], list[Path]]
+    is_code: bool
+
+    @cached_property
+    def files(self) -> list[Path]:
+        """Return the files that the run reads of it."""
+        return self.find_files(self.path)
+
+    @property
+    def evidence(self) -> Path:
+        """Return the path that shows whether another machine has it too. The folder of code may be any home folder."""
+        return self.files[0] if self.is_code else self.path
+
+
+@dataclass(frozen=True)
 class _Input:
-    """The `files` that are read of `path`, which is a file, a folder or a pattern."""
+    """The `files` that are read of `path`, on their way into a bucket."""
 
     path: Path
     files: Sequence[Path]
@@ -79,14 +104,33 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
     if not stores.is_uri(runs):
         return config
 
-    def moved(path: str, files_of: Callable[[Path], list[Path]]) -> str:
-        local = _local(path)
-        if local is None:
-            return path
-        source = _Input(local, files_of(local))
+    def address(local: Input) -> str:
+        source = _Input(local.path, local.files)
         if upload:
             source.upload(Objects(runs))
-        return f"{runs.rstrip('/')}/{source.name_of(local)}"
+        return f"{runs.rstrip('/')}/{source.name_of(local.path)}"
+
+    return with_inputs_at(config, address)
+
+
+def inputs_of(config: RunConfig) -> list[Input]:
+    """Return the inputs of a run that this machine has, without its hidden data."""
+    inputs = []
+
+    def noted(source: Input) -> str:
+        inputs.append(source)
+        return source.written
+
+    with_inputs_at(config, noted)
+    return inputs
+
+
+def with_inputs_at(config: RunConfig, place: Callable[[Input], str]) -> RunConfig:
+    """Return the configuration with another path for each of `inputs_of`."""
+
+    def moved(path: str, files_of: Callable[[Path], list[Path]], is_code: bool = False) -> str:
+        local = _local(path)
+        return path if local is None else place(Input(path, local, files_of, is_code))
 
     task: dict[str, Paths] = with_models(config.task, lambda model: moved(model, _model_files))
     for key in policy_of(config).bucket_data:
@@ -96,7 +140,7 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
             task[key] = addresses if isinstance(paths, list) else addresses[0]
     folder = config.task.functions_dir or "."
     if modules := [name.partition(":")[0] for name in config.functions if has_module(folder, name)]:
-        task["functions_dir"] = moved(folder, partial(imported_files, modules=[*modules, STUB]))
+        task["functions_dir"] = moved(folder, partial(imported_files, modules=[*modules, STUB]), is_code=True)
     changes: dict[str, object] = {
         "model": moved(config.model, _model_files),
         "teacher": config.teacher and moved(config.teacher, _model_files),

@@ -188,8 +188,9 @@ def uploaded(monkeypatch, tmp_path):
 
     jobs = []
     monkeypatch.setattr(
-        JobServer, "runs", lambda _: {"r": {"status": "FAILED", "metadata": jobs[-1][1]}} if jobs else {}
+        JobServer, "history", lambda _: [("r", {"status": "FAILED", "metadata": job[1]}) for job in jobs]
     )
+    monkeypatch.setattr("launch._internal.jobs.package._ask_head", lambda _, paths, __: dict.fromkeys(paths))
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: jobs.append(job))
     monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
 

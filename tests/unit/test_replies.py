@@ -79,6 +79,13 @@ def test_a_broken_transfer_leaves_nothing_here_or_there(name, stream, error, tmp
     assert not os.listdir(tmp_path) and {"POST j/stop", "DELETE j"} <= set(server.requests)
 
 
+def test_an_empty_folder_is_filled_and_not_replaced(tmp_path, monkeypatch):
+    (tmp_path / "m").mkdir()
+    monkeypatch.chdir(tmp_path / "m")
+    replies.fetch(Dashboard(FILES), ["export", "a", "--to"], {}, tmp_path / "m")
+    assert sorted(os.listdir()) == ["a", "below"]
+
+
 def test_a_file_outside_of_the_result_is_refused(tmp_path):
     with pytest.raises(ResourceError, match="within"):
         replies.fetch(Dashboard({"../other": b"x"}), ["export", "a", "--to"], {}, tmp_path / "m")

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from launch._internal.compat.submit import train_command
 from launch._internal.doctor.sample import sample_config
-from launch._internal.jobs.submit import train_command
 from launch._internal.training.tune import _load
 from tests.unit.advice import write_inputs
 from zoray._core.config.load import RunFile, dump, load

@@ -14,8 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from launch._internal.compat.submit import train_command
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
-from launch._internal.jobs.submit import resume, train_command
+from launch._internal.jobs.submit import resume
 from zoray._core.config.load import dump, load
 from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
@@ -45,32 +46,22 @@ def test_the_folder_of_the_runs_stays_text(name: str, tmp_path: Path, monkeypatc
     assert load(tmp_path / "run.yaml", overrides).output_dir == f"/my start/{name}"
 
     sent = list[str]()
-    monkeypatch.setattr(JobServer, "runs", lambda _: {})
-    monkeypatch.setattr("launch._internal.jobs.submit._start", lambda server, folder, command, *_: sent.append(command))
+    monkeypatch.setattr(JobServer, "history", lambda _: [])
+    monkeypatch.setattr("launch._internal.jobs.submit._start", lambda server, command, *_: sent.append(command))
     resume("a", [], "head:8265", output_dir=name, working_dir=Path("code"))
-    assert words(sent[0]) == ["resume", f"/my start/{name}/a"]
+    assert words(sent[0].removeprefix("exec ")) == ["resume", f"{name}/a"]
 
 
-@pytest.mark.parametrize(
-    ("run", "working_dir", "command"),
-    [
-        ("far", None, "zoray resume runs/far max_steps=9"),
-        ("runs/far", None, "zoray resume runs/far max_steps=9"),
-        ("far", Path("code"), 'zoray resume "$ZORAY_START"/runs/far max_steps=9'),
-    ],
-)
-def test_a_run_is_resumed_where_it_is(
-    run: str, working_dir: Path | None, command: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("run", "working_dir"), [("far", None), ("runs/far", None), ("far", Path("code"))])
+def test_a_run_is_resumed_where_it_is(run: str, working_dir: Path | None, monkeypatch: pytest.MonkeyPatch) -> None:
     sent = list[Any]()
-    monkeypatch.setattr(
-        JobServer, "runs", lambda _: {"far": {"status": "FAILED", "metadata": {FOLDER_KEY: "runs/far"}}}
-    )
+    job = {"status": "FAILED", "metadata": {FOLDER_KEY: "runs/far"}}
+    monkeypatch.setattr(JobServer, "history", lambda _: [("far", job)])
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: sent.append(job))
     monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
     resume(run, ["max_steps=9"], "head:8265", working_dir=working_dir)
     ((found, metadata, environment),) = sent
-    assert (found, metadata) == (command, {FOLDER_KEY: "runs/far"})
+    assert (found, metadata[FOLDER_KEY]) == ("exec zoray resume runs/far max_steps=9", "runs/far")
     assert environment.get("working_dir") == (working_dir and str(working_dir))
 
 

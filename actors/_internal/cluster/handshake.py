@@ -14,6 +14,7 @@ from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.identity import check_newcomer
 from zoray._core.schema import RunConfig
+from zoray._core.store.base import CONFIG
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Stage
 from zoray._core.transport.comparison import Comparison, is_here, missing_files_error
@@ -27,6 +28,11 @@ _COMMITS_WITH_FIRST_REQUEST = 2
 """Most commits that come along with a replica's first work, in place of a request of their own."""
 
 _LINES_REMEMBERED = 8
+
+_UNSHARED = (
+    "a replica's machine does not share the run's folder, so its snapshots do not get there. No step depends on them, "
+    "but joining and exporting replay more; snapshot_dir can name a bucket or a shared volume"
+)
 
 
 class Handshake:
@@ -115,8 +121,13 @@ class Handshake:
         """Load the model and the data, unless the replica's machine lacks files that this one has."""
         needed = [path for path in config.files if path not in config.trainable_rule.files]  # one replica reads those
         here = await asyncio.to_thread(lambda: [path for path in needed if path.startswith("/") and is_here(path)])
-        if missing := await replica.missing_files(here):
-            raise missing_files_error(config, missing, socket.gethostname())
+        store = self._journal.folder.store
+        of_run = [] if config.snapshot_dir or store.is_remote else [store.locate(CONFIG)]
+        missing = await replica.missing_files([*here, *of_run])
+        if inputs := [path for path in missing if path not in of_run]:
+            raise missing_files_error(config, inputs, socket.gethostname())
+        if missing:
+            self._journal.warn(_UNSHARED)
         await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
 
     def _say_progress(self, replica: Link, line: str) -> None:

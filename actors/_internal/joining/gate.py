@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any
 
 from actors._internal.joining.code import COMMIT, FUNCTION, REVISIONS, named_functions
-from zoray._core.config.load import INPUTS
+from zoray._core.config.uploads import INPUTS
 from zoray._core.config.yaml12 import Document, Keys
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.tasks.chat import is_jinja

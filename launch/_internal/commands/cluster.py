@@ -17,11 +17,13 @@ def submit(
     address: shared.Address = None,
     follow: shared.Follow = False,
     working_dir: shared.WorkingDir = None,
+    env: shared.Env = None,
+    runtime_env: shared.RuntimeEnv = None,
 ) -> None:
-    """Start a run on a cluster, from any machine. Ctrl-C ends this command, not the run."""
-    from launch._internal.jobs import submit
+    """Start a run on a cluster, and upload the inputs that it lacks. Ctrl-C ends this command, not the run."""
+    from launch._internal.jobs import environment, submit
 
-    submit.submit(config, overrides or [], address, follow, working_dir)
+    submit.submit(config, overrides or [], address, follow, working_dir, environment.given(env or (), runtime_env))
 
 
 def logs(run: shared.Run, address: shared.Address = None, follow: shared.Follow = False) -> None:

@@ -2,9 +2,43 @@
 
 from __future__ import annotations
 
+import json
+import tempfile
+from pathlib import Path
+from typing import Annotated
+
 import typer
 
+from zoray.errors import ZorayError
+
 app = typer.Typer()
+
+
+@app.command()
+def look(paths: Annotated[list[str] | None, typer.Argument()] = None) -> None:
+    """Print the version, and which of the paths are here."""
+    from launch._internal.jobs.package import describe_paths
+
+    print(json.dumps(describe_paths(paths or [])))
+
+
+@app.command()
+def train(name: str, keys: str) -> None:
+    """Start the run that `zoray submit` has sent as JSON."""
+    from launch._internal.commands.train import train as train_file
+    from launch._internal.jobs.in_job import with_unpacked_paths
+
+    with tempfile.TemporaryDirectory() as folder:
+        run_file = Path(folder, f"{name}.yaml")
+        run_file.write_text(json.dumps(with_unpacked_paths(json.loads(keys)), ensure_ascii=False), encoding="utf-8")
+        try:
+            train_file(str(run_file))
+        except ZorayError as error:
+            from huggingface_hub import get_token
+
+            if "HF_TOKEN" in (error.advice or "") and not get_token():
+                error.advice = f"The head has no HF_TOKEN: `--env HF_TOKEN` sends yours. {error.advice}"
+            raise
 
 
 @app.command()

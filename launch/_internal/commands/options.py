@@ -40,8 +40,9 @@ Env = Annotated[
 ]
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="Show what the run prints until it ends.")]
 WorkingDir = Annotated[
-    Path | None, typer.Option(help="Folder with your own code, to upload. By default only the configuration is sent.")
+    Path | None, typer.Option(help="Folder to upload whole, for code that needs more than the modules it imports.")
 ]
+RuntimeEnv = Annotated[Path | None, typer.Option(help="YAML file with Ray's runtime environment: pip, env_vars, ...")]
 Image = Annotated[str, typer.Option(help="Image with Zoray, as k8s/Dockerfile makes it.", envvar="ZORAY_IMAGE")]
 Namespace = Annotated[str, typer.Option(help="Kubernetes namespace.")]
 Claim = Annotated[str, typer.Option(help="PersistentVolumeClaim for runs, models and data, mounted as /zoray.")]

@@ -11,7 +11,7 @@ from launch._internal.commands.options import Address, Config, Json, Overrides, 
 
 
 def init(
-    example: Annotated[str, typer.Argument(help="chat, classification, reward, agent or spsa.")] = "chat",
+    example: Annotated[str, typer.Argument(help="chat, classification, reward, agent, spsa or zero3.")] = "chat",
     to: Annotated[Path, typer.Option(help="Folder to write into.")] = Path(),
     source: Annotated[
         Path | None,

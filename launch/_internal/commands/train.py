@@ -9,13 +9,17 @@ import typer
 from launch._internal.commands.options import (
     Address,
     Config,
+    Env,
     Follow,
     Overrides,
     Run,
     Runs,
+    RuntimeEnv,
     WorkingDir,
+    as_words,
     job_server,
     on_cluster,
+    refuse_without_address,
 )
 
 
@@ -84,15 +88,17 @@ def resume(
     address: Address = None,
     follow: Follow = False,
     working_dir: WorkingDir = None,
+    env: Env = None,
+    runtime_env: RuntimeEnv = None,
 ) -> None:
     """Continue a run after its last committed step."""
     if server := job_server(address):
-        from launch._internal.jobs import submit
+        from launch._internal.jobs import environment, submit
 
-        flags = {"--break-lock": break_lock, "--repair": repair}
-        words = [*(overrides or []), *(flag for flag, given in flags.items() if given)]
-        submit.resume(run, words, server, output_dir, follow, working_dir)
+        words = as_words(overrides, break_lock=break_lock, repair=repair)
+        submit.resume(run, words, server, output_dir, follow, working_dir, environment.given(env or (), runtime_env))
         return
+    refuse_without_address({"--env": env, "--runtime-env": runtime_env})
     from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
     from launch._internal.training import train
 

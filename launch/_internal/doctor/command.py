@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from launch._internal.doctor.report import Report
 from launch._internal.doctor.sample import sample_config
-from launch._internal.jobs.job_client import JobServer
+from launch._internal.jobs.job_client import NAME_KEY, JobServer
 from launch._internal.policy import policy_of
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
@@ -87,7 +87,8 @@ def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str
         text = json.dumps(config.model_dump(mode="json"), ensure_ascii=False)
         command = f"printf %s {shlex.quote(text)} | zoray doctor /dev/stdin"
     server = JobServer(address)
-    job = server.submit(command, {}, {})
+    server.check_version()
+    job = server.submit(command, {NAME_KEY: "zoray doctor"}, {})
     for line in server.follow(job, seconds=0.5):
         print(line, flush=True)
     ended = server.job(job)

@@ -11,6 +11,7 @@ import shlex
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from http.client import BadStatusLine, HTTPException, UnknownProtocol
 from ipaddress import ip_address
 from pathlib import Path, PurePath
@@ -83,7 +84,7 @@ class JobServer:
         self._request("GET")  # fails at once if there is no server; Ray's client would retry for minutes
         logging.disable(logging.INFO)  # Ray's loggers set their own levels
         try:
-            return str(JobSubmissionClient(self.address, headers=self.headers).submit_job(**job))
+            return str(JobSubmissionClient(self.address, headers=self.headers).submit_job(**deepcopy(job)))
         except (RuntimeError, ValueError, TypeError, OSError) as error:
             reason = str(error).partition("\n")[0]
             advice = "Ray takes 100 MiB: list large files in .rayignore, and give the run an output_dir in a bucket"

@@ -193,7 +193,7 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
             print(for_remote_user(line, server.address, described), flush=True)
             if line.startswith("error: "):
                 follow = True
-            elif not follow and not line.startswith(("warning: ", "note: ")):
+            elif not follow and line.startswith(("run ", f"{run} ")):
                 print(f"  zoray watch {run} --address {server.address}")
                 return
     except KeyboardInterrupt:

@@ -91,15 +91,11 @@ def fetch(server: JobServer, arguments: Sequence[str], runtime_env: dict[str, An
     target = to and Path(os.path.realpath(to.expanduser()))
     with ExitStack() as cleanup:
         try:
-            if target:
-                if target.is_dir() and (names := sorted(os.listdir(target))):
-                    raise RunError(f"The folder is not empty: {shorten(names)}.", where=str(to), advice="name another")
-                target.parent.mkdir(parents=True, exist_ok=True)
-            beside = target.parent if target else None
+            beside = target and _staging_place(target)
             staging = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".incoming-", dir=beside)))
             index = _receive(server, arguments, runtime_env, target.name if target else None, staging)
             if target and not index["status"]:
-                (staging / _RESULT / target.name).replace(target)
+                _move(staging / _RESULT / target.name, target)
         except OSError as error:
             what = f"The result cannot be written: {error.strerror}."
             raise RunError(what, where=str(to or tempfile.gettempdir()), advice="name a new place with room") from error
@@ -111,6 +107,25 @@ def fetch(server: JobServer, arguments: Sequence[str], runtime_env: dict[str, An
         raise ResourceError(what, advice="the head may lack memory: fetch the run with `zoray copy`, and use it here")
     if index["status"]:
         raise SystemExit(index["status"])
+
+
+def _staging_place(target: Path) -> Path:
+    """Return a folder on the file system of a result. Refuse a folder that has files, before the head works for it."""
+    if not target.is_dir():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        return target.parent
+    if names := sorted(os.listdir(target)):
+        raise RunError(f"The folder is not empty: {shorten(names)}.", where=str(target), advice="name another one")
+    return target
+
+
+def _move(result: Path, target: Path) -> None:
+    if not target.is_dir():
+        result.replace(target)
+        return
+    # An empty folder may be a mount, or the working directory. Nothing loads before its configuration is there.
+    for path in sorted(result.iterdir(), key=lambda path: "config" in path.name):
+        path.replace(target / path.name)
 
 
 def _receive(

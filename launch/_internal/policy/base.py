@@ -90,10 +90,11 @@ class DataPolicy:
     # What may leave this machine.
 
     bucket_data: ClassVar[tuple[str, ...]] = ("train", "eval")
-    """Keys of `task` whose local files are copied into the run's bucket."""
+    """Keys of `task` whose local files are uploaded, and kept with the run."""
 
-    upload_advice: ClassVar[str] = "; `--working-dir` uploads a folder with small files"
-    """End of the note on a file that `zoray submit` does not upload."""
+    def hidden_data(self, folder: Path) -> list[Path]:
+        """Return the data on this machine that the run hides. Relative paths begin in `folder`."""
+        return []
 
     def for_working_dir(self, moved: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
         """Return the configuration of a job that starts in an upload of `folder`, and the data to leave out of it.

@@ -34,7 +34,6 @@ class PrivatePolicy(DataPolicy):
     """Lets only the run itself spend its budget, and keeps its data away from whoever may read the run."""
 
     bucket_data = ("eval",)
-    upload_advice = ""
 
     @property
     def _privacy(self) -> PrivacyConfig:
@@ -71,7 +70,7 @@ class PrivatePolicy(DataPolicy):
         return ["privacy.public_eval=true"]
 
     def for_working_dir(self, moved: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
-        hidden = self._local_data(folder)
+        hidden = self.hidden_data(folder)
         if not hidden:
             return moved, []
         key = os.path.expanduser(self._privacy.key or "")
@@ -89,7 +88,7 @@ class PrivatePolicy(DataPolicy):
 
     def kept_off_volume(self, folders: tuple[Path, ...]) -> set[Path]:
         """Return nothing, because the run reads its data from the volume. Warn of that."""
-        if any(map(self._local_data, folders)):
+        if any(map(self.hidden_data, folders)):
             warning = "the private data go to the cluster's volume, where whoever can mount it can read them"
             print(f"warning: {warning}", file=sys.stderr)
         return set()
@@ -151,7 +150,7 @@ class PrivatePolicy(DataPolicy):
         task = self.config.task
         return {"train": task.train} if self._privacy.public_eval else {"train": task.train, "eval": task.eval}
 
-    def _local_data(self, folder: Path) -> list[Path]:
+    def hidden_data(self, folder: Path) -> list[Path]:
         return local_matches([path for paths in self._private_data().values() for path in listed(paths)], folder)
 
     def _unit(self) -> str:

@@ -59,10 +59,10 @@ class SitePolicy(DataPolicy):
         super().check_doctor(on_cluster)
 
     def for_working_dir(self, moved: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
-        return moved, self._local_data(folder)
+        return moved, self.hidden_data(folder)
 
     def kept_off_volume(self, folders: tuple[Path, ...]) -> set[Path]:
-        return {path for folder in folders for path in self._local_data(folder)}
+        return {path for folder in folders for path in self.hidden_data(folder)}
 
     def check_pods(self, plain: bool) -> None:
         if plain:
@@ -89,7 +89,7 @@ class SitePolicy(DataPolicy):
     def describe_step(self, step: str) -> str:
         return f"{step}, at each of {len(self.config.sites or ())} sites"
 
-    def _local_data(self, folder: Path) -> list[Path]:
+    def hidden_data(self, folder: Path) -> list[Path]:
         paths = [path for site in self._sites.values() for path in (*listed(site.train), *listed(site.eval))]
         return local_matches(paths, folder)
 

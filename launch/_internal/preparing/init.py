@@ -48,6 +48,7 @@ EXAMPLES: dict[str, Callable[[str, str], dict[str, Any]]] = {
     "reward": lambda team, message: {"message": message},
     "agent": lambda order, city: {"order": order, "city": city},
     "spsa": lambda team, message: {"text": message, "label": team},
+    "zero3": lambda team, message: {"text": message, "label": team},
 }
 """For each example, the function that makes a row of its data from the cells of a line of its table."""
 
@@ -79,6 +80,8 @@ def init(example: str, to: Path, source: Path | None = None) -> None:
     print(f"{report}wrote {', '.join(map(str, paths))}")
     print(f"  zoray preview {run_file}   # what the model will read")
     print(f"  zoray train {run_file}" + ("   # on GPUs, add gpus_per_replica=1" if source else ""))
+    if example == "zero3":
+        print(f"  zoray submit {run_file} --address HEAD:8265   # on a Ray cluster")
 
 
 def _write(texts: dict[str, str], to: Path) -> list[Path]:

@@ -22,7 +22,7 @@ from launch._internal.program.child import STOP_TIMEOUT, Mailbox
 from launch._internal.runtime.signals import STOPPED
 from launch._internal.terminal.display import Display
 from launch._internal.training import train as runner
-from zoray._core.config.load import INPUTS, within_upload
+from zoray._core.config.uploads import INPUTS, within_upload
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import is_uri

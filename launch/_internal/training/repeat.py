@@ -9,6 +9,7 @@ from contextlib import suppress
 from pydantic import ValidationError
 
 from actors._internal.supervision.kubernetes_job import how_to_continue
+from launch._internal.jobs.in_job import with_lasting_folder
 from launch._internal.policy import policy_of
 from launch._internal.runtime.threads import with_threads_of
 from launch._internal.stored.summary import write_start_error
@@ -16,10 +17,12 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.training.guest_lead import other_job
 from launch._internal.training.train import Stopped, continue_run, is_being_prepared, length_advice, train
 from zoray._core.config.load import RunFile
+from zoray._core.config.uploads import INPUTS, UPLOAD
 from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, with_rules_of
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS
+from zoray._core.system.files import list_names
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0
@@ -37,7 +40,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
             scheduler does not start it again.
     """
     run_file = RunFile(config_path, overrides)
-    config = run_file.complete()
+    config = with_lasting_folder(run_file.complete())
     if config.run_name is None:
         what = "--or-resume cannot tell which run to continue: run_name is not given."
         raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
@@ -128,6 +131,8 @@ def _delete(folder: RunFolder) -> None:
 def _is_abandoned(folder: RunFolder) -> bool:
     """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
+    if INPUTS in names and list_names(folder.store.locate(INPUTS)) == [UPLOAD]:
+        names.remove(INPUTS)
     return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE, "tokens"}
 
 

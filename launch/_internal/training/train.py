@@ -14,6 +14,7 @@ from actors._internal.reporting.status import Progress, counted
 from actors._internal.storage.scaling import forget_replaced, scaled
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
 from launch._internal.inputs import with_inputs_in_bucket
+from launch._internal.jobs import in_job
 from launch._internal.jobs.published import publishing
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect, importing_ahead
@@ -26,7 +27,8 @@ from launch._internal.terminal.display import Display
 from launch._internal.terminal.view import exchanged
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch._internal.watching.status import show_end
-from zoray._core.config.load import RunFile, within_upload
+from zoray._core.config.load import RunFile
+from zoray._core.config.uploads import as_submitted, within_upload
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.ledger.commits import Pace
 from zoray._core.models.source import needs_download, pin_revision
@@ -96,6 +98,8 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
     config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
     if threads:
         plain_console().print(threads)
+    given_folder = config.output_dir
+    config = in_job.with_lasting_folder(config)
     # First, because the cache for models is often on the same volume.
     open_store(expanded(config.output_dir)).check_access()
     check_machine(config)
@@ -105,6 +109,7 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
         folder = RunFolder.at(config.output_dir, config.run_name or "")
     else:
         folder = RunFolder.create(config, Path(config_path or "run").stem)
+    in_job.link_from(given_folder, folder)
     _begin(folder, config, host, is_new=not again)
 
 
@@ -121,6 +126,7 @@ def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break
                 remove_start_error(folder)
             check_snapshots(folder, config)
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
+            in_job.keep_uploads(config, folder)
             folder.write_config(config)
             _run(folder, config, lock, host=host)
     except BaseException as error:
@@ -154,7 +160,7 @@ def resume(
         ZorayError: The run cannot continue; the error names the key if an override would change what it computes.
         Stopped: The run was stopped again.
     """
-    folder = RunFolder.find(run, output_dir)
+    folder = in_job.find_run(run, output_dir)
     config = folder.config(overrides)
     for key, old, new in changed(folder.config(), config):
         advice = f"resume without it, or start a new run{length_advice(folder, key)}"
@@ -216,7 +222,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
 
     console = plain_console()
     before = folder.read_state()
-    console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
+    console.print(f"run {folder.reference}: {as_submitted(config.model)}, {config.max_steps} steps")
     # config.yaml keeps the user's own values, so that the next job can tell whether they have changed.
     current = scaled(folder, config) if resume else config
     if (current.replicas, current.memory) != (config.replicas, config.memory):
@@ -243,7 +249,10 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     with host.display(folder) as display, ExitStack() as job:
         with on_signal(exit_now):
             display.say("starting Ray")
+            sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)
+            if sends_inputs:
+                current = in_job.with_sent_paths(current, folder)
             gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
@@ -255,10 +264,12 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
                 console.print(stopped.what)
                 raise Stopped(by_signal=supervisor.interrupted) from None
         if resume:
+            in_job.keep_uploads(config, folder)  # only now, when a replica has found them to be the run's
             folder.write_config(config)
         remove_start_error(folder)
         began = time.monotonic()
         finish = lead_until_end(supervisor, folder)
+        in_job.leave_deleted_folder()
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
             # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
             display.close()

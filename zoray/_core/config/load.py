@@ -16,6 +16,7 @@ from pydantic_core import ErrorDetails
 
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
+from zoray._core.config.uploads import INPUTS, follow_upload
 from zoray._core.config.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
@@ -48,13 +49,7 @@ _PATHS: tuple[Keys, ...] = (
 _TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json", "tokenizer_config.json")
 """Files of a model that may have its chat template. The first one found wins."""
 
-INPUTS = "inputs"
-"""The folder of a run that has the rows and the code that `zoray.train` was given as objects."""
-
 _STORED_INPUT = re.compile(rf".*/({INPUTS}/\w+-[0-9a-f]{{16}}(\.\w+)?)")
-
-_IN_UPLOAD = re.compile(r"/.*/runtime_resources/working_dir_files/[^/]+/?(.*)")
-"""A path in a folder that `--working-dir` has uploaded. Ray unpacks each upload elsewhere, and deletes it later."""
 
 
 class RunFile:
@@ -104,7 +99,7 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
 def stored_document(path: Path) -> Document:
     """Return a run's config.yaml unchecked, with the keys that it began with, and its inputs' present paths."""
     document = read_document(path)
-    document.data.update(UNRECORDED | follow_upload(document.data))
+    document.data.update(UNRECORDED | follow_upload(document.data, path.absolute().parent))
     document.data.update(stored_privacy(document.data))
     # A spelling would put the old path back, if that ends in a digit.
     document.spellings = {keys: text for keys, text in document.spellings.items() if "/" not in text}
@@ -417,25 +412,3 @@ def _template_of_model(name: str) -> str:
         source = find(SourceKeys(name, None, False), weights=False)
     paths = (model_file(source, file) for file in _TEMPLATE_FILES)
     return next((_template_of_file(path) for path in paths if path), "")
-
-
-def within_upload(path: str) -> str | None:
-    """Return a path relative to the upload that it is in, or None if it is in none."""
-    match = _IN_UPLOAD.fullmatch(path)
-    return None if match is None else match[1] or "."
-
-
-def follow_upload(value: Any) -> Any:
-    """Return a stored value with the paths of an earlier upload moved to the working directory, if that has them.
-
-    A new upload wins over the old one, which workers no longer get. Any other folder only replaces one that is gone.
-    """
-    if isinstance(value, dict):
-        return {key: follow_upload(inner) for key, inner in value.items()}
-    if isinstance(value, list):
-        return [follow_upload(inner) for inner in value]
-    relative = within_upload(value) if isinstance(value, str) else None
-    if relative is None or not exists(relative):
-        return value
-    is_replaced = within_upload(str(Path.cwd())) is not None or not exists(value)
-    return str(Path(relative).absolute()) if is_replaced else value

@@ -115,7 +115,8 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     inferred = _from_columns(task, data.get("data_rules", RunConfig.model_fields["data_rules"].default), where)
     task |= inferred | task
     task |= _from_labels(data, was_read=bool(inferred))
-    if "kind" not in given and "max_length" not in task and (length := _shorter_length(data)):
+    may_read_model = "kind" not in given or exists(str(data.get("model")))  # a complete file needs no network
+    if may_read_model and "max_length" not in task and (length := _shorter_length(data)):
         task["max_length"] = length
     if added := [f"task.{name}: {value!r}" for name, value in task.items() if name not in given]:
         _log.warning("recognized: %s", ", ".join(added))

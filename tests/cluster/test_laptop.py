@@ -1,0 +1,187 @@
+"""A laptop that has only the dashboard's address. It, the head and the workers each see no folder of the others.
+
+The tests are the steps of one story. Each node has a mount namespace, with its own folder in place of Ray's.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from launch._internal.jobs.job_client import ENDED, JobServer
+from tests.cluster.conftest import ROOT, TIMEOUT, Cluster, free_port, until
+from tests.commands import TOKEN
+
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
+
+MACHINES = ("laptop", "head", "one", "two")
+SECRET = "hf_of_the_laptop"
+KEYS = "model=model max_steps=10000 lr_scheduler_type=constant grow=null directions=16 max_eval_samples=4"
+KEYS += " trainable.calibrated.examples=4"
+HEAD = """
+from actors._internal.cluster.ray_private import without_client_server
+from ray.scripts.scripts import main
+
+with without_client_server():  # on a busy machine it times out, and takes the head along
+    main()
+"""
+PEAK_MEMORY = """
+import atexit, zoray.__main__
+atexit.register(lambda: print(next(line for line in open("/proc/self/status") if "VmHWM" in line).split()[1]))
+zoray.__main__.main()
+"""
+
+
+class Apart(Cluster):
+    """A cluster whose commands run on the laptop. Its next node starts on `machine`."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, ROOT / "tests/model")
+        self.root = folder
+        for name in MACHINES:
+            (folder / name / "ray").mkdir(parents=True)
+        self.laptop = folder / "laptop"
+        self.runs = folder / "head/runs"
+        self.machine = "head"
+        self.env["PYTHONPATH"] = str(ROOT)
+        self.env.pop("ZORAY_FORK_SERVER", None)  # its forks would see all folders
+
+    def _start_ray(self, command: list[str]) -> tuple[subprocess.Popen[bytes], str]:
+        own = self.root / self.machine
+        if command[0] == "ray":
+            command = [sys.executable, "-c", HEAD, *command[1:]]
+        steps = [
+            *(["mount", "-t", "tmpfs", "-r", "none", self.root / name] for name in MACHINES if name != self.machine),
+            ["mount", "--bind", own / "ray", self.env["RAY_TMPDIR"]],
+            ["cd", own],
+            ["exec", "env", "-u", "PWD", f"ZORAY_CACHE={own}/cache", *command],
+        ]
+        script = " && ".join(shlex.join(map(str, step)) for step in steps)
+        return super()._start_ray(["unshare", "--map-root-user", "--mount", "sh", "-c", script])
+
+    def add_worker(self, machine: str) -> subprocess.Popen[bytes]:
+        self.machine = machine
+        address = {"node-ip-address": f"127.0.0.{MACHINES.index(machine)}", "dashboard-agent-listen-port": free_port()}
+        return self.add(**{"num-cpus": "2", **address})
+
+    def shell(self, command: str, code: int = 0) -> str:
+        """Run a command on the laptop, and return all that it prints."""
+        env = {**self.env, "ZORAY_ADDRESS": self.http, "HF_TOKEN": SECRET}
+        del env["RAY_ADDRESS"]
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        ended = subprocess.run(command, shell=True, cwd=self.laptop, env=env, timeout=2 * TIMEOUT, **output)
+        print(f"$ {command}\n{ended.stdout}")
+        assert ended.returncode == code
+        return ended.stdout
+
+    def pass_step(self, run: str, step: int) -> int:
+        """Wait until the run's job trains beyond a step, and return where it is."""
+        jobs = JobServer(self.http)
+        table = self.runs / run / "metrics/steps.jsonl"
+        job = jobs.run(run)["submission_id"]
+        for _ in jobs.follow(job):
+            if table.exists() and (steps := len(table.read_text().splitlines())) > step:
+                return steps
+        pytest.fail("\n".join(jobs.output(job)))
+
+
+@pytest.fixture(scope="module")
+def apart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Apart]:
+    if subprocess.run("unshare --map-root-user --mount true", shell=True, capture_output=True).returncode:
+        pytest.skip("this machine allows no mount namespaces")
+    cluster = Apart(tmp_path_factory.mktemp("apart"))
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("RAY_AUTH_TOKEN", TOKEN)
+            cluster.start_head(jobs=True, **{"num-cpus": "0"})
+            yield cluster
+    finally:
+        cluster.close()
+
+
+def test_five_commands_bring_an_adapter_home(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs = JobServer(apart.http)
+    worker = apart.add_worker("one")
+    shutil.copytree(apart.model, apart.laptop / "model")
+    settings = apart.laptop / "model/config.json"
+    settings.write_text(json.dumps(json.loads(settings.read_text()) | {"n_layer": 1}))
+    apart.shell("zoray init zero3")
+    said = apart.shell(f"zoray submit run.yaml run_name=first {KEYS} --env HF_TOKEN --address {apart.http}")
+    assert any(all(name in line for name in ("model", "train.jsonl", "eval.jsonl")) for line in said.splitlines())
+    apart.pass_step("first", 1)
+    apart.shell("zoray scale first 4")
+    until(lambda: (status := jobs.run_status(jobs.run("first"))) and status.target == 4, "the new number of replicas")
+
+    apart.kill(worker)
+    apart.add_worker("two")
+    apart.pass_step("first", apart.pass_step("first", 0) + 1)
+    job = jobs.run("first")
+    assert job["metadata"]["job_name"] == "first" and "first" in job["submission_id"]
+    apart.shell(f"ray job stop --address http://{apart.http} {job['submission_id']}")
+    assert jobs.run("first")["status"] == "STOPPED"
+
+    (apart.laptop / "train.jsonl").rename(apart.laptop / "moved.jsonl")
+    shutil.rmtree(next((apart.root / "two/ray").glob("ray/session_2*/runtime_resources/py_modules_files/*/zoray-*")))
+    steps = json.loads(apart.shell("zoray status first --json"))["step"] + 3
+    assert "uploading" not in apart.shell(f"zoray resume first max_steps={steps} replicas=1")
+    screen = apart.shell("TTY_COMPATIBLE=1 TERM=xterm zoray watch first")
+    assert "\x1b[" in screen and "r0" in screen and "zoray export" in screen
+    apart.shell("zoray export first --adapter --to adapter")
+
+    assert jobs.run("first")["runtime_env"]["env_vars"]["HF_TOKEN"] == SECRET
+    stored = [path.read_bytes() for path in apart.runs.rglob("*") if path.is_file()]
+    logs = apart.shell("zoray logs first")
+    assert SECRET not in logs + job["entrypoint"] and SECRET.encode() not in b"".join(stored)
+    assert "is lost" in logs and "snapshot_dir" in logs
+
+    from peft import AutoPeftModelForCausalLM
+
+    monkeypatch.chdir(apart.laptop)
+    model = AutoPeftModelForCausalLM.from_pretrained("adapter")
+    assert any(weight.any() for name, weight in model.named_parameters() if "lora_B" in name)
+
+
+def test_the_other_commands_read_the_run(apart: Apart) -> None:
+    assert json.loads(apart.shell("zoray log first --json --last 1"))["step"] > 1
+    assert json.loads(apart.shell("zoray eval first --json 2>/dev/null"))["loss"] > 0
+    apart.shell("zoray plot first --to 'a $b.png'")
+    assert (apart.laptop / "a $b.png").read_bytes().startswith(b"\x89PNG")
+    assert "nothing" in apart.shell("zoray log nothing --parquet steps.parquet", code=6)
+    assert not (apart.laptop / "steps.parquet").exists()
+
+
+def test_a_run_of_200_mb_is_fetched_in_the_memory_of_a_small_reply(apart: Apart) -> None:
+    with (apart.runs / "first/large").open("wb") as file:
+        file.writelines(os.urandom(1_000_000) for _ in range(200))
+    zoray = shlex.join([sys.executable, "-c", PEAK_MEMORY])
+    small, large = (int(apart.shell(f"{zoray} {words}").split()[-1]) for words in ("log first", "copy first --to home"))
+    assert large - small < 20_000  # kB
+    assert filecmp.cmp(apart.runs / "first/large", apart.laptop / "home/large", shallow=False)
+    until(lambda: not list(apart.root.glob("head/cache/reply-*")), "the deletion of the replies")
+    (apart.runs / "first").rename(apart.root / "head/gone")
+    apart.shell("ZORAY_ADDRESS= zoray verify ./home")
+
+
+def test_a_run_of_plain_ray_job_submit_outlasts_its_upload_and_is_found(apart: Apart) -> None:
+    apart.shell("zoray init spsa --to project && cp -r model project")
+    train = f"zoray train run.yaml run_name=plain replicas=1 {KEYS}"
+    apart.shell(f"ray job submit --address http://{apart.http} --no-wait --working-dir project -- {train}")
+    jobs = JobServer(apart.http)
+    until(lambda: "plain" in jobs.runs(), "the run among the jobs")
+    apart.pass_step("plain", 0)
+    assert json.loads(apart.shell("zoray status plain --json"))["state"] == "running"
+    shutil.rmtree(next(apart.root.glob("head/ray/ray/session_2*/runtime_resources/working_dir_files/*/model")).parent)
+    apart.shell("zoray stop plain")
+    until(lambda: jobs.run("plain")["status"] in ENDED, "the end of the job")
+    assert "zoray resume" in apart.shell("zoray logs plain") and jobs.run("plain")["driver_exit_code"] == 130
+    apart.shell("zoray export plain --to merged")
+    assert (apart.laptop / "merged/config.json").exists()

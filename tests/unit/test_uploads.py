@@ -1,0 +1,173 @@
+"""The inputs that a head lacks go up with the job, and stay with the run. The head is a stand-in."""
+
+import io
+import json
+import os
+import shlex
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from zipfile import ZipFile
+
+import pytest
+
+from launch._internal.commands import job as on_head
+from launch._internal.jobs import in_job, package
+from launch._internal.jobs.job_client import JobServer
+from launch._internal.jobs.remote import for_remote_user
+from launch._internal.jobs.submit import submit
+from zoray._core import __version__
+from zoray._core.config.load import load
+from zoray._core.config.uploads import KEPT, UPLOAD, as_submitted, name_in_upload
+from zoray._core.privacy.key import make_key
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError, ModelError, ResourceError
+
+ADDRESS = "127.0.0.1:1"
+FILES = {
+    "run.yaml": "{model: model, max_steps: 2, run_name: a, task: {kind: causal_lm, train: data, text_column: text}}",
+    "model/config.json": '{"max_position_embeddings": 256, "hidden_size": 8}',
+    "data/it's $a.jsonl": '{"text": "a"}\n',
+    "scores.py": "import helper\ndef score(outputs, batch): ...",
+    "helper.py": "",
+    "unused.py": "",
+    ".env": "HF_TOKEN=secret",
+}
+PRIVATE = ["optimizer=adamw", "privacy={epsilon: 3, delta: 1.0e-5, key: key}"]
+
+
+@pytest.fixture
+def head(tmp_path, monkeypatch):
+    """A head with the paths in `sizes`, which notes its `jobs` and the `package`. The test is in a project."""
+    for name, text in FILES.items():
+        (tmp_path / "project" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "project" / name).write_text(text)
+    monkeypatch.chdir(tmp_path / "project")
+    head = SimpleNamespace(version=__version__, sizes={}, jobs=[], package=None)
+
+    def run_command(server, *words, runtime_env):
+        if words == ("--version",):
+            return f"zoray {head.version}", 0
+        if head.version == "0.4.0":
+            return "No such command 'job'", 2
+        sizes = {path: size for path, size in head.sizes.items() if path in words}
+        return json.dumps({"version": head.version, "sizes": sizes}), 0
+
+    def put_package(server, uri, chunks, size):
+        head.package = ZipFile(io.BytesIO(b"".join(chunks)))
+        head.names = {name.removeprefix(f"{UPLOAD}/") for name in head.package.namelist()}
+
+    monkeypatch.setattr(JobServer, "history", lambda _: [])
+    monkeypatch.setattr(JobServer, "run_command", run_command)
+    monkeypatch.setattr(JobServer, "has_package", lambda *_: False)
+    monkeypatch.setattr(JobServer, "put_package", put_package)
+    monkeypatch.setattr(JobServer, "submit", lambda _, *job: head.jobs.append(job))
+    monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
+    return head
+
+
+def sent_keys(head):
+    return json.loads(shlex.split(head.jobs[-1][0])[-1])
+
+
+def test_what_the_run_reads_is_uploaded_and_outlasts_the_upload_and_a_move(head, tmp_path, monkeypatch):
+    head.sizes = {os.getcwd(): None}  # a folder of the same name does not have the code
+    submit(
+        "run.yaml",
+        ["objective=scores:score", "method=mezo", "learning_rate=0.1", f"output_dir={tmp_path}/runs"],
+        ADDRESS,
+    )
+    assert head.names == FILES.keys() - {"run.yaml", "unused.py", ".env"}
+    unpacked = tmp_path / "py_modules_files/_ray_pkg_0"
+    head.package.extractall(unpacked)
+    monkeypatch.syspath_prepend(unpacked)
+    monkeypatch.chdir(tmp_path)
+    config = RunConfig.model_validate(in_job.with_unpacked_paths(sent_keys(head)))
+    folder = RunFolder.create(config, "")
+    in_job.keep_uploads(config, folder)
+    shutil.rmtree(unpacked)
+    config = RunFolder(folder.path.rename(tmp_path / "moved")).config()
+    kept = tmp_path / "moved" / KEPT
+    assert (config.model, config.task.train, config.task.functions_dir) == (f"{kept}/model", f"{kept}/data", str(kept))
+    assert all((kept / name).read_text() == FILES[name] for name in head.names)
+
+
+def test_a_path_that_the_head_has_is_the_heads(head, capsys):
+    rows = os.path.abspath("data/it's $a.jsonl")
+    head.sizes = {rows: 1}
+    submit("run.yaml", [f"task.train={rows}", "task.eval=only/there.jsonl"], ADDRESS)
+    task = sent_keys(head)["task"]
+    assert head.names == {"model/config.json"} and (task["train"], task["eval"]) == (rows, "only/there.jsonl")
+    assert any(line.startswith("warning") and rows in line for line in capsys.readouterr().err.splitlines())
+
+
+@pytest.mark.parametrize("keys", [PRIVATE, ["optimizer=adamw", "task.train=null", "sites={north: {train: data}}"]])
+def test_hidden_data_and_keys_stay_and_are_not_evaluated_from_afar(keys, head):
+    make_key(os.path.abspath("key"))
+    submit("run.yaml", keys, ADDRESS)
+    assert head.names == {"model/config.json"}
+    with pytest.raises(ConfigError, match="hidden"):
+        on_head.offer("link", ["answers", RunFolder.create(load("run.yaml", keys), "").address])
+
+
+def test_private_data_in_the_models_folder_are_refused(head):
+    Path("model/rows.jsonl").write_text('{"text": "a"}\n')
+    with pytest.raises(ConfigError, match=r"rows\.jsonl"):
+        submit("run.yaml", [*PRIVATE, "task.train=model/rows.jsonl"], ADDRESS)
+    assert head.package is None
+
+
+@pytest.mark.parametrize("limit", ["_LARGEST_REQUEST", "_LARGEST_PACKAGE"])
+def test_what_is_too_large_is_refused_before_the_job(limit, head, monkeypatch):
+    monkeypatch.setattr(package, limit, 1000)
+    Path("model/model.safetensors").write_bytes(os.urandom(2000))
+    with pytest.raises(ConfigError, match=r"(?s)model.*output_dir=s3://"):
+        submit("run.yaml", [], ADDRESS)
+    assert head.package is None and not head.jobs
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "9.0.0"])
+def test_another_version_is_named_before_the_job(version, head):
+    head.version = version
+    with pytest.raises(ResourceError, match=f"{version}.*{__version__}"):
+        submit("run.yaml", [], ADDRESS)
+    assert head.package is None and not head.jobs
+
+
+def test_the_advice_to_resume_has_the_working_directory(head):
+    submit("run.yaml", [], ADDRESS, working_dir=Path("."))
+    advice = for_remote_user("  zoray resume a", ADDRESS, {"metadata": head.jobs[0][1]})
+    assert advice.split()[3:] == ["--working-dir", ".", "--address", ADDRESS] and head.package is None
+
+
+@pytest.mark.parametrize("token", [None, "hf_of_the_head"])
+def test_a_head_without_a_token_says_how_to_send_one(token, monkeypatch):
+    def refuse(*_):
+        raise ModelError("401", advice="Check the network and HF_TOKEN.")
+
+    monkeypatch.setattr("launch._internal.commands.train.train", refuse)
+    monkeypatch.setattr("huggingface_hub.get_token", lambda: token)
+    with pytest.raises(ModelError) as caught:
+        on_head.train("a", "{}")
+    assert ("--env HF_TOKEN" in str(caught.value)) == (token is None)
+
+
+@pytest.mark.parametrize("path", ["./model", "./.cache/@m", "/data/.hidden/model"])
+def test_an_uploaded_path_remembers_its_name(path):
+    name = name_in_upload(Path("/project", path), Path("/project"))
+    assert as_submitted(f"/run/{KEPT}/{name}") == path and "/." not in f"/{name}"
+
+
+def test_a_run_is_not_put_into_an_upload_for_lack_of_another_place(tmp_path, monkeypatch):
+    upload = tmp_path / "runtime_resources/working_dir_files/_ray_pkg_0"
+    upload.mkdir(parents=True)
+    monkeypatch.chdir(upload)
+    assert in_job.lasting("/volume/runs") == "/volume/runs"
+    with pytest.raises(ConfigError, match="output_dir"):
+        in_job.lasting("runs")
+
+
+def test_the_default_length_follows_the_model(head):
+    assert load("run.yaml").task.max_length == 256
+    assert load("run.yaml", ["task.max_length=300"]).task.max_length == 300
