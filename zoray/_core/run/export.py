@@ -36,7 +36,7 @@ from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import use_checkpoint_dtype
 from zoray._core.models.source import find, read_config
 from zoray._core.models.target_names import fused_experts
-from zoray._core.run.adapter_card import add_loading_code, quantization_code
+from zoray._core.run.model_card import quantization_code, write_adapter_card, write_model_card
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
@@ -126,8 +126,7 @@ class Export:
                 self._note_class(base)
                 revision = find(self._keys, weights=False).get("revision")
                 self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
-                if self._note_experts():
-                    self._note_quantization(base, folder)
+                self._write_adapter_card(base, folder)
             else:
                 dequantize_experts(model)
                 model = self._merged(model)
@@ -138,6 +137,7 @@ class Export:
                     use_checkpoint_dtype(model, self._keys)
                 self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)
+                write_model_card(self._keys, model, folder, self.notes)
         copy_processor(self._keys, folder)
 
     def check(self, folder: Path) -> Comparison | None:
@@ -188,10 +188,11 @@ class Export:
         )
         return not has_only_experts_quantized(model)
 
-    def _note_quantization(self, base: Any, folder: Path) -> None:
-        """Say how to load a quantized base model, also in the export: whoever gets it has not seen the notes."""
-        if settings := quantization_code(self._keys):
-            add_loading_code(self._keys, base, settings, folder / "README.md")
+    def _write_adapter_card(self, base: Any, folder: Path) -> None:
+        """Say how to load the base model, also in the export: whoever gets it has not seen the notes."""
+        settings = quantization_code(self._keys) if self._note_experts() else None
+        write_adapter_card(self._keys, base, settings, folder, self.notes)
+        if settings:
             self.notes.append(f"load the base model with {settings}, as the export's README.md shows")
 
     def _add_unloaded(self, model: Any, folder: Path) -> None:

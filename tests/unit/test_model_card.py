@@ -1,4 +1,4 @@
-"""The code in an adapter's README.md loads the model that was trained."""
+"""The code in an export's README.md loads the model that was trained."""
 
 import pytest
 import torch
@@ -35,3 +35,15 @@ def test_following_it_gives_the_loss_of_the_run(tmp_path, monkeypatch, kind, bit
     reported = pytest.approx(run.evaluations[2].loss, abs=1e-4)
     assert loss_of(code, batches) == reported
     assert loss_of(code.replace("nf4", "fp4").replace("8bit", "4bit"), batches) != reported
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["causal_lm", "classification"])
+def test_every_export_has_one(tmp_path, monkeypatch, kind):
+    run = build_run(tmp_path, kind=kind, optimizer="adamw", trainable="lora", max_steps=2, max_eval_samples=2)
+    batches = [LocalRun(run.config).batches.of_evaluation(0)]
+    for name in ("whole", "adapter"):
+        export("tiny", str(tmp_path / name), None, name == "adapter", run.output_dir)
+        monkeypatch.chdir(tmp_path / name)
+        code = (tmp_path / name / "README.md").read_text().split("```python")[1].split("```")[0]
+        assert loss_of(code, batches) == pytest.approx(run.evaluations[2].loss, abs=1e-4)

@@ -1,0 +1,117 @@
+"""The README.md of an export, with the code that loads it. `peft`'s own files have no place for a quantized base."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from zoray._core.config.uploads import as_submitted
+from zoray._core.models.bnb import four_bit_type, quantization_arguments
+from zoray._core.models.checkpoint import AUTO, model_kind
+from zoray._core.models.prequantized import COMPRESSED_TENSORS, stored_scheme
+from zoray._core.models.source import find, load_tokenizer, padding_id
+from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.system.files import shown
+
+_CARD = """---
+{metadata}
+---
+
+# {title}, fine-tuned with Zoray
+
+```python
+{code}
+```
+
+The tokenizer has the run's chat template, if there is one. A run with label words has its prompt in `prompt.txt`.
+"""
+
+_LOAD_MODEL = """from transformers import {imports}
+
+folder = "."  # the path of this export
+tokenizer = AutoTokenizer.from_pretrained(folder)
+model = {model_class}.from_pretrained({arguments})"""
+
+_LOAD_ADAPTER = """from peft import PeftModel
+from transformers import {imports}
+
+folder = "."  # the path of this export
+tokenizer = AutoTokenizer.from_pretrained(folder)
+base = {model_class}.from_pretrained(
+    {arguments},
+)
+model = PeftModel.from_pretrained(base, folder)"""
+
+
+def quantization_code(config: ModelKeys) -> str | None:
+    """Return the Python expression for the base model's `quantization_config`, if it needs one."""
+    scheme = stored_scheme(config).get("quant_method")
+    if scheme == COMPRESSED_TENSORS:
+        return "CompressedTensorsConfig(dequantize=True)"  # `peft` needs weights
+    if config.quantization is None or scheme == "bitsandbytes":  # a checkpoint's own settings win
+        return None
+    arguments = [f"load_in_{config.quantization.bits}bit=True"]
+    if kind := four_bit_type(config):
+        arguments += [f'bnb_4bit_quant_type="{kind}"', f'bnb_4bit_compute_dtype="{config.dtype}"']
+    if skipped := quantization_arguments(config, "cpu")["quantization_config"].llm_int8_skip_modules:
+        arguments.append(f"llm_int8_skip_modules={skipped!r}")
+    return f"BitsAndBytesConfig({', '.join(arguments)})"
+
+
+def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequence[str]) -> None:
+    """Write the card of a whole model, with `notes` on how it differs from its base model."""
+    dtype = config.dtype if config.trainable_rule.trains_scales else "auto"  # as in `load_export`
+    arguments = f"folder, dtype={dtype!r}" + (", trust_remote_code=True" if config.trust_remote_code else "")
+    model_class = _class_name(config, model)
+    code = _LOAD_MODEL.format(imports=f"AutoTokenizer, {model_class}", model_class=model_class, arguments=arguments)
+    _write(config, folder, "transformers", "A model", code, notes)
+
+
+def write_adapter_card(
+    config: ModelKeys, base: Any, quantization: str | None, folder: Path, notes: Sequence[str]
+) -> None:
+    """Write the card of an adapter. An uploaded base model gets its own path back, also in adapter_config.json.
+
+    Args:
+        base: The run's model of transformers.
+        quantization: The result of `quantization_code`.
+    """
+    name = as_submitted(config.model)
+    if name != config.model:
+        settings = folder / "adapter_config.json"
+        settings.write_text(json.dumps(json.loads(settings.read_bytes()) | {"base_model_name_or_path": name}, indent=2))
+        notes = [*notes, "the base model's path is that of the machine and the folder from which the run was submitted"]
+    keys: dict[str, Any] = {"revision": find(config, weights=False).get("revision"), "dtype": config.dtype}
+    if config.trust_remote_code:
+        keys["trust_remote_code"] = True
+    if config.task.architecture == "classifier":
+        keys["id2label"] = base.config.id2label
+        keys["ignore_mismatched_sizes"] = True  # the adapter has the head
+        padding = {"pad_token_id": padding_id(load_tokenizer(config))}
+        keys |= padding if base.config.get_text_config() is base.config else {"text_config": padding}
+    arguments = [repr(shown(name)), *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
+    model_class = _class_name(config, base)
+    imports = f"AutoTokenizer, {model_class}"
+    if quantization:
+        arguments.append(f"quantization_config={quantization}")
+        imports += f", {quantization.partition('(')[0]}"
+        notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
+    code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
+    _write(config, folder, "peft", "A LoRA adapter", code, notes)
+
+
+def _class_name(config: ModelKeys, model: Any) -> str:
+    is_remote = not type(model).__module__.startswith("transformers.")
+    return AUTO[model_kind(config)] if is_remote else type(model).__name__
+
+
+def _write(config: ModelKeys, folder: Path, library: str, title: str, code: str, notes: Sequence[str]) -> None:
+    metadata = [f"library_name: {library}", "tags: [zoray]"]
+    if "revision" in find(config, weights=False):  # the hub refuses a card whose base model is a path
+        metadata.append(f"base_model: {json.dumps(config.model)}")
+    card = _CARD.format(metadata="\n".join(metadata), title=title, code=code)
+    card += "".join("\nNote: " + re.sub(r"([\\`*<\[])", r"\\\1", note) + ".\n" for note in notes)
+    (folder / "README.md").write_text(card, encoding="utf-8")
