@@ -52,7 +52,7 @@ def test_a_run_that_cannot_be_found_is_explained(tmp_path: Path) -> None:
         RunFolder.create(config(tmp_path, run_name=name), "x")
     with pytest.raises(RunError, match="no run 'a'") as caught:
         RunFolder.find("a", str(tmp_path))
-    assert caught.value.advice == "give one of: b, c"
+    assert caught.value.advice.startswith("give one of: b, c;") and "--address" in caught.value.advice
     (tmp_path / "b" / "ledger").mkdir()
     (tmp_path / "b" / "config.yaml").unlink()
     with pytest.raises(RunError, match=r"The run b has no config\.yaml"):

@@ -125,6 +125,8 @@ class RunFolder:
                 raise RunError(f"The run {run} has no config.yaml.", where=folder.address, advice=advice)
         known = ", ".join(folder.name for folder in RunFolder.all(output_dir))
         advice = f"give one of: {known}" if known else "start one with `zoray train CONFIG`"
+        if not is_uri(output_dir) and "ZORAY_ADDRESS" not in os.environ:  # a job on the head has it
+            advice += "; for a run on a cluster, add --address HEAD:8265"
         raise RunError(f"There is no run {run!r}.", where=RunFolder.at(output_dir).address, advice=advice)
 
     @staticmethod
