@@ -72,7 +72,7 @@ def upload_inputs(
 
 def _ask_head(server: JobServer, paths: Sequence[str], runtime_env: dict[str, Any]) -> dict[str, int | None]:
     output, _ = server.run_command("job", "look", *paths, runtime_env=runtime_env)
-    reply = next((json.loads(line) for line in output.splitlines() if line.startswith('{"version"')), {})
+    reply = json.loads(next((line for line in output.splitlines() if line.startswith('{"version"')), "{}"))
     if reply.get("version") != __version__:
         server.check_version(runtime_env)
         raise ResourceError(f"The head cannot run a job: {output}", where=server.address)
