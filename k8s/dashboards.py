@@ -6,8 +6,10 @@ A run may have had several coordinators, each in a pod of its own. So every quer
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 from string import ascii_uppercase
+from textwrap import dedent
 from typing import Any
 
 from grafana_foundation_sdk.builders import common, dashboard, prometheus, stat, table, timeseries
@@ -17,6 +19,8 @@ from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 FOLDER = Path(__file__).parent / "monitoring"
+DESCRIPTIONS = Path(__file__).with_name("panels.toml")
+TITLES = {"zoray-run": "Zoray / one run", "zoray-fleet": "Zoray / all runs"}
 SOURCE = models.DataSourceRef("prometheus", "${datasource}")
 CHOSEN = 'cluster=~"$cluster",namespace=~"$namespace",run=~"$run"'
 EACH_RUN = "cluster, namespace, run"
@@ -30,6 +34,9 @@ Query = tuple[str, str]
 
 Panel = stat.Panel | table.Panel | timeseries.Panel
 
+Rows = dict[str, list[Panel]]
+"""Panels by the title of their row."""
+
 
 # Queries
 
@@ -39,9 +46,9 @@ def latest(metric: str, by: str = "run", more: str = "") -> str:
     return f"max by ({by}) (zoray_{metric}{{{CHOSEN}{more}}})"
 
 
-def rate(metric: str, by: str = "run", window: str = "$__rate_interval") -> str:
+def rate(metric: str, by: str = "run") -> str:
     """Increase of a counter per second."""
-    return f"sum by ({by}) (rate(zoray_{metric}{{{CHOSEN}}}[{window}]))"
+    return f"sum by ({by}) (rate(zoray_{metric}{{{CHOSEN}}}[{SLOW}]))"
 
 
 def smooth(metric: str, by: str = "run") -> str:
@@ -56,7 +63,7 @@ def increase(metric: str, by: str = "run", more: str = "", window: str = "$__rat
 
 def quantiles(metric: str) -> list[Query]:
     """Median and 95th percentile of a histogram."""
-    buckets = rate(f"{metric}_bucket", "le", SLOW)
+    buckets = rate(f"{metric}_bucket", "le")
     return [(f"{percent}th percentile", f"histogram_quantile(0.{percent}, {buckets})") for percent in (50, 95)]
 
 
@@ -65,9 +72,19 @@ def progress(by: str = "run") -> str:
     return f"({latest('progress_steps', by)} or {latest('committed_steps', by)}) / {latest('max_steps', by)}"
 
 
+def speed(by: str = "run") -> str:
+    """Return the examples per second. The gauge follows a scaling at once; earlier releases have only the counter."""
+    return f"{latest('examples_per_second', by)} or {rate('examples_total', by)}"
+
+
 def only(estimator: str, expression: str) -> str:
     """An expression by run, for the runs that have this estimator."""
     return f'({expression}) and on (run) zoray_run_info{{{CHOSEN},estimator="{estimator}"}}'
+
+
+def of_gpus(aggregate: str, metric: str) -> str:
+    """Return one of Ray's own metrics by machine. It is of the whole cluster: Ray does not know the run."""
+    return f'{aggregate} by (ip) (ray_node_{metric}{{cluster=~"$cluster",namespace=~"$namespace"}})'
 
 
 # Panels
@@ -121,7 +138,7 @@ def run_table(title: str, labels: str, columns: dict[str, tuple[str, str]]) -> t
         labels: an expression whose labels are the first columns.
         columns: the unit and the expression of each further column, by its heading.
     """
-    panel = table.Panel().title(title).datasource(SOURCE).span(24).height(9)
+    panel = table.Panel().title(title).datasource(SOURCE).unit("none").span(24).height(9)
     expressions = [labels, *(expression for _, expression in columns.values())]
     for target in targets(*(("__auto", expression) for expression in expressions)):
         panel.with_target(target.instant().format(PromQueryFormat.TABLE))
@@ -148,9 +165,9 @@ def label_variable(label: str, matchers: str, several: bool) -> dashboard.QueryV
     return variable
 
 
-def board(uid: str, title: str, rows: dict[str, list[Panel]], several_runs: bool) -> dashboard.Dashboard:
-    """A dashboard with these panels, by the title of their row."""
-    builder = dashboard.Dashboard(title).uid(uid).tags(["zoray"]).refresh("10s").time("now-1h", "now")
+def board(uid: str, rows: Rows, collapsed: Rows, several_runs: bool) -> dashboard.Dashboard:
+    """A dashboard with open rows, then collapsed ones, and a link to the other dashboard."""
+    builder = dashboard.Dashboard(TITLES[uid]).uid(uid).tags(["zoray"]).refresh("10s").time("now-1h", "now")
     builder.tooltip(models.DashboardCursorSync.CROSSHAIR)
     builder.with_variable(dashboard.DatasourceVariable("datasource").type("prometheus"))
     builder.with_variable(label_variable("cluster", "", several=True))
@@ -160,42 +177,66 @@ def board(uid: str, title: str, rows: dict[str, list[Panel]], several_runs: bool
         builder.with_row(dashboard.Row(heading))
         for panel in panels:
             builder.with_panel(panel)
-    return builder
+    for heading, panels in collapsed.items():
+        row = dashboard.Row(heading)
+        for panel in panels:
+            row.with_panel(panel)
+        builder.with_row(row)
+    (other,) = TITLES.keys() - {uid}
+    link = dashboard.DashboardLink(TITLES[other]).type(models.DashboardLinkType.LINK).icon("dashboard")
+    return builder.link(link.url(f"/d/{other}?${{datasource:queryparam}}").keep_time(True))
 
 
 def as_json(builder: dashboard.Dashboard) -> dict[str, Any]:
-    """The dashboard as Grafana reads it."""
-    built = builder.build()
-    for panel_id, panel in enumerate(built.panels, start=1):
-        panel.id_val = panel_id
-    return dict(json.loads(JSONEncoder().encode(built)))
+    """The dashboard as Grafana reads it, with an id and a description for each panel."""
+    content = dict(json.loads(JSONEncoder().encode(builder.build())))
+    descriptions = tomllib.loads(DESCRIPTIONS.read_text())
+    panels = [panel for outer in content["panels"] for panel in (outer, *outer.get("panels", ()))]
+    for panel_id, panel in enumerate(panels, start=1):
+        panel["id"] = panel_id
+        if panel["type"] != "row":
+            panel["description"] = descriptions[panel["title"]]
+    return content
 
 
 def overview_panels() -> list[Panel]:
-    """Where one run is."""
-    estimator = number("Estimator", latest("run_info", "estimator"), legend="{{estimator}}")
+    """Return the first screen: whether one run works, and whether it learns."""
+    absent = 'label_replace(vector(1), "state", "not running", "", "")'
+    earlier_release = f'label_replace({latest("run_info")}, "state", "running", "", "")'
+    state = f"{latest('run_state', 'state')} or on () {earlier_release} or on () {absent}"
+    curves = [
+        query
+        for name in ("loss", "reward")
+        for query in (
+            (name, latest(name)),
+            (f"{name}, mean of 5 minutes", smooth(name)),
+            (f"eval {name}", latest(f"eval_{name}")),
+        )
+    ]
     return [
+        number("State", state, legend="{{state}}").text_mode(styles.BigValueTextMode.NAME),
+        number("Since the last commit", f"time() - {latest('last_commit_timestamp_seconds')}", "s"),
+        number("Wanted replicas", latest("target_replicas")),
+        number("Working replicas", latest("replicas", more=ACTIVE)),
         number("Steps committed", latest("committed_steps")),
         number("Progress", progress(), "percentunit"),
         number("Time left", latest("remaining_seconds"), "s"),
-        number("Loss", latest("loss")).decimals(4),
-        number("Held-out loss", latest("eval_loss")).decimals(4),
-        number("Active replicas", latest("replicas", more=ACTIVE)),
-        number("Takeovers", latest("faults_total", more=TAKEOVERS)),
-        estimator.text_mode(styles.BigValueTextMode.NAME),
+        number("Last loss or reward", f"{latest('loss')} or {latest('reward')}").decimals(4),
+        graph("Loss or reward", *curves).span(12),
+        graph("Examples per second", ("examples", speed())).span(12),
     ]
 
 
 def scaling_panels() -> list[Panel]:
-    """Return the panels of what replicas buy: the batch, the speed and the noise scale."""
+    """Return the panels of what replicas buy: the batch, the waiting and the noise scale."""
     return [
         stairs(
             "Replicas at work",
             ("active", latest("replicas", more=ACTIVE)),
             ("passes in a step", latest("step_passes")),
         ),
-        graph("Examples per second", ("examples", rate("examples_total"))),
-        logarithmic("This run can use", ("{{bound}} so many replicas", latest("useful_replicas", "bound"))),
+        waiting_panel(),
+        logarithmic("Useful replicas", ("{{bound}}", latest("useful_replicas", "bound"))),
         logarithmic(
             "Batch and noise scale",
             ("examples in a step", latest("step_examples")),
@@ -206,14 +247,12 @@ def scaling_panels() -> list[Panel]:
 
 
 def learning_panels() -> list[Panel]:
-    """Losses and scores."""
-    training = [("training", latest("loss")), ("training, mean of 5 minutes", smooth("loss"))]
+    """Scores, and what a step spends."""
     return [
-        graph("Loss", *training, ("held-out", latest("eval_loss"))),
-        graph("Held-out accuracy", ("accuracy", latest("eval_accuracy_ratio")), unit="percentunit").span(4),
-        graph("Held-out score", ("score", latest("eval_score"))).span(4),
-        graph("Learning rate", ("learning rate", latest("learning_rate")), unit="sci").span(4),
-        graph("Privacy budget spent", ("epsilon", latest("privacy_epsilon"))).span(4),
+        graph("Held-out accuracy", ("accuracy", latest("eval_accuracy_ratio")), unit="percentunit").span(6),
+        graph("Held-out score", ("score", latest("eval_score"))).span(6),
+        graph("Learning rate", ("learning rate", latest("learning_rate")), unit="sci").span(6),
+        graph("Privacy budget spent", ("epsilon", latest("privacy_epsilon"))).span(6),
     ]
 
 
@@ -291,14 +330,14 @@ def guest_panels() -> list[Panel]:
     """Return the panels of the machines that have joined through the run's store."""
     return [
         stairs("Guests: replicas", ("{{guest}}", latest("guest_replicas", "guest", ACTIVE))).span(12),
-        graph("Guests: passes per second", ("{{guest}}", rate("guest_passes_total", "guest", SLOW))).span(12),
+        graph("Guests: passes per second", ("{{guest}}", rate("guest_passes_total", "guest"))).span(12),
     ]
 
 
 def speed_panels() -> list[Panel]:
     """Time, bytes and memory."""
-    phases = rate("step_phase_seconds_total", "run, phase", SLOW)
-    steps = rate("step_duration_seconds_count", "run", SLOW)
+    phases = rate("step_phase_seconds_total", "run, phase")
+    steps = rate("step_duration_seconds_count", "run")
     by_phase = ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}")
     stacked = common.StackingConfig().mode(styles.StackingMode.NORMAL)
     return [
@@ -338,14 +377,11 @@ def waiting_panel() -> timeseries.Panel:
 
 def fault_panels() -> list[Panel]:
     """Replicas, coordinators, and what goes wrong with them."""
+    host_memory = latest("host_memory_bytes", "host, kind", ',kind!="peak"')
     return [
-        graph(
-            "Goodput", ("share of the replicas' time in committed passes", latest("goodput_ratio")), unit="percentunit"
-        ).span(12),
-        waiting_panel().span(12),
         stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
         bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
-        graph("Commits a replica lacks", ("{{replica}}", latest("replica_lag_steps", "replica"))),
+        graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))),
         # Totals, because `increase` misses the first value of a coordinator in another pod.
         stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),
         stairs(
@@ -358,24 +394,26 @@ def fault_panels() -> list[Panel]:
             ("{{kind}}", increase("faults_total", "kind")),
             ("skipped steps", increase("skipped_steps_total")),
         ),
+        graph("Goodput", ("share of the replicas' time", latest("goodput_ratio")), unit="percentunit").span(6),
+        graph("Memory by host", ("{{host}} {{kind}}", host_memory), unit="bytes").span(6),
+        graph("GPU utilization by host", ("{{ip}}", of_gpus("avg", "gpus_utilization")), unit="percent").span(6),
+        graph("GPU memory by host", ("{{ip}}", of_gpus("sum", "gram_used")), unit="mbytes").span(6),
     ]
 
 
 def run() -> dict[str, Any]:
     """The dashboard of one run."""
-    rows = {
-        "Overview": overview_panels(),
-        "Learning": learning_panels(),
+    rows = {"Overview": overview_panels(), "Replicas and faults": fault_panels(), "Speed and memory": speed_panels()}
+    collapsed = {
+        "Scores, learning rate and privacy": learning_panels(),
         "Scaling": scaling_panels(),
         "Estimator: SPSA": spsa_panels(),
         "Estimator: backprop": backprop_panels(),
         "Rewards": reward_panels(),
         "Sites": site_panels(),
         "Guests": guest_panels(),
-        "Speed and memory": speed_panels(),
-        "Replicas and faults": fault_panels(),
     }
-    builder = board("zoray-run", "Zoray / one run", rows, several_runs=False)
+    builder = board("zoray-run", rows, collapsed, several_runs=False)
     lost = increase("replica_events_total", more=',event="lost"', window="1m")
     takeovers = f"zoray_faults_total{{{CHOSEN}{TAKEOVERS}}}"
     marks = (
@@ -384,7 +422,10 @@ def run() -> dict[str, Any]:
     )
     for name, color, expression in marks:
         builder.annotation(dashboard.AnnotationQuery().name(name).datasource(SOURCE).icon_color(color).expr(expression))
-    return as_json(builder)
+    content = as_json(builder)
+    for mark in content["annotations"]["list"]:
+        mark["titleFormat"] = mark["name"]  # an option of Prometheus' data source, which the SDK lacks
+    return content
 
 
 def fleet() -> dict[str, Any]:
@@ -412,34 +453,46 @@ def fleet() -> dict[str, Any]:
         "left": ("s", latest("remaining_seconds", EACH_RUN)),
         "since the last commit": ("s", since_commit),
     }
-    rows: dict[str, list[Panel]] = {
+    runs = run_table("Runs", latest("run_info", f"{EACH_RUN}, model, estimator, version"), columns)
+    url = "/d/zoray-run?var-run=${__value.raw}&${datasource:queryparam}&${__url_time_range}"
+    runs.override_by_name("run", [models.DynamicConfigValue("links", [{"title": "Open this run", "url": url}])])
+    rows: Rows = {
         "Overview": [
-            number("Runs", f"count({latest('run_info', EACH_RUN)}) or vector(0)").span(4),
-            number("Active replicas", f"sum({active}) or vector(0)").span(4),
+            number("Runs in progress", f"count({latest('run_info', EACH_RUN)}) or vector(0)").span(4),
+            number("Working replicas", f"sum({active}) or vector(0)").span(4),
             number("Tokens per second", f"sum({tokens})").span(4),
             number("Runs without a commit for 15 minutes", f"count({since_commit} > 900) or vector(0)").span(6),
             number("Runs that failed in the last hour", f"count({failures}) or vector(0)").span(6),
-            run_table("Runs", latest("run_info", f"{EACH_RUN}, model, estimator, version"), columns),
-        ],
-        "Learning": [
-            graph("Progress", (name, progress(EACH_RUN)), unit="percentunit"),
-            graph("Loss, mean of 5 minutes", (name, smooth("loss", EACH_RUN))),
-            graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
-            graph("Reward, mean of 5 minutes", (name, smooth("reward", EACH_RUN))),
-            graph("Held-out reward", (name, latest("eval_reward", EACH_RUN))),
-            graph("Tokens per second", (name, tokens)),
+            runs,
         ],
         "Replicas and faults": [
-            stairs("Active replicas", (name, active)),
-            graph("Examples per second", (name, rate("examples_total", EACH_RUN))),
-            stairs("Examples in a step", (name, latest("step_examples", EACH_RUN))),
+            stairs("Working replicas", (name, active)),
             stairs("Takeovers so far", (name, latest("faults_total", EACH_RUN, TAKEOVERS))),
             bars("Faults", (name, increase("faults_total", EACH_RUN))),
         ],
+        "Learning and speed": [
+            graph("Progress", (name, progress(EACH_RUN)), unit="percentunit"),
+            graph("Loss, mean of 5 minutes", (name, smooth("loss", EACH_RUN))),
+            graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
+            graph("Examples per second", (name, speed(EACH_RUN))),
+            graph("Tokens per second", (name, tokens)),
+            stairs("Examples in a step", (name, latest("step_examples", EACH_RUN))),
+        ],
     }
-    return as_json(board("zoray-fleet", "Zoray / all runs", rows, several_runs=True))
+    rewards: list[Panel] = [
+        graph("Reward, mean of 5 minutes", (name, smooth("reward", EACH_RUN))).span(12),
+        graph("Held-out reward", (name, latest("eval_reward", EACH_RUN))).span(12),
+    ]
+    return as_json(board("zoray-fleet", rows, {"Rewards": rewards}, several_runs=True))
+
+
+def plain_rules() -> str:
+    """Return the PrometheusRule as a rule file, for a Prometheus without the operator."""
+    _, groups = (FOLDER / "prometheusrule.yaml").read_text().split("\nspec:\n")
+    return f"# For `rule_files`. `python k8s/dashboards.py` writes this from prometheusrule.yaml.\n{dedent(groups)}"
 
 
 if __name__ == "__main__":
     for content in (run(), fleet()):
         (FOLDER / f"{content['uid']}.json").write_text(json.dumps(content, indent=2) + "\n")
+    (FOLDER / "rules.yaml").write_text(plain_rules())

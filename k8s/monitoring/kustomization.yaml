@@ -15,7 +15,7 @@ configMapGenerator:
       - zoray-run.json
       - zoray-fleet.json
     options:
-      # The label that Grafana's sidecar looks for, and the folder it puts them in.
+      # The label that Grafana's sidecar looks for, and the folder it puts them in if its `folderAnnotation` is set.
       labels:
         grafana_dashboard: "1"
       annotations:

@@ -1,4 +1,4 @@
-# Alerts. `zoray monitor` gives the same rules to a Prometheus without Kubernetes.
+# Alerts. `python k8s/dashboards.py` copies them to rules.yaml, for a Prometheus without the operator.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
+
+from benchmarks.dashboards import Api
+from launch._internal.watching.monitor import Server
 
 
 def find() -> Path:
@@ -23,6 +31,22 @@ def find() -> Path:
     if not (programs / "promtool").is_file():
         _fetch(cache)
     return programs
+
+
+@contextmanager
+def scraping(folder: Path, entries: list[dict[str, Any]]) -> Iterator[Api]:
+    """Run a Prometheus with these `scrape_configs`, and its files in a folder."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    config = {"global": {"scrape_interval": "1s"}, "scrape_configs": entries}
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
+    options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+    server = Server("prometheus", [str(find() / "prometheus"), *options], folder)
+    try:
+        server.wait_until_ready(f"http://{address}/-/ready")
+        yield Api(f"http://{address}")
+    finally:
+        server.end()
 
 
 def _fetch(cache: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -39,11 +40,8 @@ def programs() -> Path:
 
 @pytest.fixture(scope="module")
 def rules(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The groups of the PrometheusRule as a file of rules."""
-    path = tmp_path_factory.mktemp("rules") / "rules.yaml"
-    spec = yaml.safe_load((SHIPPED / "prometheusrule.yaml").read_text())["spec"]
-    path.write_text(yaml.safe_dump(spec))
-    return path
+    """A copy of the plain rule file."""
+    return Path(shutil.copy(SHIPPED / "rules.yaml", tmp_path_factory.mktemp("rules")))
 
 
 def test_every_alert_fires_when_it_must_and_only_then(programs: Path, rules: Path) -> None:

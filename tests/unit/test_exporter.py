@@ -119,3 +119,12 @@ def test_what_becomes_of_replicas_is_counted_from_0(exporter: Exporter) -> None:
         exporter.changed(event)
     events = ("started", "joined", "left", "lost")
     assert [value(exporter, "replica_events_total", event=event) for event in events] == [2, 0, 0, 1]
+
+
+def test_each_shard_counts_for_its_own_host(exporter: Exporter) -> None:
+    place = Placement("a", ReplicaPhase.ACTIVE, 0.0, 0.0, others=("b", "a"))
+    exporter.memory("r0", {"resident": 7}, [{"resident": size} for size in (1, 2, 4)])
+    assert value(exporter, "run_state", state="starting") == 1
+    exporter.update(replace(MEMBERS, replicas={"r0": place}), STATE)
+    assert [value(exporter, "host_memory_bytes", host=host, kind="resident") for host in "ab"] == [5, 2]
+    assert [value(exporter, "run_state", state=state) for state in ("starting", "running")] == [None, 1]

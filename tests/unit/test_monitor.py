@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import yaml
@@ -27,7 +28,7 @@ def test_the_package_has_the_files_of_the_checkout() -> None:
     patterns = re.search(r"^launch = (\[.*\])", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     assert patterns is not None
     packed = {path.name for pattern in json.loads(patterns[1]) for path in (ROOT / "launch").glob(pattern)}
-    assert {"zoray-run.json", "zoray-fleet.json", "prometheusrule.yaml"} <= packed
+    assert {"zoray-run.json", "zoray-fleet.json", "rules.yaml"} <= packed
 
 
 def test_runs_in_progress_are_found_and_others_are_not(tmp_path: Path) -> None:
@@ -84,3 +85,18 @@ def test_a_packages_grafana_starts_without_its_wrapper_and_prometheus_outlives_i
     monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=interrupt_a_round_after_the_warning))
     monitor.monitor(str(tmp_path / "runs"), 1, 2, 1.0)
     assert "updates: false" in printed[-1] and not capsys.readouterr().out
+
+
+def test_the_pages_need_no_other_program(tmp_path, monkeypatch, capsys):
+    replies = []
+
+    def look_and_interrupt(seconds: float) -> None:
+        (url,) = re.findall(r"http://\S+", capsys.readouterr().out)
+        replies.append(json.load(build_opener(ProxyHandler({})).open(f"{url}page.json")))
+        raise KeyboardInterrupt
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(monitor.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=look_and_interrupt))
+    monitor.monitor(str(tmp_path / "runs"), 1, 2, 1.0)
+    assert replies == [{"listing": []}] and not (tmp_path / "runs").exists()

@@ -11,6 +11,7 @@ from pathlib import Path
 import yaml
 
 from actors._internal.reporting.exporter import Exporter
+from benchmarks.dashboards import panels
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "k8s" / "monitoring"
@@ -20,9 +21,9 @@ def expressions() -> Iterator[str]:
     """Every PromQL expression of the alerts and dashboards."""
     for group in yaml.safe_load((FOLDER / "prometheusrule.yaml").read_text())["spec"]["groups"]:
         yield from (rule["expr"] for rule in group["rules"])
+    yield from (query for panel in panels() for query in panel.queries)
     for path in FOLDER.glob("*.json"):
         board = json.loads(path.read_text())
-        yield from (target["expr"] for panel in board["panels"] for target in panel.get("targets", ()))
         yield from (mark["expr"] for mark in board["annotations"].get("list", ()))
 
 
@@ -37,6 +38,19 @@ def test_the_dashboards_are_what_the_generator_writes() -> None:
     made = runpy.run_path(str(ROOT / "k8s" / "dashboards.py"))
     written = [json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))]
     assert written == [made["fleet"](), made["run"]()], "run python k8s/dashboards.py"
+    assert (FOLDER / "rules.yaml").read_text() == made["plain_rules"](), "run python k8s/dashboards.py"
+
+
+def test_panels_explain_themselves_and_the_dashboards_link_to_each_other() -> None:
+    boards = [json.loads(path.read_text()) for path in FOLDER.glob("*.json")]
+    for board, other in zip(boards, reversed(boards), strict=True):
+        assert board["links"][0]["url"].startswith(f"/d/{other['uid']}")
+        assert all(mark["titleFormat"] for mark in board["annotations"].get("list", ()))
+        for outer in board["panels"]:
+            assert bool(outer.get("panels")) == bool(outer.get("collapsed")), "Grafana drops an open row's own panels"
+            for panel in outer.get("panels", [outer]):
+                assert panel["description"] and panel["fieldConfig"]["defaults"]["unit"]
+                assert panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24
 
 
 def test_the_monitor_scrapes_the_port_of_the_run() -> None:

@@ -152,7 +152,7 @@ class Fleet:
         self._replicas[replica.name] = replica
         self._rebalance(membership.GuestArrived(replica.name, len(replica.nodes)))
         replica.joining = self._run(self._join(replica))
-        self._journal.exporter.changed("started")
+        self._journal.replica_changed(replica.name, "started", hosts=self._hosts(replica.name))
 
     def scale(self, target: int, config: RunConfig | None = None) -> None:
         """Change the number of replicas, and the configuration of those that are started from now on.
@@ -161,6 +161,7 @@ class Fleet:
             ConfigError: The run cannot have this number of replicas.
         """
         membership.check_target(target)
+        self._journal.events.add("scaled", replicas=target)
         if config is not None:
             # How many of these fit on a machine is not known before the next look at the machines.
             self._config = config
@@ -221,7 +222,7 @@ class Fleet:
             replica.end(healthy=not fault)
             self.handshake.replies.pop(name, None)
             self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
-            self._journal.exporter.changed("lost" if fault else "left")
+            self._journal.replica_changed(name, "lost" if fault else "left", reason=reason)
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
             self._rebalance(membership.ReplicaGone(name, reason, fault))
@@ -326,11 +327,15 @@ class Fleet:
         self._journal.say(
             f"replica {name} {'is adopted' if worked else 'joins'} with the weights of step {step}, on {hosts}"
         )
-        self._journal.exporter.changed("joined")
+        self._journal.replica_changed(name, "joined", hosts=self._hosts(name))
         proven = handover is not None and name in handover.proven
         swept = self.handshake.replies[name].swept
         self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven, swept))
         self._rebalance(membership.ReplicaJoined(name))
+
+    def _hosts(self, name: str) -> list[str]:
+        """Return the host of each process of a replica."""
+        return [self.members.host(node) for node in self.members.everyone[name].nodes]
 
     def _explain(self, name: str, error: Exception) -> ZorayError:
         return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
@@ -436,7 +441,7 @@ class Fleet:
         self._replicas[name] = replica
         replica.start()
         replica.joining = self._run(self._join(replica))
-        self._journal.exporter.changed("started")
+        self._journal.replica_changed(name, "started", hosts=self._hosts(name))
 
     def _give_up(self, text: str) -> None:
         if self.handshake.first.done():
@@ -475,7 +480,7 @@ async def collect_report(replica: Link, journal: Journal) -> None:
     for reports in rounds:
         sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
         journal.gathered(sizes.pop(GATHERED, 0))
-        journal.exporter.memory(replica.name, sizes)
+        journal.exporter.memory(replica.name, sizes, [report.memory for report in reports])
         journal.warn(*reports[0].warnings)  # all shards have the same
         for report in reports:
             if report.completions is not None:

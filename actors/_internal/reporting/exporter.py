@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -51,6 +51,7 @@ _OF_COLUMNS = {
     "tool_seconds": "episode_tool_seconds",
     "cut_replies": "episode_cut_replies",
     "batch_size": "step_examples",
+    "examples_per_second": "examples_per_second",
     "passes": "step_passes",
     "gain": "step_gain",
 }
@@ -82,6 +83,7 @@ _GAUGES = {
     "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
     "advised_delay": "The delay with which a new run would wait less; 0 if none is advised.",
     "step_examples": "Examples in the last step; with sites, at each.",
+    "examples_per_second": "Speed of recent steps, without evaluations; with sites, at each.",
     "step_passes": "Passes in the last step.",
     "step_gain": "Steps of the first size that would learn as much as the last step.",
     "max_steps": "Length of the run, in steps of its first size.",
@@ -118,7 +120,10 @@ class Exporter:
         self._replicas_updated = -_REPLICA_INTERVAL
         self._faults = Counters()
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
+        self._shard_sizes: dict[str, list[dict[str, float]]] = {}
         make = self._make
+        self._state = make(Gauge, "run_state", "Always 1; the run is starting, running, stopping or failed.", "state")
+        self._set_state("starting")
         self._site_replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
         self._site_loss = make(
             Gauge, "site_eval_loss", "Latest held-out loss of a site, or its negative reward.", "site"
@@ -141,6 +146,7 @@ class Exporter:
         self._replicas = make(Gauge, "replicas", "Replicas by state.", "state")
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
         self._memory = make(Gauge, "replica_memory_bytes", "Memory of a replica, by kind.", "replica", "kind")
+        self._host_memory = make(Gauge, "host_memory_bytes", "Memory of the replicas on a host.", "host", "kind")
         self._replica_events = make(Counter, "replica_events_total", "Replicas by what became of them.", "event")
         self._step_seconds = make(Histogram, "step_duration_seconds", "Duration of a step.").labels(run)
         self._append_seconds = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
@@ -167,6 +173,7 @@ class Exporter:
         if now - self._replicas_updated < _REPLICA_INTERVAL:
             return
         self._replicas_updated = now
+        self._set_state("stopping" if state.stopping else "running")
         self._set(target_replicas=members.wanted + len(members.guests))
         replying = [member.owner for member in state.members.values() if not member.misses]
         for site in state.settings.sites:
@@ -183,6 +190,11 @@ class Exporter:
             self._lag.labels(self._run, name).set(state.step - member.held)
             for kind, size in self._memory_sizes.get(name, {}).items():
                 self._memory.labels(self._run, name, kind).set(size)
+        self._host_memory.clear()
+        for name, place in members.everyone.items():
+            for node, sizes in zip(place.nodes, self._shard_sizes.get(name, ()), strict=False):
+                for kind, part in sizes.items():
+                    self._host_memory.labels(self._run, members.host(node), kind).inc(part)
 
     def count_faults(self, counters: Counters) -> None:
         """Bring the counters of faults and checks to these values."""
@@ -196,6 +208,7 @@ class Exporter:
     def failed(self, reason: str) -> None:
         """Record that the run ends with an error. `reason` is that of `Finish`."""
         self._failure.labels(self._run, reason).set_to_current_time()
+        self._set_state("failed")
 
     def estimated(self, remaining: float) -> None:
         """Record how many seconds the remaining steps will take."""
@@ -232,8 +245,9 @@ class Exporter:
         """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
         self._replica_events.labels(self._run, event).inc()
 
-    def memory(self, replica: str, sizes: Mapping[str, int]) -> None:
-        """Record how many bytes of memory a replica uses, by kind."""
+    def memory(self, replica: str, sizes: Mapping[str, int], shards: Sequence[Mapping[str, int]] = ()) -> None:
+        """Record how many bytes of memory a replica uses, by kind: in all, and in each of its processes."""
+        self._shard_sizes[replica] = [{kind: float(shard.get(kind, 0)) for kind in sizes} for shard in shards]
         self._memory_sizes[replica] = sizes
 
     def exchanged(self, sent: int, received: int) -> None:
@@ -311,6 +325,10 @@ class Exporter:
     def _make(self, kind: Callable[..., Any], name: str, text: str, *labels: str) -> Any:
         options = {"buckets": _BUCKETS} if kind is Histogram else {}
         return kind(f"zoray_{name}", text, ("run", *labels), registry=self.registry, **options)
+
+    def _set_state(self, state: str) -> None:
+        self._state.clear()
+        self._state.labels(self._run, state).set(1)
 
     def _set(self, **values: float) -> None:
         for name, value in values.items():

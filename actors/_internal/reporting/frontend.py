@@ -1,13 +1,16 @@
 """How other processes see and steer a coordinator: by the run's state and log, over HTTP, and through a relay.
 
-The HTTP server is for Prometheus and for `zoray status`, `scale` and `stop`:
+The HTTP server is for browsers, for Prometheus and for `zoray status`, `scale` and `stop`:
 
+    /, /page.json, /plotly.js                  the run's page; open to everybody
     /metrics, /status                          open to everybody
     /scale?replicas=12&memory=...&grow=true    needs the run's token
     /stop                                      needs the run's token
 
-The reply is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
-owner of the run can read. A bucket has no token, because all its readers could use it: requests go through its relay.
+The last three reply with a `RunStatus` as JSON, from before the change.
+
+The token is in the run's folder, in a file that only the owner of the run can read. A bucket has no token, because all
+its readers could use it: requests go through its relay.
 The server of a local run listens on loopback alone, that of a cluster on all interfaces.
 """
 
@@ -33,6 +36,9 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.page.data import encode, live_commands, run_data
+from actors._internal.reporting.page.site import Site
+from actors._internal.reporting.record import RecordReader
 from actors._internal.reporting.status import RunStatus
 from actors._internal.reporting.waiting import Delay
 from actors._internal.storage.scaling import idle_warning
@@ -85,14 +91,19 @@ class Frontend:
         """Start the HTTP server, and write its URL into the state. A successor keeps the last port if it can."""
         term = self._coordinator.term
         port = self._coordinator.config.metrics_port
+        journal = self._coordinator.journal
+        if self._coordinator.config.privacy is None:  # the times of events would tell those of steps
+            adopted = [replica.name for replica in self._coordinator.status().replicas if replica.state != "leaving"]
+            await self._coordinator.folder.store.off_loop(journal.events.begin, term, adopted)
         term.check()  # the server writes a new token
         if term.is_takeover:
             self._server = await serve_in_place(self._coordinator, port or urlsplit(last_url).port or 0, wait=port > 0)
         else:
             self._server = serve(self._coordinator, port)
         if port not in (0, actual := self._server.server_port):
-            self._coordinator.journal.warn(f"port {port} is still in use: metrics are on port {actual}")
+            journal.warn(f"port {port} is still in use: metrics are on port {actual}")
         self._url = self._server.metrics_url
+        journal.serving(self._url)
         self.write_state("starting", metrics_url=self._url)
 
     def start_relay(self) -> None:
@@ -181,7 +192,9 @@ class Server:
         coordinator.folder.store.keep_token(self._token)
         self._scraped = asyncio.Event()
         self._last_scrape = -math.inf
+        self._reader = RecordReader(coordinator.folder)
         app = web.Application()
+        app.add_routes(Site(self._page).routes())
         routes = {"/metrics": self._metrics, "/status": self._status, "/scale": self._scale, "/stop": self._stop}
         for path, handler in routes.items():
             app.add_routes([web.get(path, handler, allow_head=False), web.post(path, handler)])
@@ -208,6 +221,14 @@ class Server:
     async def _start(self, listener: socket.socket) -> None:
         await self._runner.setup()
         await web.SockSite(self._runner, listener).start()
+
+    async def _page(self, runs: tuple[str, ...]) -> bytes:
+        """Return the data of this run's page. The tables are read in a thread, so that no step waits for the store."""
+        status = self._coordinator.status()
+        private = status.progress.hides_times
+        commands = live_commands(status.run if private else self._coordinator.folder.reference)
+        run = await asyncio.to_thread(run_data, self._reader, status, commands, private)
+        return encode({"runs": [run], "links": {"Metrics": "metrics", "Status": "status"}})
 
     async def _metrics(self, request: web.Request) -> web.Response:
         self._last_scrape = time.monotonic()

@@ -15,6 +15,7 @@ from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.figures import Completions, Curve, Speed
 from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
+from actors._internal.reporting.timeline import EventWriter
 from actors._internal.reporting.trackers import Trackers
 from actors._internal.reporting.waiting import NO_DELAY, Delay, Splitter
 from actors._internal.storage.run_log import file_logger
@@ -45,6 +46,7 @@ class Journal:
         private: Whether passes report the epsilon that is spent. Then no loss and no time of a step is recorded.
 
     Attributes:
+        events: The writer of the timeline. That of a private run is never begun.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
     """
@@ -62,6 +64,7 @@ class Journal:
         self.folder = folder
         self.exporter = exporter
         self.progress = Progress(0, max_steps, metric=metric, hides_times=private)
+        self.events = EventWriter(folder)
         self._trackers = trackers
         self._curve = Curve()
         self._splitter = Splitter()
@@ -82,6 +85,11 @@ class Journal:
     def write_during(self, term: Term) -> None:
         """Write no more lines in the log once this term is over."""
         self._log.addFilter(lambda _: term.holds())
+
+    def serving(self, metrics_url: str) -> None:
+        """Tell the user where the run's server is."""
+        self.progress = replace(self.progress, metrics_url=metrics_url)
+        self.say(f"the run's page is at {self.progress.page_url}")
 
     def carry_on_counting(self) -> None:
         """Go on from the bytes that the earlier coordinators of this job have exchanged."""
@@ -137,6 +145,7 @@ class Journal:
         self.progress = with_pace(progress, pace)
         self._growth.rewind(step, pace, recent)
         self._speed.rewind(last)
+        self.events.step = step
         self.exporter.begin(step)
         self.exporter.advanced(self.progress)
         self._trackers.begin(step)
@@ -160,6 +169,11 @@ class Journal:
     def note_held_out(self, owner: str, digest: str) -> None:
         """Keep the digest of an owner's held-out data, which tells whether two evaluations can be compared."""
         self._held_out_digests[owner] = digest
+
+    def replica_changed(self, name: str, event: str, **details: object) -> None:
+        """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
+        self.exporter.changed(event)
+        self.events.add(event, replica=name, **details)
 
     def count_processes(self, processes: int) -> None:
         """Note the number of replica processes from now on."""
@@ -209,6 +223,7 @@ class Journal:
         """Record how the run ended."""
         if finish.digest is not None and finish.reason == "stopped":
             self._digest(finish.step, finish.digest)
+        self.events.add("end")
         self._log.info("%s: %s", finish.reason, finish.text)
         self._count_bytes()
 
@@ -282,6 +297,7 @@ class Journal:
         self._samples = {}
         self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
         self._trackers.step(row, record.counters)
+        self.events.step = record.step + 1
         self._curve.add(record.step, row["loss"])
         self.progress = replace(
             self.progress,

@@ -109,6 +109,11 @@ class Progress:
         return self.step if self.done is None else self.done
 
     @property
+    def page_url(self) -> str:
+        """Return the address of the run's page, or empty if it has no server."""
+        return self.metrics_url.removesuffix("metrics")
+
+    @property
     def scope(self) -> str:
         """Return the words that follow a number of examples or replicas: " at each site", or none."""
         return " at each site" if self.sites else ""

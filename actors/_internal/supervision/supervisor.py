@@ -26,6 +26,7 @@ from actors._internal.storage.handover import read_handover, remove_handover
 from actors._internal.storage.run_log import file_logger
 from actors._internal.supervision.candidates import Candidate, Candidates, is_ready
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, how_to_continue
+from actors._internal.supervision.scrape_target import ScrapeTarget
 from zoray._core.protocol.messages import Finish
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
@@ -80,6 +81,7 @@ class Supervisor:
         self._term = lock.supervise(_HeadNotes())
         self._log = file_logger(folder, "supervisor", private=config.privacy is not None)
         self._candidates = Candidates(folder, config, embedded, self._log)
+        self._target = ScrapeTarget(folder.address, self._log)
         self._active: Candidate | None = None
         self._stops = 0
         self._stops_sent = 0
@@ -95,6 +97,7 @@ class Supervisor:
         self._candidates.close()
         if not self._term.holds():
             return
+        self._target.remove()
         with suppress(OSError, LedgerError):
             self._term = self._lock.next_term()
         stored = read_handover(self._term)
@@ -226,6 +229,7 @@ class Supervisor:
 
     def _note(self, status: RunStatus) -> None:
         self.progress = status.progress
+        self._target.follow(status.progress.metrics_url)
         if status.progress.step > self._failed_at:
             self._failures = 0
         self._show(status)

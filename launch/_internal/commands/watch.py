@@ -73,16 +73,24 @@ def log(
 
 def plot(
     run: Run,
-    to: Annotated[Path | None, typer.Option(help="The PNG; by default plot.png in the run's folder.")] = None,
+    to: Annotated[
+        Path | None,
+        typer.Option(
+            help="A PNG, or FILE.html for the page. By default plot.png: in the run's folder, or here for several."
+        ),
+    ] = None,
     output_dir: Runs = "runs",
     address: Address = None,
+    others: Annotated[list[str] | None, typer.Argument(help="Further runs to compare it with.")] = None,
 ) -> None:
-    """Draw loss, evaluations, gradient size and step time."""
-    if read_on_cluster(address, output_dir, "plot", [run], result=("--to", to or f"{Path(run).name}.png")):
+    """Draw loss, evaluations, gradient size and step time. Of several runs, also name the keys that differ."""
+    others = others or []
+    fetched = to or ("plot.png" if others else f"{Path(run).name}.png")
+    if read_on_cluster(address, output_dir, "plot", [run, *others], result=("--to", fetched)):
         return
     from launch._internal.watching import plot
 
-    plot.plot(run, to, output_dir)
+    plot.plot(run, to, output_dir, others)
 
 
 def monitor(
@@ -90,8 +98,11 @@ def monitor(
     port: Annotated[int, typer.Option(help="Port of Prometheus, on this machine only.")] = 9090,
     grafana_port: Annotated[int, typer.Option("--grafana-port", help="Port of Grafana, on this machine only.")] = 3000,
     interval: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds between two scrapes.")] = 5.0,
+    page_port: Annotated[
+        int, typer.Option(min=0, max=65535, help="Port of the pages, on this machine only; 0 for any free one.")
+    ] = 0,
 ) -> None:
-    """Start Prometheus, and Grafana if it is installed, for the runs of this machine. Ctrl-C ends them."""
+    """Serve the pages of all runs, and start Prometheus and Grafana if they are installed. Ctrl-C ends them."""
     from launch._internal.watching import monitor
 
-    monitor.monitor(output_dir, port, grafana_port, interval)
+    monitor.monitor(output_dir, port, grafana_port, interval, page_port)

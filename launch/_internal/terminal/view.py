@@ -102,6 +102,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):
         rows.append((label, f"{reward:.3f}  {_printable(text):.100}"))
     if progress.metrics_url:
+        rows.append(("page", progress.page_url))
         rows.append(("metrics", progress.metrics_url))
     return rows
 

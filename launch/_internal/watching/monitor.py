@@ -1,6 +1,6 @@
-"""`zoray monitor`: Prometheus, and Grafana if it is installed, for the runs of this machine.
+"""`zoray monitor`: the pages of the runs, with Prometheus and Grafana if they are installed.
 
-They use the rules and dashboards of k8s/monitoring. All their files are in `<output_dir>/.monitor`.
+Those two use the rules and dashboards of k8s/monitoring. All their files are in `<output_dir>/.monitor`.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
 from launch._internal.terminal.console import plain_console
+from launch._internal.watching.page_server import serving
+from launch._internal.watching.pages import Pages
 from zoray._core.config.yaml12 import dump_manifests, parse_all
 from zoray._core.run.folder import RunFolder
 from zoray._core.system.files import local_or
@@ -30,57 +32,62 @@ _PACKAGED_PLUGINS = "/var/lib/grafana/plugins-bundled"
 """Where the deb and rpm packages move the bundled plugins. From Grafana 13.2 on, Prometheus' data source is one."""
 
 
-def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> None:
+def monitor(output_dir: str, port: int, grafana_port: int, interval: float, page_port: int = 0) -> None:
     """Watch the runs below a folder until Ctrl-C.
 
     Args:
-        port, grafana_port: Ports of the servers, which listen on this machine only.
+        port, grafana_port, page_port: Ports of the servers, which listen on this machine only.
         interval: Seconds between two scrapes.
 
     Raises:
-        ResourceError: Prometheus is not installed, or ends by itself.
+        ResourceError: The port of the pages is taken.
     """
     runs = RunFolder.at(output_dir).address
-    console = plain_console()
+    say = plain_console().print
     folder = Path(local_or(runs, "runs"), ".monitor").absolute()
-    url = f"http://127.0.0.1:{port}"
-    prometheus = find_prometheus()
-    grafana = find_grafana()
-    write_settings(folder, url, interval)
-    write_targets(folder, runs)
     # The end of the terminal, or of a job, is like Ctrl-C.
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda *_: sys.exit(0))
-    command = [prometheus, "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"]
-    servers = [Server("prometheus", [*command, f"--web.listen-address=127.0.0.1:{port}"], folder)]
-    try:
-        servers[0].wait_until_ready(f"{url}/-/ready")
-        console.print(f"Prometheus  {url}/graph?g0.expr=zoray_loss&g0.tab=0")
-        if grafana is None:
-            console.print("Grafana     not installed; docs/monitoring.md says how to use the dashboards elsewhere")
-        else:
-            servers.append(Server("grafana", grafana, folder, grafana_settings(folder, grafana_port)))
-            console.print(f"Grafana     http://127.0.0.1:{grafana_port}/d/zoray-fleet, ready in a few seconds")
+    with suppress(KeyboardInterrupt), ExitStack() as cleanup:
+        url = cleanup.enter_context(serving(Pages(runs).load, page_port))
+        servers = _start_servers(cleanup, folder, port, grafana_port, interval)
+        say(f"Pages       {url}")
         shown = None
         while True:
-            names = write_targets(folder, runs)
-            if names != shown:
-                console.print(f"runs        {', '.join(names) or f'none in progress in {runs}'}")
+            if servers and (names := write_targets(folder, runs)) != shown:
+                say(f"runs        {', '.join(names) or f'none in progress in {runs}'}")
                 shown = names
-            servers[0].check()
-            try:
-                for server in servers[1:]:
+            for server in tuple(servers):
+                try:
                     server.check()
-            except ResourceError as error:
-                console.print(f"warning: {error.what} ({error.where}). Prometheus goes on without the dashboards")
-                servers.pop().end()
+                except ResourceError as error:
+                    say(f"warning: {error.what} ({error.where}). The pages go on without it")
+                    servers.remove(server)
             time.sleep(1.0)
-    except KeyboardInterrupt:
-        pass
-    finally:
-        for server in servers:
-            server.end()
+
+
+def _start_servers(cleanup: ExitStack, folder: Path, port: int, grafana_port: int, interval: float) -> list[Server]:
+    """Start Prometheus and Grafana as far as that is possible, and say where they are or why not."""
+    say = plain_console().print
+    url = f"http://127.0.0.1:{port}"
+    try:
+        command = [find_prometheus(), "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"]
+        write_settings(folder, url, interval)
+        prometheus = Server("prometheus", [*command, f"--web.listen-address=127.0.0.1:{port}"], folder)
+        cleanup.callback(prometheus.end)
+        prometheus.wait_until_ready(f"{url}/-/ready")
+    except (ResourceError, OSError) as error:
+        say(f"Prometheus  not started: {getattr(error, 'what', error)}")
+        return []
+    say(f"Prometheus  {url}/graph?g0.expr=zoray_loss&g0.tab=0")
+    if (program := find_grafana()) is None:
+        say("Grafana     not installed; docs/monitoring.md says how to use the dashboards elsewhere")
+        return [prometheus]
+    grafana = Server("grafana", program, folder, grafana_settings(folder, grafana_port))
+    cleanup.callback(grafana.end)
+    say(f"Grafana     http://127.0.0.1:{grafana_port}/d/zoray-fleet, ready in a few seconds")
+    return [prometheus, grafana]
 
 
 class Server:
@@ -140,7 +147,7 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
         "jsonData": {"timeInterval": every},
     }
     files = {
-        "rules.yaml": parse_all((SHIPPED / "prometheusrule.yaml").read_text())[0]["spec"],
+        "rules.yaml": parse_all((SHIPPED / "rules.yaml").read_text())[0],
         "prometheus.yml": {
             "global": {"scrape_interval": every, "scrape_timeout": every, "evaluation_interval": every},
             "rule_files": ["rules.yaml"],

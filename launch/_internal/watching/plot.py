@@ -1,61 +1,118 @@
-"""`zoray plot`: one PNG of loss, evaluation, gradient size and step time."""
+"""`zoray plot`: the curves of one run or of several, as a PNG or as a page in one file."""
 
 from __future__ import annotations
 
+import io
 import math
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from rich.table import Column, Table
+
+from actors._internal.reporting.page.data import encode
+from actors._internal.reporting.page.site import document
+from actors._internal.reporting.record import RecordReader, Row, RunRecord
 from launch._internal.stored.code import outline
+from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.console import plain_console
-from zoray._core.evaluation import comparable_rows
+from launch._internal.watching.pages import differences, flat_keys, labels, page_data
 from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
 from zoray._core.run.folder import RunFolder
 from zoray._core.system.files import local_or
-from zoray.errors import ConfigError, RunError
+from zoray.errors import ConfigError, RunError, shorten
 
 _PHASE_COLORS = {"probe": "#4c78a8", "commit": "#e45756", "wait": "#bbbbbb"}
 
 
-def plot(run: str, to: Path | None, output_dir: str) -> None:
-    """Draw a run's metrics."""
-    folder = RunFolder.find(run, output_dir)
-    steps = list(folder.rows("steps"))
-    evaluations = comparable_rows(folder.rows("evaluations"))
-    if not steps:
-        raise RunError(f"{folder.name} has no step to draw yet.", where=folder.address)
+def plot(run: str, to: Path | None, output_dir: str, others: Sequence[str] = ()) -> None:
+    """Draw a run's metrics. With `others`, lay theirs over them, and print the keys in which the runs differ."""
+    folders = [RunFolder.find(name, output_dir) for name in (run, *others)]
+    first = folders[0]
+    path = to or Path("plot.png" if others else local_or(first.store.locate("plot.png"), f"{first.name}.png"))
+    differing = differences([flat_keys(folder) for folder in folders])
+    if path.suffix.lower() in (".html", ".htm"):
+        content = document(encode(page_data([RecordReader(folder) for folder in folders]))).encode()
+    else:
+        content = _picture(folders, [key for key, *_ in differing])
     try:
-        import matplotlib
+        path.write_bytes(content)
+    except OSError as error:
+        raise RunError(f"The plot cannot be written: {error}.", where=str(path)) from error
+    console = plain_console()
+    if others:
+        table = Table(*(Column(name, overflow="fold") for name in ("key", *labels(folders))), box=None, pad_edge=False)
+        for row in differing:
+            table.add_row(*row)
+        console.print(table if differing else "the runs have the same configuration")
+    console.print(str(path))
 
-        matplotlib.use("Agg")
-        import matplotlib.pyplot as plt
+
+def _picture(folders: Sequence[RunFolder], differing: list[str]) -> bytes:
+    records = {label: _record(folder) for label, folder in zip(labels(folders), folders, strict=True)}
+    try:
+        from matplotlib import rc_context
+        from matplotlib.figure import Figure
     except ImportError as error:
-        raise ConfigError("Drawing needs matplotlib.", advice="pip install matplotlib") from error
-    figure, axes = plt.subplots(2, 2, figsize=(11, 7), layout="constrained")
-    for axis in axes.flat:
-        axis.set_xlabel("step")
-        axis.grid(alpha=0.3)
+        advice = "run `pip install matplotlib`, or write a page with --to FILE.html"
+        raise ConfigError("A PNG needs matplotlib.", advice=advice) from error
+    with rc_context({"text.parse_math": False}):  # a name may have dollar signs
+        figure = Figure(figsize=(11, 7), layout="constrained")
+        axes = figure.subplots(2, 2)
+        for axis in axes.flat:
+            axis.set_xlabel("step")
+            axis.grid(alpha=0.3)
+        if len(records) == 1:
+            (record,) = records.values()
+            _draw_run(axes, record)
+            title = f"{record.status.run}: {record.steps[-1]['step'] + 1} steps"
+        else:
+            _draw_runs(axes, records)
+            title = f"the runs differ in {shorten(differing) or 'no key'}"
+        figure.suptitle(title, fontweight="bold", wrap=True)
+        content = io.BytesIO()
+        figure.savefig(content, dpi=120, format="png")
+    return content.getvalue()
+
+
+def _record(folder: RunFolder) -> RunRecord:
+    """Return a run's record with all rows, in which `loss` is the value of its metric."""
     metric = outline(folder).metric
-    for row in (*steps, *evaluations):
+    record = RecordReader(folder, limit=sys.maxsize).read(stored_status(folder))
+    if not record.steps:
+        raise RunError(f"{folder.name} has no step to draw yet.", where=folder.address)
+    for row in (*record.steps, *record.evaluations):
         row["loss"] = metric.value(row["loss"])
+    return record
+
+
+def _draw_run(axes: Any, record: RunRecord) -> None:
+    steps = record.steps
+    metric = record.status.progress.metric
     _draw_curve(axes[0, 0], steps, "loss", f"training {metric.name}", "#4c78a8")
     _draw_functions(axes[0, 0], steps)
-    _draw_evaluations(axes[0, 1], evaluations, metric.name)
+    _draw_evaluations(axes[0, 1], record.evaluations, metric.name)
     _draw_curve(axes[1, 0], steps, "gradient_rms", "projected gradient, root mean square", "#b279a2")
     if "epsilon" in steps[-1]:  # a private run has no times
         _draw_epsilon(axes[1, 1], steps)
     else:
         _draw_time(axes[1, 1], steps)
     _draw_batch(axes[1, 1], steps)
-    figure.suptitle(f"{folder.name}: {steps[-1]['step'] + 1} steps", fontweight="bold")
-    path = to or Path(local_or(folder.store.locate("plot.png"), f"{folder.name}.png"))
-    try:
-        figure.savefig(path, dpi=120, format="png")
-    except OSError as error:
-        raise RunError(f"The picture cannot be written: {error}.", where=str(path)) from error
-    finally:
-        plt.close(figure)
-    plain_console().print(str(path))
+
+
+def _draw_runs(axes: Any, records: dict[str, RunRecord]) -> None:
+    metric = " or ".join(dict.fromkeys(record.status.progress.metric.name for record in records.values()))
+    for number, record in enumerate(records.values()):
+        color = f"C{number}"
+        _draw_curve(axes[0, 0], record.steps, "loss", f"training {metric}", color)
+        _draw_curve(axes[1, 0], record.steps, "gradient_rms", "projected gradient, root mean square", color)
+        _draw_curve(axes[1, 1], record.steps, "seconds", "seconds per step", color)
+        x, y, error = ([row[key] for row in record.evaluations] for key in ("step", "loss", "standard_error"))
+        axes[0, 1].errorbar(x, y, error, color=color, marker="o", markersize=4, elinewidth=1)
+    axes[0, 1].set(title=f"held-out {metric} ± standard error")
+    averages = axes[0, 0].lines[1::2]
+    axes[0, 0].legend(averages, list(records), fontsize=9)
 
 
 def smooth(values: list[float], share: float = 0.02) -> list[float]:
@@ -70,7 +127,7 @@ def smooth(values: list[float], share: float = 0.02) -> list[float]:
     return averages
 
 
-def _draw_curve(axis: Any, rows: list[dict[str, Any]], key: str, title: str, color: str) -> None:
+def _draw_curve(axis: Any, rows: list[Row], key: str, title: str, color: str) -> None:
     """Draw a noisy quantity of each step, and its moving average."""
     x = [row["step"] for row in rows]
     y = [row[key] for row in rows]
@@ -80,7 +137,7 @@ def _draw_curve(axis: Any, rows: list[dict[str, Any]], key: str, title: str, col
     axis.set(title=title)
 
 
-def _draw_functions(axis: Any, rows: list[dict[str, Any]]) -> None:
+def _draw_functions(axis: Any, rows: list[Row]) -> None:
     """Draw a curve for each reward function, if there are several."""
     names = sorted({name for row in rows for name in by_function(row)})
     if len(names) > 1:
@@ -90,7 +147,7 @@ def _draw_functions(axis: Any, rows: list[dict[str, Any]]) -> None:
         axis.legend(fontsize=8)
 
 
-def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> None:
+def _draw_evaluations(axis: Any, rows: list[Row], metric: str) -> None:
     axis.set(title=f"held-out {metric} ± standard error")
     if not rows:
         axis.text(0.5, 0.5, "no held-out data", ha="center", va="center", transform=axis.transAxes)
@@ -109,7 +166,7 @@ def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> Non
         twin.tick_params(axis="y", colors="#f58518")
 
 
-def _draw_batch(axis: Any, rows: list[dict[str, Any]]) -> None:
+def _draw_batch(axis: Any, rows: list[Row]) -> None:
     """Draw the batch, if it has changed. It explains a jump in the steps' time and in the noise of the other curves."""
     sizes = {row["step"]: row["batch_size"] for row in rows if "batch_size" in row}
     if len(set(sizes.values())) > 1:
@@ -120,13 +177,13 @@ def _draw_batch(axis: Any, rows: list[dict[str, Any]]) -> None:
         twin.tick_params(axis="y", colors="#f58518")
 
 
-def _draw_epsilon(axis: Any, rows: list[dict[str, Any]]) -> None:
+def _draw_epsilon(axis: Any, rows: list[Row]) -> None:
     x = [row["step"] for row in rows]
     axis.plot(x, [row["epsilon"] for row in rows], color="#4c78a8", marker="o" if len(rows) == 1 else None)
     axis.set(title="epsilon spent", ylim=(0, None))
 
 
-def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
+def _draw_time(axis: Any, rows: list[Row]) -> None:
     x = [row["step"] for row in rows]
     parts = [[row[f"{phase}_seconds"] for row in rows] for phase in _PHASE_COLORS]
     if len(rows) == 1:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import shlex
 from collections.abc import Iterator
 
 from rich.table import Table
@@ -118,12 +119,12 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
         if job := job_of(folder):
             commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
         else:
-            commands.append(f"zoray resume {folder.reference}")
+            commands.append(f"zoray resume {shlex.quote(folder.reference)}")
     if status.progress.step:
         best = better_than_last(folder, status.progress.step)
         step = "" if best is None else f" --step {best}"
         adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
-        commands.append(f"zoray export {folder.reference}{step} --to DIR{adapter}")
+        commands.append(f"zoray export {shlex.quote(folder.reference)}{step} --to DIR{adapter}")
     return commands
 
 

@@ -1,0 +1,109 @@
+"""The data of pages that no coordinator serves: the list of the runs, a stored run, and several runs together."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from actors._internal.reporting.page.data import encode, live_commands, run_data, summary
+from actors._internal.reporting.record import RecordReader, Row
+from actors._internal.reporting.status import RunStatus
+from launch._internal.stored.code import stored_keys
+from launch._internal.stored.summary import stored_status
+from launch._internal.watching.status import commands_after
+from zoray._core.run.folder import RunFolder
+from zoray._core.store.base import NoReply
+from zoray.errors import RunError
+
+_STATUS_TIMEOUT = 3.0
+
+_PLACES = ("run_name", "output_dir")
+"""Keys that say where a run is, and not how it trains."""
+
+
+class Pages:
+    """Reads the runs below a folder again and again, for `zoray monitor`. It is not thread-safe."""
+
+    def __init__(self, output_dir: str) -> None:
+        self._output_dir = output_dir
+        self._readers: dict[str, RecordReader] = {}
+        self._ended: dict[str, tuple[Row, Row]] = {}
+
+    def load(self, names: Sequence[str]) -> bytes:
+        """Return the JSON of these runs, or without names that of the list.
+
+        Raises:
+            ZorayError: A name is not in the list, or its run cannot be read.
+        """
+        folders = RunFolder.all(self._output_dir)
+        self._readers = {folder.name: self._readers.get(folder.name) or RecordReader(folder) for folder in folders}
+        if not names:
+            return encode({"listing": [self._listed(folder) for folder in folders]})
+        if unknown := [name for name in names if name not in self._readers]:
+            raise RunError(f"There is no run {unknown[0]!r}.", where=self._output_dir)
+        return encode(page_data([self._readers[name] for name in names]) | {"links": {"All runs": "."}})
+
+    def _listed(self, folder: RunFolder) -> Row:
+        """Return a run's line. The ledger of a run that has ended is opened once."""
+        state = folder.read_state()
+        earlier, line = self._ended.get(folder.name, (None, {}))
+        if earlier != state:
+            line = summary(stored_status(folder))
+            if line["state"] in ("done", "stopped"):
+                self._ended[folder.name] = (state, line)
+        return line
+
+
+def page_data(readers: Sequence[RecordReader]) -> Row:
+    """Return the data of a page with one run or several."""
+    folders = [reader.folder for reader in readers]
+    runs = []
+    for reader, label in zip(readers, labels(folders), strict=True):
+        folder = reader.folder
+        status = replace(_status(folder), run=label)
+        commands = live_commands(folder.reference) if status.text is None else commands_after(folder, status)
+        runs.append(run_data(reader, status, commands, private=stored_keys(folder).get("privacy") is not None))
+    is_compared = len(runs) > 1 and not any(run["private"] for run in runs)
+    return {"runs": runs, "differences": differences([flat_keys(folder) for folder in folders]) if is_compared else []}
+
+
+def labels(folders: Sequence[RunFolder]) -> list[str]:
+    """Return what to call each run: its name, or its address if another has that name."""
+    names = [folder.name for folder in folders]
+    return [folder.name if names.count(folder.name) == 1 else folder.address for folder in folders]
+
+
+def flat_keys(folder: RunFolder) -> dict[str, str]:
+    """Return a run's configuration as texts, by dotted keys."""
+    return dict(_flat(stored_keys(folder)))
+
+
+def differences(configs: Sequence[Mapping[str, str]]) -> list[list[str]]:
+    """Return a row for each key in which the runs' `flat_keys` differ: the key, and then each run's value."""
+    keys = dict.fromkeys(key for config in configs for key in config if key not in _PLACES)
+    rows = [[key, *(config.get(key, "-") for config in configs)] for key in keys]
+    return [row for row in rows if len(set(row[1:])) > 1]
+
+
+def _flat(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in section.items():
+        if isinstance(value, Mapping) and value:
+            yield from _flat(value, f"{prefix}{key}.")
+        elif value is not None:
+            is_plain = isinstance(value, str) and value.isprintable()
+            yield f"{prefix}{key}", value if is_plain else json.dumps(value, default=str)
+
+
+def _status(folder: RunFolder) -> RunStatus:
+    """Return the coordinator's status, or else the store's, which then says why."""
+    if not folder.store.in_progress():
+        return stored_status(folder)
+    try:
+        return TypeAdapter(RunStatus).validate_json(folder.store.ask({"path": "/status"}, _STATUS_TIMEOUT))
+    except NoReply as error:
+        status = stored_status(folder)
+        return replace(status, progress=replace(status.progress, activity=f"its coordinator does not reply: {error}"))
