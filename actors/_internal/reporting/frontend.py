@@ -231,8 +231,9 @@ class Server:
         return encode({"runs": [run], "links": {"Metrics": "metrics", "Status": "status"}})
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        self._last_scrape = time.monotonic()
-        self._scraped.set()
+        if "copy" not in request.query:  # the job's own copy is not the scrape that a failure waits for
+            self._last_scrape = time.monotonic()
+            self._scraped.set()
         body = generate_latest(self._coordinator.exporter.registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 

@@ -101,8 +101,9 @@ def monitor(
     page_port: Annotated[
         int, typer.Option(min=0, max=65535, help="Port of the pages, on this machine only; 0 for any free one.")
     ] = 0,
+    address: Address = None,
 ) -> None:
     """Serve the pages of all runs, and start Prometheus and Grafana if they are installed. Ctrl-C ends them."""
     from launch._internal.watching import monitor
 
-    monitor.monitor(output_dir, port, grafana_port, interval, page_port)
+    monitor.monitor(output_dir, port, grafana_port, interval, page_port, address)

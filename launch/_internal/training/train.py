@@ -26,6 +26,7 @@ from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.display import Display
 from launch._internal.terminal.view import exchanged
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
+from launch._internal.watching.distant import publishing_page
 from launch._internal.watching.status import show_end
 from zoray._core.config.load import RunFile
 from zoray._core.config.uploads import as_submitted, within_upload
@@ -257,6 +258,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
             show = display.show if embedded else publishing(display.show, folder)
+            show = job.enter_context(publishing_page(show, folder, config))
             supervisor = job.enter_context(Supervisor(folder, current, lock, embedded, show))
             try:
                 display.console.print(_describe_run(config, supervisor.prepare()))

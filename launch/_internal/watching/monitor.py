@@ -13,11 +13,15 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
+from aiohttp import web
+
 from launch._internal.terminal.console import plain_console
+from launch._internal.watching.distant import DistantPages
 from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from zoray._core.config.yaml12 import dump_manifests, parse_all
@@ -32,15 +36,17 @@ _PACKAGED_PLUGINS = "/var/lib/grafana/plugins-bundled"
 """Where the deb and rpm packages move the bundled plugins. From Grafana 13.2 on, Prometheus' data source is one."""
 
 
-def monitor(output_dir: str, port: int, grafana_port: int, interval: float, page_port: int = 0) -> None:
-    """Watch the runs below a folder until Ctrl-C.
+def monitor(
+    output_dir: str, port: int, grafana_port: int, interval: float, page_port: int = 0, address: str | None = None
+) -> None:
+    """Watch the runs below a folder, or those that were submitted to the head at `address`, until Ctrl-C.
 
     Args:
         port, grafana_port, page_port: Ports of the servers, which listen on this machine only.
         interval: Seconds between two scrapes.
 
     Raises:
-        ResourceError: The port of the pages is taken.
+        ResourceError: The port of the pages is taken, or the head does not reply.
     """
     runs = RunFolder.at(output_dir).address
     say = plain_console().print
@@ -50,13 +56,19 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float, page
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda *_: sys.exit(0))
     with suppress(KeyboardInterrupt), ExitStack() as cleanup:
-        url = cleanup.enter_context(serving(Pages(runs).load, page_port))
+        if address:
+            distant = DistantPages(address)
+            url = cleanup.enter_context(serving(distant.load, page_port, [web.get("/metrics", distant.metrics)]))
+            update_targets = partial(_write_distant_targets, folder, distant, url, address)
+        else:
+            url = cleanup.enter_context(serving(Pages(runs).load, page_port))
+            update_targets = partial(write_targets, folder, runs)
         servers = _start_servers(cleanup, folder, port, grafana_port, interval)
         say(f"Pages       {url}")
         shown = None
         while True:
-            if servers and (names := write_targets(folder, runs)) != shown:
-                say(f"runs        {', '.join(names) or f'none in progress in {runs}'}")
+            if servers and (names := update_targets()) != shown:
+                say(f"runs        {', '.join(names) or f'none in progress in {address or runs}'}")
                 shown = names
             for server in tuple(servers):
                 try:
@@ -169,14 +181,26 @@ def write_targets(folder: Path, runs: Path | str) -> list[str]:
     }
     targets = {name: urlsplit(url).netloc for name, url in urls.items() if url}
     labels = {"cluster": "local", "namespace": Path(runs).name}
-    content = json.dumps([{"targets": [target], "labels": labels} for target in targets.values()])
+    _write_groups(folder, [{"targets": [target], "labels": labels} for target in targets.values()])
+    return list(targets)
+
+
+def _write_distant_targets(folder: Path, distant: DistantPages, url: str, cluster: str) -> list[str]:
+    """Tell Prometheus of a head's runs in progress, whose metrics the server at `url` passes on. Return their names."""
+    names = distant.running()
+    labels = [{"cluster": cluster, "instance": name, "__param_run": name} for name in names]
+    _write_groups(folder, [{"targets": [urlsplit(url).netloc], "labels": of_run} for of_run in labels])
+    return names
+
+
+def _write_groups(folder: Path, groups: list[dict[str, object]]) -> None:
+    content = json.dumps(groups)
     path = folder / "targets.json"
     if not path.exists() or path.read_text() != content:
         # Renamed, because Prometheus reads the file as soon as it changes.
         temporary = path.with_suffix(".tmp")
         temporary.write_text(content)
         temporary.replace(path)
-    return list(targets)
 
 
 def find_prometheus() -> str:

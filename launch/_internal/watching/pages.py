@@ -19,6 +19,9 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import NoReply
 from zoray.errors import RunError
 
+BACK = {"All runs": "."}
+"""The link from a page to the list."""
+
 _STATUS_TIMEOUT = 3.0
 
 _PLACES = ("run_name", "output_dir")
@@ -45,7 +48,7 @@ class Pages:
             return encode({"listing": [self._listed(folder) for folder in folders]})
         if unknown := [name for name in names if name not in self._readers]:
             raise RunError(f"There is no run {unknown[0]!r}.", where=self._output_dir)
-        return encode(page_data([self._readers[name] for name in names]) | {"links": {"All runs": "."}})
+        return encode(page_data([self._readers[name] for name in names]) | {"links": BACK})
 
     def _listed(self, folder: RunFolder) -> Row:
         """Return a run's line. The ledger of a run that has ended is opened once."""
@@ -79,7 +82,7 @@ def labels(folders: Sequence[RunFolder]) -> list[str]:
 
 def flat_keys(folder: RunFolder) -> dict[str, str]:
     """Return a run's configuration as texts, by dotted keys."""
-    return dict(_flat(stored_keys(folder)))
+    return dict(flatten(stored_keys(folder)))
 
 
 def differences(configs: Sequence[Mapping[str, str]]) -> list[list[str]]:
@@ -89,10 +92,11 @@ def differences(configs: Sequence[Mapping[str, str]]) -> list[list[str]]:
     return [row for row in rows if len(set(row[1:])) > 1]
 
 
-def _flat(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+def flatten(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the dotted keys of a configuration that are set, with their values as texts."""
     for key, value in section.items():
         if isinstance(value, Mapping) and value:
-            yield from _flat(value, f"{prefix}{key}.")
+            yield from flatten(value, f"{prefix}{key}.")
         elif value is not None:
             is_plain = isinstance(value, str) and value.isprintable()
             yield f"{prefix}{key}", value if is_plain else json.dumps(value, default=str)

@@ -1,0 +1,142 @@
+"""Pages and metrics through Ray's dashboard: a run's job publishes them, and `zoray monitor --address` reads them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from http.client import HTTPException
+from typing import TYPE_CHECKING
+from urllib.request import ProxyHandler, build_opener
+
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST
+
+from actors._internal.reporting.page.data import encode, live_commands, run_data, summary
+from actors._internal.reporting.record import RecordReader, Row
+from actors._internal.reporting.status import Progress, RunStatus
+from launch._internal.jobs.job_client import ENDED, Job, JobServer
+from launch._internal.jobs.published import publish
+from launch._internal.jobs.remote import for_remote_user
+from launch._internal.stored.code import Outline
+from launch._internal.stored.summary import stored_status
+from launch._internal.watching.pages import BACK, differences, flatten
+from launch._internal.watching.status import commands_after
+from zoray._core.run.folder import RunFolder
+from zoray.errors import ResourceError, ZorayError
+
+if TYPE_CHECKING:
+    from zoray._core.schema import RunConfig
+
+_PAGE = "page.json"
+_METRICS = "metrics.txt"
+_INTERVAL = 5.0
+_TIMEOUT = 10.0
+
+Show = Callable[[RunStatus], None]
+
+
+@contextmanager
+def publishing_page(show: Show, folder: RunFolder, config: RunConfig) -> Iterator[Show]:
+    """Publish a run's page and metrics during the block, and its last page after it, if this is a submitted job.
+
+    Yields:
+        A function that shows a status, and keeps it for the page.
+    """
+    if "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ:
+        yield show
+        return
+    reader = RecordReader(folder)
+    private = config.privacy is not None
+    keys = None if private else dict(flatten(config.model_dump(mode="json")))
+    latest = RunStatus(folder.name, "starting", 0, (), Progress(0, config.max_steps), {})
+    has_ended = threading.Event()
+
+    def show_and_keep(status: RunStatus) -> None:
+        nonlocal latest
+        latest = status
+        show(status)
+
+    def publish_page(status: RunStatus, commands: list[str]) -> None:
+        publish(_PAGE, encode(run_data(reader, status, commands, private) | {"keys": keys}))
+
+    def keep_publishing() -> None:
+        while not has_ended.wait(_INTERVAL):
+            publish(_METRICS, _copy_of_metrics(latest.progress.metrics_url))
+            with suppress(ZorayError, OSError):  # the run itself reports a store that fails
+                publish_page(latest, live_commands(folder.name))
+        with suppress(ZorayError, OSError):
+            status = stored_status(folder, Outline.of(config))
+            publish_page(status, commands_after(folder, status, Outline.of(config)))
+
+    thread = threading.Thread(target=keep_publishing, name="page", daemon=True)
+    thread.start()
+    try:
+        yield show_and_keep
+    finally:
+        has_ended.set()
+        thread.join(_TIMEOUT)
+
+
+def _copy_of_metrics(url: str) -> bytes:
+    """Return the coordinator's metrics, or nothing while there is none."""
+    if url:
+        direct = build_opener(ProxyHandler({}))
+        with suppress(OSError, HTTPException), direct.open(f"{url}?copy", timeout=_TIMEOUT) as reply:
+            return bytes(reply.read())
+    return b""
+
+
+class DistantPages:
+    """Reads the runs that were submitted to a head. It starts no job.
+
+    Raises:
+        ResourceError: The head does not reply.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._server = JobServer(address)
+        self._jobs = self._server.runs()
+        self._ended: dict[str, Row] = {}
+
+    def load(self, names: Sequence[str]) -> bytes:
+        """Return the JSON of these runs, or without names that of the list."""
+        if not names:
+            pages = (self._page(name, job) for name, job in sorted(self._server.runs().items()))
+            return encode({"listing": [page | {"steps": None, "lanes": None} for page in pages]})
+        runs = [self._page(name, self._server.run(name)) for name in names]
+        keys = [run["keys"] for run in runs]
+        return encode({"runs": runs, "differences": differences(keys) if all(keys) else [], "links": BACK})
+
+    def running(self) -> list[str]:
+        """Return the names of the runs in progress. While the head does not reply, the last known ones."""
+        with suppress(ResourceError):
+            self._jobs = self._server.runs()
+        return [name for name, job in self._jobs.items() if job["status"] == "RUNNING"]
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        """Reply to Prometheus with the latest metrics of the run in `?run=NAME`."""
+        job = self._jobs.get(request.query.get("run", ""))
+        if job is None or not (body := await asyncio.to_thread(self._server.published, job, _METRICS)):
+            raise web.HTTPServiceUnavailable
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    def _page(self, name: str, job: Job) -> Row:
+        if job["submission_id"] in self._ended:
+            return self._ended[job["submission_id"]]
+        try:
+            page = dict(json.loads(self._server.published(job, _PAGE) or b""))
+        except ValueError:
+            progress = Progress(0, 0, activity="its job has published no page yet")
+            page = summary(RunStatus(name, "starting", 0, (), progress, {})) | {"evaluations": {}, "keys": None}
+        commands = page.get("commands", ())
+        page["commands"] = [for_remote_user(f"  {command}", self._server.address, job).strip() for command in commands]
+        if job["status"] in ENDED and not page["live"]:
+            self._ended[job["submission_id"]] = page
+        elif job["status"] in ENDED:
+            text = for_remote_user(f"its job has left no last page: see `zoray logs {name}`", self._server.address)
+            page |= {"state": job["status"].lower(), "live": False, "text": text, "commands": []}
+        return page
