@@ -87,6 +87,7 @@ def accepted_kinds(kubectl: Kubectl, manifest: str) -> list[str]:
     [
         "gpus_per_replica=0.5 --spot --service-account trainer --image-pull-secret 123 --max-replicas 9",
         "gpus_per_replica=1 --queue team --image registry:5000/zoray:a --ttl 0 --no-auth",
+        "--spot-only --disk 1.5Ti --node-selector a.io/b=true --toleration c --toleration d=1:NoExecute --no-auth",
         "run_name=y --storage-claim 2024 --queue 1e3",  # texts that look like a truth value and numbers
     ],
 )

@@ -109,7 +109,7 @@ class Cluster:
         return result.stdout
 
     def render(self, arguments: str) -> list[Any]:
-        """The objects of `zoray render`, with requests of CPU so small that several pods fit on the node."""
+        """The objects of `zoray render`, with requests of CPU and disk so small that several pods fit on the node."""
         objects = list(yaml.safe_load_all(self.run(f"zoray render {arguments}")))
         _shrink(objects)
         return objects
@@ -186,6 +186,8 @@ def _shrink(part: Any) -> None:
     if isinstance(part, dict):
         if "cpu" in part.get("requests", ()):
             part["requests"]["cpu"] = "200m"
+        if "ephemeral-storage" in part.get("requests", ()):
+            part["requests"]["ephemeral-storage"] = "100Mi"
         part = list(part.values())
     if isinstance(part, list):
         for child in part:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -16,10 +17,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from launch._internal.kubernetes.disk import worker_disk
 from launch._internal.kubernetes.templates import PodOptions
 from launch._internal.kubernetes.transfer import VolumePod
 from launch.cli import app
 from zoray._core.config.load import load
+from zoray._core.loading.dry_run import dry_run
 from zoray._core.pacing.pace import Pacing
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
@@ -423,3 +426,90 @@ def test_the_autoscalers_shell_ends_at_sigterm_and_with_its_command(write: Write
             os.killpg(shell.pid, signal.SIGKILL)  # as the end of a container does
     with start("exit 3") as shell:
         assert shell.wait(30) == 3
+
+
+def worker_pods(path: str, *words: str) -> list[dict[str, Any]]:
+    """The spec of a worker pod in each form: RayJob, plain and guest."""
+    plain = objects(path, *words, "--plain")["Deployment"]["spec"]
+    guest = objects("s3://bucket/runs/a", *words, "--guest=cloud")["Job"]["spec"]
+    return [owner["template"]["spec"] for owner in (workers(render(path, *words)[0]), plain, guest)]
+
+
+@pytest.mark.slow
+def test_workers_of_every_form_go_to_the_chosen_nodes(write: Write) -> None:
+    selectors = ["--node-selector=a.io/gpu=l4", "--node-selector=fast=true"]
+    taints = ["--toleration=team=7:NoSchedule", "--toleration=shared"]
+    for pod in worker_pods(write(), "gpus_per_replica=1", "--spot-only", "--disk=70Gi", *selectors, *taints):
+        assert pod["nodeSelector"] == {"a.io/gpu": "l4", "fast": "true"}
+        tolerated = {toleration.pop("key"): toleration for toleration in pod["tolerations"]}
+        assert tolerated["team"] == {"operator": "Equal", "value": "7", "effect": "NoSchedule"}
+        assert tolerated["shared"] == {"operator": "Exists"}
+        assert {"nvidia.com/gpu", "cloud.google.com/gke-spot"} < tolerated.keys()
+        required = pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+        of_one_cloud = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot"]}
+        assert {"matchExpressions": [of_one_cloud]} in required["nodeSelectorTerms"]
+        resources = pod["containers"][0]["resources"]
+        assert resources["requests"]["ephemeral-storage"] == "70Gi" and "ephemeral-storage" not in resources["limits"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--node-selector gpu",
+        "--node-selector a=1,b=2",
+        "--node-selector a=1 --node-selector a=2",
+        "--toleration a:Never",
+        "--toleration =a",
+        "--disk 100",
+    ],
+)
+def test_a_malformed_choice_of_nodes_is_refused(write: Write, words: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        objects(write(), *words.split())
+    assert raised.value.where == words.split()[0]
+
+
+def test_the_head_takes_no_gpu_node_and_autoscalers_leave_it_alone(write: Write) -> None:
+    plain = objects(write(), "--plain", "--spot-only", "--node-selector=gpu=l4")
+    head = plain["Job"]["spec"]["template"]
+    assert head["metadata"]["annotations"] == {
+        "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
+        "karpenter.sh/do-not-disrupt": "true",
+    }
+    assert "nodeSelector" not in head["spec"] and "NotIn" in str(head["spec"]["affinity"])
+    assert "annotations" not in plain["Deployment"]["spec"]["template"]["metadata"]
+
+
+def test_without_auth_all_of_ray_is_told_so(write: Write) -> None:
+    job, _ = render(write(), "--no-auth")
+    cluster = job["spec"]["rayClusterSpec"]
+    assert {"name": "RAY_AUTH_MODE", "value": "disabled"} in cluster["autoscalerOptions"]["env"]
+    for group in (cluster["headGroupSpec"], workers(job)):
+        assert environment(group["template"])["RAY_AUTH_MODE"] == "disabled"
+
+
+def test_each_shard_takes_a_pass_when_useful_replicas_are_counted(write: Write) -> None:
+    path = write(**TWO_PASSES, memory={"kind": "zero3", "shards": 2})
+    assert "only 1 of 2 replicas" in CliRunner().invoke(app, ["render", path]).stderr
+    job, _ = render(path, "grow=replicas", "max_batch_size=80")  # ten passes
+    assert workers(job)["maxReplicas"] == 5
+
+
+@pytest.mark.slow
+def test_a_worker_requests_disk_for_the_files_that_it_downloads(write: Write, tmp_path: Path) -> None:
+    sizes = {"hidden_size": 8192, "intermediate_size": 32768, "num_hidden_layers": 10, "vocab_size": 128}
+
+    def gibibytes(stored: str = "bfloat16", **keys: Any) -> int:
+        """For a model of 10 * 2**30 weights."""
+        (tmp_path / stored).mkdir(exist_ok=True)
+        (tmp_path / stored / "config.json").write_text(json.dumps({"model_type": "llama", "dtype": stored, **sizes}))
+        keys = {"trainable": "lora", "output_dir": "s3://bucket/runs", "dtype": "bfloat16", **keys}
+        config = load(write(model=str(tmp_path / stored), **keys))
+        size = worker_disk(config, dry_run(config), 1, has_volume=keys["output_dir"] == "runs")
+        return int(size.removesuffix("Gi"))
+
+    assert 20 < gibibytes() < 30
+    assert 20 < gibibytes(quantization={"bits": 4}) < 30
+    assert 40 < gibibytes("float32") < 55
+    assert 60 < gibibytes(trainable="full") < 80  # with two snapshots
+    assert gibibytes(output_dir="runs") == 2

@@ -65,6 +65,9 @@ spec:
       template:
         metadata:
           labels: *labels
+          annotations:         # node autoscalers leave the head alone: its eviction would restart all replicas
+            cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
+            karpenter.sh/do-not-disrupt: "true"
         spec:
           restartPolicy: Never # the autoscaler replaces pods
           terminationGracePeriodSeconds: 90
@@ -98,7 +101,8 @@ spec:
                       fieldPath: metadata.namespace
                 - name: RAY_JOB_STOP_WAIT_TIME_S # if the job is deleted, its step may end
                   value: "60"
-                # Seconds Ray has to drain after SIGTERM; terminationGracePeriodSeconds must be longer.
+                # Seconds Ray has to drain after SIGTERM; terminationGracePeriodSeconds must be longer. A preempted
+                # node may give less: GKE's spot nodes give 15 s. An unfinished pass then runs again elsewhere.
                 - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                   value: "30"
                 - name: RAY_USAGE_STATS_ENABLED

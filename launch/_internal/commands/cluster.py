@@ -91,19 +91,32 @@ def render(
     lead: Annotated[bool, typer.Option(help="With --guest: as in `zoray join`.")] = True,
     pin: Annotated[str | None, typer.Option(help="With --guest: the pin of the code that `zoray join` shows.")] = None,
     site: Annotated[str | None, typer.Option(help="With --guest: the site's file, on the storage claim.")] = None,
+    node_selector: Annotated[
+        list[str] | None,
+        typer.Option(help="Label of the workers' nodes, as KEY=VALUE; it chooses the GPU. Repeatable."),
+    ] = None,
+    toleration: Annotated[
+        list[str] | None, typer.Option(help="Taint that workers tolerate, as KEY or KEY=VALUE:EFFECT. Repeatable.")
+    ] = None,
+    spot_only: Annotated[bool, typer.Option("--spot-only", help="Require spot machines for workers.")] = False,
+    disk: Annotated[
+        str | None, typer.Option(help="Disk that a worker pod requests, as 100Gi; by default an estimate.")
+    ] = None,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
     from launch._internal.kubernetes.guest import join_options, render_guest
+    from launch._internal.kubernetes.nodes import WorkerNodes
     from launch._internal.kubernetes.render import render_run
     from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
     cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas)
     for_join = join_options(guest, pin, site, lead, for_cluster=cluster != ClusterOptions())
-    pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret)
+    pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret, disk)
+    nodes = WorkerNodes(node_selector or (), toleration or (), spot, spot_only)
     if guest is None:
-        render_run(config, overrides or [], pods, cluster, spot=spot, retries=retries, ttl=ttl)
+        render_run(config, overrides or [], pods, cluster, nodes=nodes, retries=retries, ttl=ttl)
     else:
-        render_guest(config, overrides or [], pods, guest, for_join, spot=spot, retries=retries, ttl=ttl)
+        render_guest(config, overrides or [], pods, guest, for_join, nodes=nodes, retries=retries, ttl=ttl)
 
 
 def upload(

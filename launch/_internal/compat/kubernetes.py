@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from launch._internal.kubernetes import archive, transfer
+from launch._internal.kubernetes.nodes import WorkerNodes
 from launch._internal.kubernetes.render import render_run
 from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
@@ -47,7 +48,7 @@ def render(
     """Print the objects of a run, as `zoray render` does."""
     pods = PodOptions(image, namespace, claim, memory or None, service_account, image_pull_secret)
     cluster = ClusterOptions(plain, queue, auth, network_policy, pods_per_replica, max_replicas)
-    render_run(config_path, overrides, pods, cluster, spot=spot, retries=retries, ttl=ttl)
+    render_run(config_path, overrides, pods, cluster, nodes=WorkerNodes(spot=spot), retries=retries, ttl=ttl)
 
 
 @dataclass

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from launch._internal.runtime.traffic import MANY_REPLICAS, most_passes
 from zoray._core.schema import RunConfig
 
@@ -15,7 +17,7 @@ def default_max_replicas(config: RunConfig) -> int:
     if not config.grow:
         return config.replicas
     without_limit = MANY_REPLICAS if config.grow == "replicas" else 0
-    return max(config.replicas, most_passes(config) or without_limit)
+    return max(config.replicas, _busy_replicas(config) or without_limit)
 
 
 def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> list[str]:
@@ -26,18 +28,24 @@ def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> 
         autoscales: Whether Ray's autoscaler adds pods.
     """
     notes = []
-    passes = most_passes(config)
+    busy = _busy_replicas(config)
     wanted = replicas or config.replicas
-    if passes is not None and wanted > passes:
-        notes.append(f"only {passes} of {wanted} replicas work at a time: {_more_work(config)}")
-    elif passes is not None and replicas is None:
-        notes.append(f"however many pods you add, at most {passes} replicas work at a time: {_more_work(config)}")
+    if busy is not None and wanted > busy:
+        notes.append(f"only {busy} of {wanted} replicas work at a time: {_more_work(config)}")
+    elif busy is not None and replicas is None:
+        notes.append(f"however many pods you add, at most {busy} replicas work at a time: {_more_work(config)}")
     if config.grow and autoscales:
         asker = "`grow: noise`" if config.grow == "noise" else "`zoray scale`"
         notes.append(f"{asker} gets pods for up to {wanted} replicas; --max-replicas changes that")
     elif config.grow == "noise":
         notes.append("`grow: noise` gets no pods without an autoscaler; `zoray status` says how many the run can use")
     return notes
+
+
+def _busy_replicas(config: RunConfig) -> int | None:
+    """Return the replicas that the largest step has work for, or None if it has no limit. Each shard takes a pass."""
+    passes = most_passes(config)
+    return None if passes is None else math.ceil(passes / config.memory.shards)
 
 
 def _more_work(config: RunConfig) -> str:

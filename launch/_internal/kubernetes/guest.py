@@ -10,7 +10,9 @@ from pathlib import Path
 from actors._internal.joining.terms import guest_name
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.kubernetes import templates
-from launch._internal.kubernetes.sizing import pods_for, prefer_spot, replicas_per_pod, size_workers
+from launch._internal.kubernetes.disk import request_disk
+from launch._internal.kubernetes.nodes import WorkerNodes
+from launch._internal.kubernetes.sizing import pods_for, replicas_per_pod, size_workers
 from launch._internal.kubernetes.templates import PodOptions, container, worker_group
 from zoray._core.config.load import from_document
 from zoray._core.config.yaml12 import Document, dump_manifests
@@ -49,7 +51,7 @@ def render_guest(
     name: str,
     options: Sequence[str],
     *,
-    spot: bool,
+    nodes: WorkerNodes,
     retries: int,
     ttl: int | None,
 ) -> None:
@@ -71,8 +73,8 @@ def render_guest(
 
     pod = group["template"]
     pods.give_credentials(pod)
-    if spot:
-        prefer_spot(pod["spec"])
+    nodes.place(pod["spec"])
+    request_disk(pod, pods.disk)
     words = [text for text in overrides if _key(text) != "replicas"]
     guest = container(pod)
     guest["name"] = "guest"
@@ -89,8 +91,8 @@ def render_guest(
     for described in objects:
         described["metadata"].update(namespace=pods.namespace, labels=dict(pod["metadata"]["labels"]))
     print(dump_manifests(objects), end="")
-    if not config.gpus_per_replica:
-        print("note: the replicas use CPUs; add gpus_per_replica=1 for GPUs", file=sys.stderr)
+    for note in nodes.device_notes(config):
+        print(f"note: {note}", file=sys.stderr)
 
 
 def _placement(overrides: Sequence[str]) -> RunConfig:

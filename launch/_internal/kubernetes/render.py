@@ -15,13 +15,15 @@ from pathlib import Path
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.inputs import local_files, with_cluster_paths, with_inputs_in_bucket
 from launch._internal.kubernetes import templates
+from launch._internal.kubernetes.disk import request_disk, worker_disk
 from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes
+from launch._internal.kubernetes.nodes import WorkerNodes
 from launch._internal.kubernetes.sizing import (
     avoid_spot,
     checked_shapes,
     known_traffic,
     pods_for,
-    prefer_spot,
+    processes_per_pod,
     replicas_on,
     size_stores,
     size_workers,
@@ -57,7 +59,7 @@ def render_run(
     pods: PodOptions,
     cluster: ClusterOptions,
     *,
-    spot: bool,
+    nodes: WorkerNodes,
     retries: int,
     ttl: int | None,
 ) -> None:
@@ -98,7 +100,9 @@ def render_run(
     max_replicas = config.replicas if cluster.queue else cluster.max_replicas or default_max_replicas(config)
     limit = None if cluster.plain else max_replicas
     traffic = known_traffic(local, shapes, limit)
-    _fill_pods(job, config, pods.memory or worker_memory(local, per_replica, shapes, traffic), per_replica, spot)
+    _fill_pods(job, config, pods.memory or worker_memory(local, per_replica, shapes, traffic), per_replica, nodes)
+    disk = pods.disk or worker_disk(local, shapes, processes_per_pod(local, per_replica), has_volume=bool(claim))
+    request_disk(worker_group(job)["template"], disk)
     size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
@@ -121,9 +125,7 @@ def render_run(
     notes = scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
     if shapes is not None:
         notes += volume_notes(local, shapes)
-    if not config.gpus_per_replica:
-        notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
-    for note in notes + _upload_notes(local, config_path, overrides):
+    for note in notes + nodes.device_notes(local) + _upload_notes(local, config_path, overrides):
         print(f"note: {note}", file=sys.stderr)
 
 
@@ -165,14 +167,14 @@ def _config_map(name: str, config: RunConfig) -> Object:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 
 
-def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: int, spot: bool) -> None:
+def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: int, nodes: WorkerNodes) -> None:
     """Fill in the pod templates, which the RayJob and the plain objects share."""
     workers = worker_group(job)
     size_workers(workers, config, memory, pods_per_replica)
     if config.coordinator_node == "worker":
         container(workers["template"])["ports"] = [{"name": "zoray-metrics", "containerPort": METRICS_PORT}]
-    if spot:
-        prefer_spot(workers["template"]["spec"])
+    nodes.place(workers["template"]["spec"])
+    if nodes.spot:
         avoid_spot(head_group(job)["template"]["spec"])
 
 
@@ -185,6 +187,10 @@ def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl:
     spec["rayClusterSpec"]["rayVersion"] = version("ray")
     if not auth:
         del spec["rayClusterSpec"]["authOptions"]
+        # From 2.61 on, Ray demands a token unless it is told not to.
+        pods = [container(group["template"]) for group in (head_group(job), worker_group(job))]
+        for process in (*pods, spec["rayClusterSpec"]["autoscalerOptions"]):
+            process["env"].append({"name": "RAY_AUTH_MODE", "value": "disabled"})
 
 
 def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int) -> None:

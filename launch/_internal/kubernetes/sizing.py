@@ -92,7 +92,7 @@ def worker_memory(
         return memory
     need = 1.2 * replicas * config.memory.shards * sum(needs(config, shapes).host.values())
     need += _worker_store(config, traffic, pods_per_replica) - LEAST_STORE
-    need += traffic.summer(_processes(config, pods_per_replica))
+    need += traffic.summer(processes_per_pod(config, pods_per_replica))
     if config.coordinator_node == "worker":
         need += traffic.coordinator
     return f"{math.ceil(need / _MIB) + 1024}Mi"
@@ -112,11 +112,11 @@ def size_stores(head: Object, workers: Object, config: RunConfig, traffic: Traff
 
 
 def _worker_store(config: RunConfig, traffic: Traffic, pods_per_replica: int) -> int:
-    own = traffic.store_with_summer(_processes(config, pods_per_replica))
+    own = traffic.store_with_summer(processes_per_pod(config, pods_per_replica))
     return max(own, traffic.store if config.coordinator_node == "worker" else 0)
 
 
-def _processes(config: RunConfig, pods_per_replica: int) -> int:
+def processes_per_pod(config: RunConfig, pods_per_replica: int) -> int:
     """Return the number of replicas' processes in a worker pod."""
     return _sharing(config, pods_per_replica) * config.memory.shards // pods_per_replica
 
@@ -141,12 +141,17 @@ def _sharing(config: RunConfig, pods_per_replica: int) -> int:
     return replicas_per_pod(config) if pods_per_replica == 1 else 1
 
 
-def prefer_spot(pod: Object) -> None:
-    """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer them."""
+def prefer_spot(pod: Object, required: bool = False) -> None:
+    """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer or require them."""
     pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, SPOT_LABELS)]
     labels = [{"key": key, "operator": "In", "values": [value]} for key, value in SPOT_LABELS.items()]
-    preferred = [{"weight": 100, "preference": {"matchExpressions": [label]}} for label in labels]
-    pod["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+    terms = [{"matchExpressions": [label]} for label in labels]
+    if required:
+        any_of = {"nodeSelectorTerms": terms}
+        pod["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": any_of}}
+    else:
+        preferred = [{"weight": 100, "preference": term} for term in terms]
+        pod["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
 def avoid_spot(pod: Object) -> None:

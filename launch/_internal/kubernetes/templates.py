@@ -25,6 +25,7 @@ TEMPLATE = Path(__file__).with_name("rayjob.yaml")
 
 
 _OBJECT_NAME = r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?"
+_SIZE = r"\d*\.?\d+(k|Ki|[MGT]i?)"
 
 OPTION_FORMATS = {
     "--image": (r"(?![/:])[^\s\\]*[^\s\\/:]", "set --image or ZORAY_IMAGE to a name such as registry.example/zoray:1"),
@@ -32,7 +33,8 @@ OPTION_FORMATS = {
     "--storage-claim": (_OBJECT_NAME, "write a name that `kubectl get pvc` lists"),
     "--service-account": (_OBJECT_NAME, "write a name that `kubectl get serviceaccounts` lists"),
     "--image-pull-secret": (_OBJECT_NAME, "write a name that `kubectl get secrets` lists"),
-    "--memory": (r"\d*\.?\d+(k|Ki|[MGT]i?)", "write a number and a unit, such as 16Gi or 2500Mi"),
+    "--memory": (_SIZE, "write a number and a unit, such as 16Gi or 2500Mi"),
+    "--disk": (_SIZE, "write a number and a unit, such as 100Gi"),
 }
 """The pattern that an option must match, and the advice if it does not."""
 
@@ -47,6 +49,7 @@ class PodOptions:
     memory: str | None
     service_account: str | None
     image_pull_secret: str | None
+    disk: str | None = None
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():

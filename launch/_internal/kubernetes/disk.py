@@ -1,0 +1,68 @@
+"""How much of its node's disk a pod requests. A pod that uses more is the first to be evicted from a full node."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from dataclasses import replace
+
+from launch._internal.kubernetes.templates import VOLUME, Object, container
+from launch._internal.runtime.volume import Storage
+from zoray._core.loading.memory_plan import needs, snapshot_bytes
+from zoray._core.loading.shapes import BYTES_PER_NUMBER, Shapes, parameter_bytes, shapes_of
+from zoray._core.models.source import read_config
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.system.files import is_uri
+
+_BASE_GIB = 1
+"""For Ray's logs, and for compiled kernels."""
+
+
+def request_disk(pod: Object, size: str | None) -> None:
+    """Let a worker's pod template request this much, or say that its need is not known.
+
+    There is no limit, which would evict the pod for an error of the estimate.
+    """
+    if size is None:
+        text = "the workers request no disk, because the model is not read here; give --disk room for its files"
+        print(f"note: {text}", file=sys.stderr)
+    else:
+        container(pod)["resources"]["requests"]["ephemeral-storage"] = size
+
+
+def worker_disk(config: RunConfig, shapes: Shapes | None, processes: int, has_volume: bool) -> str | None:
+    """Return what a worker pod keeps outside the shared volume, with 20 % to spare, or None if that is not known.
+
+    Args:
+        config: The run, with the paths of this machine.
+        processes: Number of replicas' processes in the pod.
+    """
+    if shapes is None:
+        return None
+    models = [keys for keys in (config.model_keys, config.teacher_keys) if keys]
+    need = sum(_checkpoint_bytes(keys) for keys in models if _is_downloaded(keys.model, config, has_volume))
+    need += Storage.of(config, shapes).tokens
+    if is_uri(config.snapshot_dir or config.output_dir):
+        need += 2 * snapshot_bytes(config, shapes)  # the one that it has joined from, and one on its way up
+    offloaded = config.memory.nvme_path
+    if offloaded and not (has_volume and (VOLUME / offloaded).is_relative_to(VOLUME)):
+        need += processes * sum(needs(config, shapes).disk.values())
+    return f"{math.ceil(1.2 * need / 2**30) + _BASE_GIB}Gi"
+
+
+def _is_downloaded(model: str, config: RunConfig, has_volume: bool) -> bool:
+    """Return whether each pod gets its own copy. A volume has the hub's cache, but not that of a bucket."""
+    is_in_bucket = is_uri(model) or (is_uri(config.output_dir) and os.path.isdir(model))
+    return is_in_bucket or not has_volume
+
+
+def _checkpoint_bytes(keys: ModelKeys) -> int:
+    """Return the size of a model's files, which does not depend on how the run loads them."""
+    settings = read_config(keys)
+    settings = (settings.get("text_config") or {}) | settings
+    width = BYTES_PER_NUMBER.get(settings.get("dtype") or settings.get("torch_dtype") or "", 4)
+    whole = replace(keys, layers=None, quantization=None)
+    shapes = shapes_of(whole)
+    return math.ceil(sum(parameter_bytes(whole, replace(shapes, packing=shapes.stored), width).values()))

@@ -1,0 +1,80 @@
+"""The nodes that worker pods may run on: node selectors, tolerations, and spot machines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from launch._internal.kubernetes.sizing import prefer_spot
+from launch._internal.kubernetes.templates import Object
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError
+
+_NAME = r"[A-Za-z0-9](?:[-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?"
+_KEY = rf"(?P<key>(?:[a-z0-9](?:[-.a-z0-9]*[a-z0-9])?/)?{_NAME})"
+_VALUE = rf"=(?P<value>{_NAME}|)"
+_EFFECT = ":(?P<effect>NoSchedule|PreferNoSchedule|NoExecute)"
+
+_EXAMPLE = "--node-selector cloud.google.com/gke-accelerator=nvidia-l4"
+
+
+class WorkerNodes:
+    """The options of `zoray render` that choose the workers' nodes. A wrong format is a `ConfigError`.
+
+    Args:
+        selectors: Labels that a node must have, each as `KEY=VALUE`.
+        tolerations: Taints that a node may have, each as `KEY[=VALUE][:EFFECT]`.
+        spot: Whether to prefer spot machines.
+        spot_only: Whether to require them. The cluster autoscaler ignores a preference when it adds nodes.
+    """
+
+    def __init__(
+        self,
+        selectors: Sequence[str] = (),
+        tolerations: Sequence[str] = (),
+        spot: bool = False,
+        spot_only: bool = False,
+    ) -> None:
+        self.spot = spot or spot_only
+        self._spot_only = spot_only
+        self._labels = _parse_selectors(selectors)
+        self._tolerations = [_parse_toleration(text) for text in tolerations]
+
+    def place(self, pod: Object) -> None:
+        """Add all this to the spec of a worker pod."""
+        if self.spot:
+            prefer_spot(pod, required=self._spot_only)
+        if self._labels:
+            pod["nodeSelector"] = dict(self._labels)
+        if self._tolerations:
+            pod["tolerations"] = [*pod.get("tolerations", []), *self._tolerations]
+
+    def device_notes(self, config: RunConfig) -> list[str]:
+        """Return a note if the replicas may compute on other devices than the user expects."""
+        if not config.gpus_per_replica:
+            return ["the replicas use CPUs; add gpus_per_replica=1 for GPUs"]
+        if not self._labels:
+            return [f"the workers take any type of GPU; choose one by its nodes' label, as in {_EXAMPLE}"]
+        return []
+
+
+def _parse_selectors(texts: Sequence[str]) -> dict[str, str]:
+    labels: dict[str, str] = {}
+    for text in texts:
+        match = re.fullmatch(_KEY + _VALUE, text)
+        if match is None:
+            advice = "write one KEY=VALUE that `kubectl get nodes --show-labels` lists; repeat the option for more"
+            raise ConfigError(f"{text!r} is not a node's label.", where="--node-selector", advice=advice)
+        if labels.setdefault(match["key"], match["value"]) != match["value"]:
+            what = f"No node has two values of the label {match['key']}."
+            raise ConfigError(what, where="--node-selector", advice="give one of them")
+    return labels
+
+
+def _parse_toleration(text: str) -> dict[str, str]:
+    match = re.fullmatch(f"{_KEY}(?:{_VALUE})?(?:{_EFFECT})?", text)
+    if match is None:
+        advice = "write KEY[=VALUE][:EFFECT] as `kubectl describe nodes` lists it, such as team=ml:NoSchedule"
+        raise ConfigError(f"{text!r} is not a taint.", where="--toleration", advice=advice)
+    given = {name: value for name, value in match.groupdict().items() if value is not None}
+    return given | {"operator": "Equal" if "value" in given else "Exists"}
