@@ -7,8 +7,8 @@ from typing import Any
 
 import ray
 
-from actors._internal.cluster.machines import sites_of
-from actors._internal.cluster.ray_private import draining_nodes, free_resources
+from actors._internal.cluster.machines import free_resources, sites_of
+from actors._internal.cluster.ray_private import draining_nodes
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import reason
 

@@ -17,7 +17,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from actors._internal.cluster.ray_private import WORKER_MODULES, watch_job
+from actors._internal.cluster.ray_private import WORKER_MODULES, can_watch_jobs, watch_job
 from actors._internal.cluster.remote import remote_class
 from actors._internal.worker import fork_server, stand_in
 
@@ -74,7 +74,7 @@ class _Starter:
 
     def start(self) -> str | None:
         """Start the job's server unless one runs. Return the command of its stand-ins, or None if there can be none."""
-        if not fork_server.is_supported():
+        if not fork_server.is_supported() or not can_watch_jobs():
             return None
         context = ray.get_runtime_context()
         address = os.environ.get(fork_server.ADDRESS_VARIABLE)

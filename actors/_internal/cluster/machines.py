@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import ray
+from ray.util.placement_group import placement_group_table
 
-from actors._internal.cluster.ray_private import draining_nodes, free_resources
+from actors._internal.cluster.ray_private import draining_nodes, free_by_machine
 from zoray._core.protocol.membership import NodeView
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
@@ -35,6 +36,30 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
             room = min(rooms, default=_UNLIMITED)
             views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
     return tuple(views)
+
+
+def free_resources() -> dict[str, dict[str, float]]:
+    """Return what is free on each machine, by its id.
+
+    With Ray's public functions alone it is an upper bound. A replica that then finds its room taken looks for another.
+    """
+    if (free := free_by_machine()) is not None:
+        return free
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    free = {node["NodeID"]: dict(node["Resources"]) for node in nodes if node["Alive"]}
+    for _, node, bundle in _reservations():
+        for kind in bundle.keys() & free.get(node, {}).keys():
+            free[node][kind] -= bundle[kind]
+    in_all = ray.available_resources()  # type: ignore[no-untyped-call]
+    return {node: {kind: min(own[kind], in_all.get(kind, 0.0)) for kind in own} for node, own in free.items()}
+
+
+def _reservations() -> Iterator[tuple[str, str, dict[str, float]]]:
+    """Yield each bundle that a placement group holds: the group's name, the machine's id, and the resources."""
+    for group in placement_group_table().values():
+        if group["state"] == "CREATED":
+            for index, bundle in group["bundles"].items():
+                yield group["name"], group["bundles_to_node_id"][index], bundle
 
 
 def sites_of(node: Mapping[str, Any]) -> tuple[str, ...]:

@@ -1,14 +1,19 @@
 """All uses of `ray._private`, each for something that Ray has no option or public function for.
 
-Any release of Ray may break them, so pyproject.toml caps its version. Check this module before you raise the cap.
+Any release of Ray may remove them, so each is optional: `_find` warns of a missing one, and the run goes on without it.
+`make other-rays` checks that the oldest and the newest Ray have them all.
 """
 
 from __future__ import annotations
 
+import functools
+import logging
+import os
+import pkgutil
 import socket
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -20,26 +25,62 @@ _AGENT_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_li
 _HEAD_TIMEOUT = 30.0
 """Seconds without a reply after which Ray's head counts as gone."""
 
+_SLOWER = "Ray starts more slowly"
 
-def free_resources() -> dict[str, dict[str, float]]:
-    """Return what is free on each machine, by its id. It takes milliseconds for a cluster of any size."""
-    from ray._private.state import available_resources_per_node
 
-    return dict(available_resources_per_node())  # type: ignore[no-untyped-call]
+def _find(name: str, loss: str) -> Any:
+    """Return a private part of Ray, or None after a warning.
+
+    Args:
+        name: Its place, as `module:attribute`.
+        loss: What follows for the user if it is missing.
+    """
+    try:
+        return pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        _warn_once(f"this version of Ray lacks {name}, so {loss}")
+        return None
+
+
+def _replacing(name: str, replacement: object, loss: str) -> AbstractContextManager[object]:
+    """Replace a private part during the block, if `_find` finds it."""
+    return nullcontext() if _find(name, loss) is None else patch(name.replace(":", "."), replacement)
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    logging.getLogger("zoray").warning(text)
+
+
+def _do_nothing(*_: object, **__: object) -> None:
+    pass
+
+
+def free_by_machine() -> dict[str, dict[str, float]] | None:
+    """Return what is free on each machine, by its id, or None if Ray does not tell. It takes milliseconds."""
+    available = _find("ray._private.state:available_resources_per_node", "replicas may be tried on full machines")
+    return None if available is None else dict(available())
 
 
 def draining_nodes() -> Collection[str]:
     """Return the ids of the machines that are about to be taken away."""
-    from ray._private.state import state
-
-    return state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
+    draining = _find("ray._private.state:state.get_draining_nodes", "replicas stay on machines that drain")
+    return set() if draining is None else set(draining())
 
 
 def listen_on_loopback() -> None:
     """Apply `RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0` to this process, which read the variable when it imported Ray."""
-    from ray._private import ray_constants
+    loss = "Ray may listen on the network"
+    if _find("ray._private.ray_constants:ENABLE_RAY_CLUSTER", loss):
+        _find("ray._private.ray_constants", loss).ENABLE_RAY_CLUSTER = False
 
-    ray_constants.ENABLE_RAY_CLUSTER = False
+
+def demand_token() -> None:
+    """Turn token authentication on for a Ray that starts here, unless the user has chosen. Newer ones do so anyway."""
+    read_settings = _find("ray._raylet:Config.initialize", "Ray's default decides whether it demands a token")
+    if read_settings is not None and "RAY_AUTH_MODE" not in os.environ:
+        os.environ["RAY_AUTH_MODE"] = "token"
+        read_settings("")  # this process has read them when it imported Ray
 
 
 def without_api_server() -> AbstractContextManager[object]:
@@ -52,7 +93,7 @@ def without_api_server() -> AbstractContextManager[object]:
     def start_nothing(node: Any, **_: object) -> None:
         node._webui_url = ""  # what Ray sets when there is no dashboard
 
-    return patch("ray._private.node.Node.start_api_server", start_nothing)
+    return _replacing("ray._private.node:Node.start_api_server", start_nothing, "it may ask metadata addresses")
 
 
 @contextmanager
@@ -66,28 +107,25 @@ def without_monitors(logs: bool = False) -> Iterator[None]:
     """
     with ExitStack() as patches:
         for name in ("start_monitor",) if logs else ("start_monitor", "start_log_monitor"):
-            patches.enter_context(patch(f"ray._private.node.Node.{name}", lambda *_: None))
-        patches.enter_context(patch("ray._private.utils.get_dashboard_dependency_error", ImportError))
+            patches.enter_context(_replacing(f"ray._private.node:Node.{name}", _do_nothing, _SLOWER))
+        patches.enter_context(_replacing("ray._private.utils:get_dashboard_dependency_error", ImportError, _SLOWER))
         yield
 
 
-@contextmanager
-def noting_processes(note: Callable[[int], None]) -> Iterator[None]:
+def noting_processes(note: Callable[[int], None]) -> AbstractContextManager[object]:
     """Call `note` with the id of each process that Ray starts from this one during the block.
 
     A `ray.init` that fails leaves them running, and returns nothing by which to find them.
     """
-    from ray._private import services
-
-    start = services.start_ray_process
+    loss = "a start of Ray that fails is not tried again"
+    start = _find("ray._private.services:start_ray_process", loss)
 
     def start_and_note(*arguments: Any, **options: Any) -> Any:
         started = start(*arguments, **options)
         note(started.process.pid)
         return started
 
-    with patch.object(services, "start_ray_process", start_and_note):
-        yield
+    return _replacing("ray._private.services:start_ray_process", start_and_note, loss)
 
 
 def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
@@ -95,25 +133,27 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
 
     Its agents are given free ports: a raylet aborts if they take 15 s to choose their own.
     """
-    from ray._private import services
-    from ray._private.node import Node
-
-    start: Any = Node.start_ray_processes
-    get_node: Any = services.get_node
+    loss = "a slow raylet gets no more time"
+    start = _find("ray._private.node:Node.start_ray_processes", loss)
+    get_node = _find("ray._private.services:get_node", loss)
+    if get_node is None:
+        return nullcontext()
 
     def start_and_wait(node: Any) -> None:
         with ExitStack() as listeners:  # all at once, so that the ports differ
             for name in _AGENT_PORTS:
                 listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
                 setattr(node._ray_params, name, listener.getsockname()[1])
-        start_process: Any = services.start_ray_process
+        start_process = _find("ray._private.services:start_ray_process", loss)
 
         def start_with_port(command: list[str], process_type: str, **options: Any) -> Any:
-            if process_type == "raylet":  # Ray gives this port to the agent alone, and the raylet would wait for it
-                command = [*command, f"--dashboard_agent_listen_port={node._ray_params.dashboard_agent_listen_port}"]
+            # Ray gives this port to the agent alone, and the raylet would wait for it. Older ones lack the flag.
+            if process_type == "raylet":
+                flag = "dashboard_agent_listen_port"
+                command = [*command, f"--undefok={flag}", f"--{flag}={getattr(node._ray_params, flag)}"]
             return start_process(command, process_type, **options)
 
-        with patch.object(services, "start_ray_process", start_with_port):
+        with _replacing("ray._private.services:start_ray_process", start_with_port, loss):
             start(node)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline and not node.dead_processes():
@@ -122,12 +162,12 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
                 return
             time.sleep(0.1)
 
-    return patch.object(Node, "start_ray_processes", start_and_wait)
+    return _replacing("ray._private.node:Node.start_ray_processes", start_and_wait, loss)
 
 
 def without_client_server() -> AbstractContextManager[object]:
     """Start head nodes without the server of Ray Client during the block."""
-    return patch("ray._private.node.Node.start_ray_client_server", lambda *_, **__: None)
+    return _replacing("ray._private.node:Node.start_ray_client_server", _do_nothing, "the head also serves Ray Client")
 
 
 def without_raylet_messages() -> AbstractContextManager[object]:
@@ -136,15 +176,24 @@ def without_raylet_messages() -> AbstractContextManager[object]:
     They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
     and Ray's logs keep the rest. `log_to_driver` does not cover them.
     """
-    return patch("ray._private.worker.listen_error_messages", lambda *_: None)
+    return _replacing("ray._private.worker:listen_error_messages", _do_nothing, "Ray prints its own reports of faults")
 
 
 def logs_folder() -> str:
-    """Return the folder of Ray's logs on this machine. The dashboard serves its files."""
-    from ray._private.worker import global_worker
+    """Return the folder of Ray's logs on this machine. The dashboard serves its files.
 
-    node: Any = global_worker.node
-    return str(node.get_logs_dir_path())
+    Raises:
+        FileNotFoundError: Ray does not tell.
+    """
+    folder = _find("ray._private.worker:global_worker.node.get_logs_dir_path", "the dashboard lacks the run's files")
+    if folder is None:
+        raise FileNotFoundError("the folder of Ray's logs is not known")
+    return str(folder())
+
+
+def can_watch_jobs() -> bool:
+    """Return whether `watch_job` works."""
+    return _find("ray._raylet:GcsClient", "replicas start more slowly") is not None
 
 
 def watch_job(gcs_address: str, job: str) -> Callable[[], bool]:

@@ -199,7 +199,8 @@ def _fork_for_each_request(listener: socket.socket, with_worker: list[str]) -> _
         if with_worker:
             os.environ.update({**request.worker["environment"], **_WHILE_IMPORTING})
             while with_worker:
-                importlib.import_module(with_worker.pop(0))
+                with suppress(ImportError):  # another version of Ray may lack it
+                    importlib.import_module(with_worker.pop(0))
         gc.freeze()  # or a fork's collections would write to the pages that it shares
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # forks leave no zombies
         if os.fork() == 0:

@@ -21,6 +21,7 @@ import psutil
 
 from actors._internal.cluster.ray_private import (
     WORKER_MODULES,
+    demand_token,
     listen_on_loopback,
     noting_processes,
     waiting_for_raylet,
@@ -30,6 +31,7 @@ from actors._internal.cluster.ray_private import (
 )
 from actors._internal.worker.fork_server import server_for_children
 from launch._internal.runtime.traffic import LEAST_STORE, Traffic
+from launch._internal.runtime.watchdog import Overdue, time_limit
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_host_bytes
 from zoray.errors import ModelError, ResourceError, reason
@@ -42,6 +44,12 @@ _ATTEMPTS = 3
 
 _RETRY_TIMEOUT = 90.0
 """Seconds that a later attempt adds to the raylet's timeout."""
+
+_HANG_TIMEOUT = 300.0
+"""Seconds after which one `ray.init` counts as hung. Some of its waits have no timeout."""
+
+_LONGEST_SOCKET = 103 if sys.platform == "darwin" else 107
+"""Bytes in the path of a Unix socket."""
 
 _WATCH_INTERVAL = 1.0
 _KILL_TIMEOUT = 5.0
@@ -99,7 +107,7 @@ def connect(config: RunConfig | None = None) -> bool:
         try:
             with nullcontext() if os.environ.get("ZORAY_DEBUG") else without_raylet_messages():
                 if address:
-                    ray.init(address=address, **quiet)
+                    _init(address, **quiet)
                 else:
                     start_local_ray(store_bytes=store, **quiet)
         finally:
@@ -109,7 +117,7 @@ def connect(config: RunConfig | None = None) -> bool:
     except SystemExit:
         # Ray's handler got a SIGTERM.
         signal.raise_signal(signal.SIGTERM)
-    except Exception as error:  # Ray's timeout is a plain Exception
+    except (Exception, Overdue) as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
     return not address
 
@@ -139,20 +147,43 @@ def _set_environment() -> None:
         os.environ.setdefault("OBJC_DISABLE_INITIALIZE_FORK_SAFETY", "YES")
 
 
-def _no_ray(address: str | None, error: Exception) -> ResourceError:
+def _init(address: str | None, **options: Any) -> None:
+    """Join the Ray at an address, or without one start a Ray. Raise `Overdue` if that hangs."""
+    import ray
+
+    with time_limit(_HANG_TIMEOUT, f"error: {_no_ray(address, Overdue())}"):
+        # Without "local", Ray would join a cluster that `ray start` has left on this machine.
+        ray.init(address=address or "local", **options)
+
+
+def _no_ray(address: str | None, error: Exception | Overdue) -> ResourceError:
+    why = f"it has not replied within {_HANG_TIMEOUT:g} s" if isinstance(error, Overdue) else reason(error)
     if address:
         return ResourceError(
-            f"The Ray cluster cannot be reached: {reason(error)}.",
+            f"The Ray cluster cannot be reached: {why}.",
             where=f"RAY_ADDRESS={address}",
             advice="check the address, or unset RAY_ADDRESS to run on this machine alone",
         )
-    default = os.environ.get("TMPDIR") if sys.platform == "linux" else None  # elsewhere Ray ignores it
-    temporary = os.environ.get("RAY_TMPDIR") or default or "/tmp"
     return ResourceError(
-        f"Ray did not start on this machine: {reason(error)}.",
-        where=os.path.join(temporary, "ray", "session_latest", "logs"),
+        f"Ray did not start on this machine: {why}.",
+        where=os.path.join(_temporary_folder(), "ray", "session_latest", "logs"),
         advice="if the machine is busy or short of memory, try again when it is not; RAY_TMPDIR moves Ray's folder",
     )
+
+
+def _temporary_folder() -> str:
+    """Return the folder in which Ray makes its own."""
+    default = os.environ.get("TMPDIR") if sys.platform == "linux" else None  # elsewhere Ray ignores it
+    return os.environ.get("RAY_TMPDIR") or default or "/tmp"
+
+
+def _shorten_temporary_folder() -> None:
+    """Move Ray's folder to /tmp if the paths of its sockets would be too long, as with Slurm's TMPDIR."""
+    folder = _temporary_folder()
+    longest = os.path.join(folder, f"ray/session_YYYY-MM-DD_hh-mm-ss_micros_{os.getpid()}/sockets/plasma_store")
+    if len(os.fsencode(longest)) > _LONGEST_SOCKET:
+        os.environ["RAY_TMPDIR"] = "/tmp"
+        print(f"note: Ray's files go to /tmp/ray, because {folder} is too long for its sockets", file=sys.stderr)
 
 
 def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
@@ -162,6 +193,8 @@ def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
     if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     os.environ.update(_LOOPBACK)
+    demand_token()
+    _shorten_temporary_folder()
     import ray
 
     logs = options.get("log_to_driver", True)
@@ -171,8 +204,8 @@ def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
         more_time = nullcontext() if attempt == 1 else waiting_for_raylet(_RETRY_TIMEOUT)
         try:
             with processes.watching(), without_api_server(), without_monitors(logs), more_time:
-                ray.init(
-                    address="local",  # or Ray would join a cluster that `ray start` has left on this machine
+                _init(
+                    address=None,
                     include_dashboard=False,
                     object_store_memory=store_bytes,
                     # Or Ray may take a device in /dev/vfio for a TPU, and ask Google's metadata address.
@@ -180,6 +213,9 @@ def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
                     **options,
                 )
             return
+        except Overdue:  # Ray was interrupted anywhere, so this process cannot start it again
+            processes.kill()
+            raise
         except Exception as error:  # Ray's timeout is a plain Exception
             if not processes.seen:
                 raise  # Ray has refused its settings, and would again
