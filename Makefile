@@ -25,10 +25,10 @@ QUICK_WORKERS ?= 2
 SLOW_WORKERS ?= 3
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
-test test-slow test-release test-environments test-vllm cluster newest: export RAY_worker_niceness = 0
+test test-slow test-release test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
 
 .PHONY: help .venv install quickstart test test-slow test-release test-environments lowest newest vllm test-vllm \
-	cluster kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
+	other-rays cluster kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -58,7 +58,7 @@ test-slow: .venv/.stamp ## the other tests of every change, also on several Ray 
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)"
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: 35 minutes
-	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-environments lowest newest release-pods
+	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-environments lowest newest other-rays release-pods
 
 release-marked: .venv/.stamp
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments
@@ -78,6 +78,9 @@ release-pods:
 
 lowest: .venv/.stamp ## train a step with the lowest versions that pyproject.toml allows
 	.ci/lowest
+
+other-rays: .venv/.stamp ## a local run, and a submitted one with a scaling, on the oldest Ray and on the newest
+	.ci/other-rays -k "not needs_no_private_part"
 
 newest: export TORCH_EXTENSIONS_DIR = $(CURDIR)/.venv/newest/torch_extensions
 newest: NEWEST = .venv/newest/bin/python -m pytest $(PYTEST_OPTIONS) $(IN_WORKERS) $(QUICK_WORKERS)

@@ -100,7 +100,8 @@ class Coordinator:
             config.reward_names,
             config.privacy is not None,
         )
-        transport = RayTransport(pool or ReplicaPool(keep=False, embedded=embedded), self.journal)
+        pool = pool or ReplicaPool(keep=False, embedded=embedded, run=self.folder.name)
+        transport = RayTransport(pool, self.journal)
         self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, transport)
         self.ledger: Ledger | None = None
         self.state: State | None = None

@@ -28,6 +28,7 @@ from typing import Any
 import psutil
 import ray
 
+from actors._internal.cluster.pool import NAMESPACE
 from actors._internal.worker.yielding import serving_request
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
@@ -247,7 +248,8 @@ def weight_shares(address: str) -> list[float]:
         return float(held / sum(whole.ds_numel * whole.element_size() for whole in parameters))
 
     with ray.init(address, log_to_driver=False, logging_level="ERROR"):
-        actors = [ray.get_actor(**named) for named in ray.util.list_named_actors(all_namespaces=True)]
+        names = ray.util.list_named_actors(all_namespaces=True)
+        actors = [ray.get_actor(**named) for named in names if named["namespace"] == NAMESPACE]
         return list(ray.get([actor.__ray_call__.remote(share) for actor in actors]))
 
 

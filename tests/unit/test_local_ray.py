@@ -1,6 +1,9 @@
 """A local Ray whose start fails is ended, and started again."""
 
 import os
+import signal
+import subprocess
+import sys
 import time
 from contextlib import nullcontext, suppress
 from unittest.mock import Mock
@@ -11,6 +14,7 @@ import ray
 from ray._private import ray_constants, services
 
 from launch._internal.runtime import cluster
+from zoray.errors import ResourceError
 
 
 def is_running(process):
@@ -24,6 +28,7 @@ def starts(monkeypatch):
     """`starts(*outcomes)` sets how each `ray.init` ends, and returns a list that gets each one's raylet and agent."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
+    monkeypatch.setattr(cluster, "demand_token", Mock())
     monkeypatch.setattr(ray, "shutdown", Mock())
     monkeypatch.setattr(cluster, "_WATCH_INTERVAL", 0.01)
     monkeypatch.setattr(cluster, "_KILL_TIMEOUT", 0.1)
@@ -48,6 +53,9 @@ def starts(monkeypatch):
             if outcome == "aborted":
                 started.process.kill()
                 started.process.wait()
+            while outcome == "hung":
+                with suppress(Exception):
+                    time.sleep(600)
             if outcome != "up":
                 raise Exception("The current node timed out during startup.")
 
@@ -75,3 +83,41 @@ def test_settings_that_ray_refuses_are_not_tried_again(starts):
     with pytest.raises(OSError, match="too long"):
         cluster.start_local_ray()
     assert len(attempts) == 1
+
+
+@pytest.mark.slow
+def test_a_start_that_hangs_is_an_error_and_leaves_no_process(starts, monkeypatch):
+    monkeypatch.setattr(cluster, "_HANG_TIMEOUT", 2.0)
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    os.environ.pop("RAY_ADDRESS", None)
+    attempts = starts("hung")
+    with pytest.raises(ResourceError, match="within 2 s"):
+        cluster.connect()
+    (processes,) = attempts
+    assert not any(map(is_running, processes))
+
+
+HANGS_WITH_THE_GIL = """
+import itertools
+from launch._internal.runtime import watchdog
+
+watchdog._GRACE = 0.1
+with watchdog.time_limit(1.0, "error: no reply"):
+    any(itertools.repeat(False))
+"""
+
+
+@pytest.mark.slow
+def test_a_hang_that_python_cannot_interrupt_ends_with_the_message():
+    done = subprocess.run([sys.executable, "-c", HANGS_WITH_THE_GIL], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (-signal.SIGKILL, "error: no reply\n")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere Ray ignores TMPDIR")
+@pytest.mark.parametrize(("folder", "moved"), [("/scratch/7", None), ("/scratch/" + "é" * 20, "/tmp")])
+def test_a_tmpdir_that_is_too_long_for_sockets_is_not_used(starts, monkeypatch, folder, moved):
+    os.environ.pop("RAY_TMPDIR", None)
+    os.environ["TMPDIR"] = folder
+    monkeypatch.setattr(ray, "init", Mock())
+    cluster.start_local_ray()
+    assert (os.environ.get("RAY_TMPDIR"), os.environ["TMPDIR"]) == (moved, folder)

@@ -513,3 +513,10 @@ def test_a_worker_requests_disk_for_the_files_that_it_downloads(write: Write, tm
     assert 40 < gibibytes("float32") < 55
     assert 60 < gibibytes(trainable="full") < 80  # with two snapshots
     assert gibibytes(output_dir="runs") == 2
+
+
+def test_a_type_of_gpu_needs_a_node_selector(write: Write) -> None:
+    path = write(gpus_per_replica=1.0, accelerator_type="L4")
+    with pytest.raises(ConfigError, match="--node-selector"):
+        render(path)
+    assert render(path, "--node-selector=gpu=l4")[1]["accelerator_type"] is None

@@ -81,7 +81,7 @@ def test_each_site_has_its_replicas_on_its_own_machines():
 def test_the_autoscaler_is_asked_for_machines_of_the_right_site(monkeypatch):
     asked = {}
     monkeypatch.setattr(
-        "actors._internal.cluster.autoscaler._in_use", lambda _: [({}, {}), ({"zoray.io/site": "a"}, {"CPU": 1.0})]
+        "actors._internal.cluster.autoscaler._in_use", lambda *_: [({}, {}), ({"zoray.io/site": "a"}, {"CPU": 1.0})]
     )
     monkeypatch.setattr("ray.autoscaler.sdk.request_resources", asked.update)
     assert request_machines({"CPU": 2.0}, ["b"], ()) is None

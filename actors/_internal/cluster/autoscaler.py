@@ -7,7 +7,7 @@ from typing import Any
 
 import ray
 
-from actors._internal.cluster.machines import free_resources, sites_of
+from actors._internal.cluster.machines import ACCELERATOR, ACCELERATOR_SHARE, free_resources, sites_of
 from actors._internal.cluster.ray_private import draining_nodes
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import reason
@@ -34,7 +34,8 @@ def request_machines(
     try:
         bundles = [(selector, {kind: need for kind, need in needs.items() if need > 0}) for selector in selectors]
         if bundles:
-            bundles += _in_use(avoided)  # a request is for the whole cluster, and not for an addition to it
+            types = [kind for kind in needs if kind.startswith(ACCELERATOR)]
+            bundles += _in_use(avoided, types)  # a request is for the whole cluster, and not for an addition to it
         request: dict[str, Any] = {"bundles": [_whole_as_int(bundle) for _, bundle in bundles if bundle]}
         if any(selectors):
             request["bundle_label_selectors"] = [selector for selector, bundle in bundles if bundle]
@@ -44,8 +45,12 @@ def request_machines(
     return None
 
 
-def _in_use(avoided: Collection[str]) -> list[tuple[dict[str, str], dict[str, float]]]:
-    """Return the site's label of each machine that stays, and the CPUs and GPUs that are in use on it."""
+def _in_use(avoided: Collection[str], types: Collection[str]) -> list[tuple[dict[str, str], dict[str, float]]]:
+    """Return the site's label of each machine that stays, and the CPUs and GPUs that are in use on it.
+
+    Args:
+        types: The resources of the GPU types that the request names.
+    """
     free = free_resources()
     draining = draining_nodes()
     bundles = []
@@ -53,6 +58,8 @@ def _in_use(avoided: Collection[str]) -> list[tuple[dict[str, str], dict[str, fl
         if node["Alive"] and node["NodeID"] not in draining:
             unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
             used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
+            if used["GPU"] > 0:  # or the autoscaler would count this work against idle GPUs of another type
+                used |= {kind: ACCELERATOR_SHARE for kind in types if kind in node["Resources"]}
             selector = _selector(*sites_of(node))
             bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
     return bundles

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -15,6 +16,12 @@ from zoray.errors import ResourceError
 
 _HEAD = "node:__internal_head__"
 """The resource that only the head has."""
+
+ACCELERATOR = "accelerator_type:"
+"""Beginning of the resource that Ray gives a machine for the type of its GPUs, as in `accelerator_type:A100`."""
+
+ACCELERATOR_SHARE = 0.001
+"""How much of that resource a process needs, as with Ray's own option. A machine has 1."""
 
 _UNLIMITED = 1 << 16
 """Room for processes that reserve nothing."""
@@ -98,18 +105,45 @@ def _room(free: float, need: float) -> int:
 
 
 def describe_needs(needs: Mapping[str, float]) -> str:
-    """Put CPUs and GPUs into words, as in "4 CPU and 1 GPU". The text is empty if there are none."""
-    return " and ".join(f"{need:g} {kind}" for kind, need in needs.items() if need > 0)
+    """Put CPUs and GPUs into words, as in "4 CPU and 1 GPU (A100)". The text is empty if there are none."""
+    return " and ".join(f"{needs[kind]:g} {kind}" for kind in _counted(needs)) + _describe_type(needs)
+
+
+def _counted(needs: Mapping[str, float]) -> list[str]:
+    return [kind for kind, need in needs.items() if need > 0 and not kind.startswith(ACCELERATOR)]
+
+
+def _describe_type(resources: Mapping[str, float]) -> str:
+    return "".join(f" ({kind.removeprefix(ACCELERATOR)})" for kind in resources if kind.startswith(ACCELERATOR))
 
 
 def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
-    """Return the error that there is no room for a single replica, with the numbers."""
-    kinds = [kind for kind, need in needs.items() if need > 0]
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
-    totals = sorted((", ".join(f"{node.get(kind, 0):g} {kind}" for kind in kinds) for node in nodes), reverse=True)
+    """Return the error that there is no room for a single replica: what is free, and which runs have the rest."""
+    free = free_resources()
+    machines: Counter[str] = Counter()
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"]:
+            total = node["Resources"]
+            unused = free.get(node["NodeID"], {})
+            amounts = (f"{unused.get(kind, 0):g} of {total.get(kind, 0):g} {kind}" for kind in _counted(needs))
+            machines[" and ".join(amounts) + _describe_type(total)] += 1
+    listed = "; ".join(f"{text} on {count} machine{'s' * (count > 1)}" for text, count in machines.most_common())
     lack = "no machine of the cluster has" if shards == 1 else "the cluster's machines together do not have"
+    what = f"A replica needs {describe_needs(needs)}, which {lack} free. Free now: {listed}."
+    if holders := _holders():
+        what += f" In use: {'; '.join(holders)}."
+    where = "threads_per_replica, gpus_per_replica, memory.shards"
     return ResourceError(
-        f"A replica needs {describe_needs(needs)}, which {lack} free; their totals are: {'; '.join(totals)}.",
-        where="threads_per_replica, gpus_per_replica, memory.shards",
+        what,
+        where=f"accelerator_type, {where}" if _describe_type(needs) else where,
         advice="ask for less per replica, wait for other work to end, or add machines",
     )
+
+
+def _holders() -> list[str]:
+    """Return what each of Zoray's runs has reserved, in words. `ReplicaPool.name_of` names their groups."""
+    held: defaultdict[str, dict[str, float]] = defaultdict(dict)
+    for name, _, bundle in _reservations():
+        if run := name.rpartition(":zoray-")[0]:
+            held[run] = {kind: held[run].get(kind, 0.0) + bundle.get(kind, 0.0) for kind in ("CPU", "GPU")}
+    return [f"{describe_needs(held[run])} by run {run}" for run in sorted(held)]

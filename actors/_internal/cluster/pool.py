@@ -10,6 +10,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors._internal.cluster.claims import ClaimedReplicaActor
 from actors._internal.cluster.fork_servers import ForkServers
+from actors._internal.cluster.machines import ACCELERATOR, ACCELERATOR_SHARE
 from actors._internal.cluster.remote import remote_class
 from zoray._core.schema import RunConfig
 from zoray._core.transport.base import ORPHAN_TIMEOUT
@@ -33,17 +34,26 @@ class ReplicaPool:
 
     Args:
         embedded: Whether Ray was started for this program alone. Replicas may then share CPU cores.
+        run: Name of the run, if the pool serves only one.
     """
 
-    def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
+    def __init__(self, *, keep: bool = True, embedded: bool = False, run: str = "") -> None:
         self.keep = keep
         self.embedded = embedded
         self.fork_servers = ForkServers(embedded)
+        self._run = run
         self._idle: defaultdict[tuple[str, float, float], list[Any]] = defaultdict(list)
 
+    def name_of(self, part: str) -> str:
+        """Return the name of an actor or a placement group in Ray's dashboard, which begins with the run's."""
+        return f"{self._run}:{part}" if self._run else part
+
     def needs(self, config: RunConfig) -> dict[str, float]:
-        """Return the CPUs and GPUs that a new replica reserves."""
-        return {kind: need for kind, need in config.needs.items() if kind != "CPU" or not self.embedded}
+        """Return the CPUs and GPUs that a new replica reserves, and the resource that stands for the GPUs' type."""
+        needs = {kind: need for kind, need in config.needs.items() if kind != "CPU" or not self.embedded}
+        if config.accelerator_type and config.gpus_per_replica:
+            needs[ACCELERATOR + config.accelerator_type] = ACCELERATOR_SHARE * config.memory.shards
+        return needs
 
     def needs_of_process(self, config: RunConfig) -> dict[str, float]:
         """Return the CPUs and GPUs that each of its processes reserves on its machine."""

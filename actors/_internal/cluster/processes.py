@@ -55,12 +55,16 @@ class ReplicaProcesses(Link):
         self._pool = pool
         self._group: PlacementGroup | None = None
 
+    @property
+    def _ray_name(self) -> str:
+        return self._pool.name_of(self._tenant)
+
     def start(self) -> None:
         """Ask Ray for room, and for the processes. On a machine that has no fork server yet, `claim` asks for them."""
         if not self._pool.embedded and (self._term.supervised or len(self.nodes) > 1):
             bundle = {kind: need for kind, need in self._pool.needs_of_process(self.config).items() if need}
             machines = [{"ray.io/node-id": node} for node in self.nodes]
-            self._group = placement_group([bundle] * len(machines), name=self._tenant, bundle_label_selector=machines)
+            self._group = placement_group([bundle] * len(machines), name=self._ray_name, bundle_label_selector=machines)
         for node in self.nodes:
             self._pool.fork_servers.start(node)
         if all(map(self._pool.fork_servers.is_ready, self.nodes)):
@@ -69,17 +73,17 @@ class ReplicaProcesses(Link):
     def _take_actors(self) -> None:
         for rank, node in enumerate(self.nodes):
             place = None if self._group is None else PlacementGroupSchedulingStrategy(self._group, rank)
-            name = f"{self._tenant}-{rank}" if self._term.supervised else None
+            name = f"{self._ray_name}-{rank}" if self._term.supervised else None
             self.actors.append(self._pool.take(node, self.config, place, name))
 
     def find(self) -> bool:
         """Look up the processes by their names. Return whether all of them are there."""
         if not self._pool.embedded:
             with suppress(ValueError):
-                self._group = get_placement_group(self._tenant)
+                self._group = get_placement_group(self._ray_name)
         for rank in range(len(self.nodes)):
             with suppress(ValueError):
-                self.actors.append(ray.get_actor(f"{self._tenant}-{rank}", NAMESPACE))
+                self.actors.append(ray.get_actor(f"{self._ray_name}-{rank}", NAMESPACE))
         return len(self.actors) == len(self.nodes)
 
     async def claim(self) -> None:
@@ -150,12 +154,12 @@ class ReplicaProcesses(Link):
 
 def end_replicas_of(job: str) -> None:
     """Kill the replicas of a job that has lost its run. They would keep their room until they end as orphans."""
-    prefix = f"zoray-{job}-"
+    mark = f"zoray-{job}-"
     for entry in ray.util.list_named_actors(all_namespaces=True):
-        if entry["namespace"] == NAMESPACE and entry["name"].startswith(prefix):
+        if entry["namespace"] == NAMESPACE and mark in entry["name"]:
             with suppress(ValueError):
                 ray.kill(ray.get_actor(entry["name"], NAMESPACE))
     for group in placement_group_table().values():
-        if group["name"].startswith(prefix):
+        if mark in group["name"]:
             with suppress(ValueError):
                 remove_placement_group(get_placement_group(group["name"]))

@@ -58,6 +58,7 @@ class RayTransport(Transport):
         self._commits = SharedCommits()
         self._journal = journal
         self._began = time.monotonic()
+        self._has_warned = False
         self._next_request = 0.0
         self.unfilled = ""
         self._next_report = 0.0
@@ -104,16 +105,20 @@ class RayTransport(Transport):
         Raises:
             ResourceError: No machine will come, or none has come for too long.
         """
+        waited = time.monotonic() - self._began
+        gives_up = self._pool.embedded or waited >= _MACHINE_TIMEOUT
+        if not gives_up and (waited < _WARN_AFTER or self._has_warned):
+            return
         error = no_room(self._pool.needs(config), config.memory.shards)
         if config.sites and not self._pool.embedded:
-            what = f"No machine with {describe_needs(config.needs)} free has a site's name in its label {SITE_LABEL}."
+            needs = describe_needs(self._pool.needs(config))
+            what = f"No machine with {needs} free has a site's name in its label {SITE_LABEL}."
             advice = f"ray start --labels={SITE_LABEL}={min(config.sites)} ..."
             error = ResourceError(what, where="sites", advice=advice)
-        waited = time.monotonic() - self._began
-        if self._pool.embedded or waited >= _MACHINE_TIMEOUT:
+        if gives_up:
             raise error
-        if waited >= _WARN_AFTER:
-            self._journal.warn(f"{error.what} The run waits for more machines.")
+        self._has_warned = True  # once, since what is free keeps changing
+        self._journal.warn(f"{error.what} The run waits for more machines.")
 
     def request(self, config: RunConfig, members: Membership) -> None:
         """Ask the autoscaler for room for the replicas that are missing, if it is time."""

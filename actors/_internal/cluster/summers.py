@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any, NamedTuple
@@ -62,6 +63,7 @@ class RaySummers:
 
     def start(self, machine: str) -> None:
         options = {
+            "name": self._pool.name_of(f"summer-{secrets.token_hex(4)}"),
             "num_cpus": 0,
             **CALL_OPTIONS,
             "runtime_env": self._pool.fork_servers.runtime_env(machine),

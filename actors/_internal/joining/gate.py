@@ -63,7 +63,7 @@ _NAMES = {
     ),
     Role.TEMPLATE: "task.chat_template",
     Role.TRACKERS: "report_to",
-    Role.LEAD: "memory memory.nvme_path replicas metrics_port coordinator_node site output_dir",
+    Role.LEAD: "memory memory.nvme_path replicas metrics_port coordinator_node accelerator_type site output_dir",
     Role.TEXT: (
         "method run_name trainable trainable_tokens trainable.lora.target_modules privacy.unit task.template "
         "task.prompt task.other_forms task.response_template task.chat_template_kwargs task.stop task.choices "

@@ -129,7 +129,7 @@ class Guest:
             f"guest {self._offer.name} of {self.folder.reference}: {config.model}, {config.max_steps} steps; "
             f"{count} {'replica' if count == 1 else 'replicas'} on {where}"
         )
-        transport = RayTransport(ReplicaPool(keep=False, embedded=embedded), self._screen)
+        transport = RayTransport(ReplicaPool(keep=False, embedded=embedded, run=self.folder.name), self._screen)
         self._host = Host(self.folder.store, terms, self._offer.name, transport, self._screen.say)
         self._thread = threading.Thread(target=self._run_host, daemon=True, name="guest")
         self._thread.start()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -157,5 +158,6 @@ def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node
         node: Id of its machine; by default the head.
     """
     place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
-    options = {"num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
+    name = f"{folder.name}:coordinator-{secrets.token_hex(4)}"  # for Ray's dashboard
+    options = {"name": name, "num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
     return remote_class(Coordinator).options(**options).remote(config, folder.address, embedded)

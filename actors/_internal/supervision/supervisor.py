@@ -102,7 +102,7 @@ class Supervisor:
             self._term = self._lock.next_term()
         stored = read_handover(self._term)
         if stored is not None:  # its coordinator has not ended the replicas
-            pool = ReplicaPool(keep=False, embedded=self._embedded)
+            pool = ReplicaPool(keep=False, embedded=self._embedded, run=self._folder.name)
             for name, nodes in stored.handover.replicas.items():
                 replica = ReplicaProcesses(name, nodes, self._config, pool, self._term)
                 replica.find()

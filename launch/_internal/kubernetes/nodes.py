@@ -49,12 +49,20 @@ class WorkerNodes:
         if self._tolerations:
             pod["tolerations"] = [*pod.get("tolerations", []), *self._tolerations]
 
+    def check_accelerator(self, config: RunConfig) -> None:
+        """Raise a `ConfigError` if the run names a type of GPU, and its pods could get any."""
+        if config.accelerator_type and config.gpus_per_replica and not self._labels:
+            what = f"Kubernetes chooses a GPU by its node's labels, and does not know {config.accelerator_type!r}."
+            raise ConfigError(what, where="accelerator_type", advice=f"add that label, as in {_EXAMPLE}")
+
     def device_notes(self, config: RunConfig) -> list[str]:
         """Return a note if the replicas may compute on other devices than the user expects."""
         if not config.gpus_per_replica:
             return ["the replicas use CPUs; add gpus_per_replica=1 for GPUs"]
         if not self._labels:
             return [f"the workers take any type of GPU; choose one by its nodes' label, as in {_EXAMPLE}"]
+        if config.accelerator_type:
+            return [f"--node-selector chooses the GPU, in place of accelerator_type={config.accelerator_type}"]
         return []
 
 

@@ -76,6 +76,7 @@ def render_run(
     policy = policy_of(local)
     policy.check_pods(cluster.plain)
     _check_combination(local, cluster)
+    nodes.check_accelerator(local)
     name = job_name(local, Path(config_path).stem)
     for paths, held_out in policy.data_sets():
         if not all(map(exists, listed(paths))):
@@ -89,6 +90,7 @@ def render_run(
     shapes = checked_shapes(local, has_memory=bool(pods.memory))
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
+    keys["accelerator_type"] = None  # Ray's autoscaler would add no pod for it: it does not know a new pod's GPU
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
         keys["learning_rate"] = None
     config = with_cluster_paths(uploaded, config_path).model_copy(update=keys)

@@ -302,6 +302,10 @@ class RunKeys(TypedDict, total=False):
     """CPU threads of each process. A new run on this machine's CPUs shares its cores by default."""
     gpus_per_replica: float
     """GPUs of each process: a whole number, or a share of one; 0: compute on CPUs."""
+    accelerator_type: str | None
+    """Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster.
+    Default: any.
+    """
     memory: Mapping[Any, Any]
     """Where a replica keeps its weights."""
     coordinator_node: Literal["head", "worker"]

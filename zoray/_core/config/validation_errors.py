@@ -44,6 +44,7 @@ REMOVED_KEYS = {
     "signs": "Leave it out: the faster way that is right for the model is found at the start.",
     "split_signs": "Give a step as many passes as there are replicas: directions / directions_per_pass.",
     "start_timeout": "Leave it out: a run waits for machines as long as the cluster may still grow.",
+    "use_gpu": "Set gpus_per_replica: 1 for a GPU in each process, or 0 for CPUs.",
     "estimator=one_sided": "Leave it out, and set method to fzoo for one-sided losses.",
     "memory.offload=nvme": "Leave it out: memory.nvme_path says it.",
     "task.answers": "It is called task.answer.",

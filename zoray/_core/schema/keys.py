@@ -330,6 +330,12 @@ class TopLevelKeys(Section):
     gpus_per_replica: float = key(
         0.0, "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs.", ge=0
     )
+    accelerator_type: str | None = key(
+        None,
+        "Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster. "
+        "Default: any.",
+        min_length=1,
+    )
     memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
     coordinator_node: Literal["head", "worker"] = key(
         "head",

@@ -1,0 +1,81 @@
+"""What depends on the version of Ray. `make other-rays` runs it with the oldest and the newest."""
+
+from __future__ import annotations
+
+import json
+import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+import ray
+
+from actors._internal.cluster import ray_private
+from launch._internal.jobs.job_client import JobServer
+from tests.cluster.conftest import TIMEOUT, Cluster, until
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
+
+WITHOUT_PRIVATE_PARTS = """
+import pkgutil
+
+resolve = pkgutil.resolve_name
+
+def resolve_name(name):
+    # These keep the test from asking the clouds' metadata addresses, and from listening on the network.
+    is_kept = "start_api_server" in name or "ray_constants" in name
+    if name.startswith("ray._") and ":" in name and not is_kept:
+        raise AttributeError(name)
+    return resolve(name)
+
+pkgutil.resolve_name = resolve_name
+"""
+
+
+def actor_names(jobs: JobServer) -> list[str]:
+    """What Ray's dashboard lists."""
+    with urlopen(Request(f"{jobs.address}/api/v0/actors", headers=jobs.headers), timeout=TIMEOUT) as response:
+        return [actor["name"] for actor in json.load(response)["data"]["result"]["result"]]
+
+
+def test_this_ray_has_all_private_parts() -> None:
+    names = re.findall(r'(?<!f)"(ray\._[\w.]+:[\w.]+)"', Path(ray_private.__file__).read_text())
+    assert len(names) > 10
+    for name in names:
+        pkgutil.resolve_name(name.partition(".node.get_")[0])  # this process has no node
+
+
+def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster, undisturbed) -> None:
+    if ray.__version__.startswith("2.52."):  # with a token, its dashboard serves no files
+        cluster.env["RAY_AUTH_MODE"] = "disabled"
+    for name in ("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT"):
+        cluster.env[name] = f"{TIMEOUT:.0f}"  # a Ray that was just installed has no bytecode
+    cluster.start_head(jobs=True, **{"num-cpus": "2"})
+    del cluster.env["RAY_ADDRESS"]
+    cluster.slow.touch()
+    there = ("--address", cluster.http)
+    jobs = JobServer(cluster.http)
+    cluster.run("submit", "run.yaml", "run_name=far", *there)
+    until(lambda: cluster.steps("far") >= 1, "a step")
+    cluster.run("scale", "far", "2", *there)
+    until(lambda: len(cluster.active("far")) == 2, "a second replica")
+    until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 2, "the status on the dashboard")
+    own = " ".join(name for name in actor_names(jobs) if name.startswith("far:"))
+    assert "coordinator" in own and "-r0-" in own and "-r1-" in own
+    cluster.slow.unlink()
+    until(lambda: jobs.run("far")["end_time"], "the end of the run")
+    log = cluster.run("logs", "far", *there)
+    assert jobs.run("far")["status"] == "SUCCEEDED" and "Ray lacks" not in log and "fork server" not in log, log
+    assert cluster.ledger("far") == undisturbed
+
+
+def test_a_run_needs_no_private_part(cluster: Cluster, undisturbed) -> None:
+    (cluster.folder / "sitecustomize.py").write_text(WITHOUT_PRIVATE_PARTS)
+    cluster.env.pop("ZORAY_FORK_SERVER", None)  # a fork would not import that file
+    command = [sys.executable, "-m", "zoray", "train", "run.yaml", "run_name=a"]
+    done = subprocess.run(command, cwd=cluster.folder, env=cluster.env, capture_output=True, text=True)
+    assert done.returncode == 0 and "start_monitor" in done.stdout + done.stderr, done.stdout + done.stderr
+    assert cluster.ledger("a") == undisturbed
