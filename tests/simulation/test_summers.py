@@ -428,3 +428,32 @@ def test_no_machine_of_a_site_and_none_that_is_avoided_has_a_summer():
     plain, _ = rebalance(Membership(5), NodesSeen(views, 0.0), 0.0)
     assert summing_machines(plain) == {"spare": 1, "north": 2, "south": 2}
     assert "south" not in summing_machines(rebalance(plain, m.Avoid(("south",)), 1.0)[0])
+
+
+class Leaving(World):
+    """Some replicas are asked to leave just before they reply with a pass in slices."""
+
+    def __init__(self, problem, machines, leavers):
+        super().__init__(problem, machines)
+        self.leavers = list(self.replicas)[:leavers]
+
+    def _reply(self, name, item, cut, extent):
+        if name in self.leavers and item.kind is m.Kind.PASS and cut is not None:
+            self.feed(m.RemoveReplica(name))
+        super()._reply(name, item, cut, extent)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("problem", [Problem(), Problem(6, "median"), Problem(delay=1), Problem(check_share=1.0)])
+def test_a_replica_that_is_asked_to_leave_stays_until_its_passes_are_committed(problem):
+    world = Leaving(problem, 4, leavers=2)
+    assert world.run() == alone(problem)
+    assert sorted(world.released) == world.leavers
+    assert not world.happened["lost"]
+
+
+@pytest.mark.slow
+def test_the_last_replicas_do_not_keep_their_successors_from_their_machines():
+    world = Leaving(Problem(), 2, leavers=2)  # a successor starts only when a replica has ended
+    assert world.run() == alone(Problem())
+    assert sorted(world.released) == world.leavers

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from itertools import groupby, islice, takewhile
+from itertools import chain, groupby, islice, takewhile
 from operator import attrgetter
 from statistics import median_low
 
@@ -27,6 +27,7 @@ from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
 from zoray._core.protocol.state import Phase, State
+from zoray._core.records import PassResult, SplitSketches
 
 AT_STOP = 1
 """The `part` of a digest that is asked for because the run stops. Its replica gets no further work."""
@@ -250,7 +251,24 @@ def end_items(state: State, name: str, items: Collection[Item], actions: list[Ac
     if not member.assigned:
         state.idle[name] = None
         if member.draining:
-            release(state, name, "it was asked to leave", actions)
+            remove(state, name)
+            state.lingering |= {name}
+            release_lingering(state, actions)
+
+
+def release_lingering(state: State, actions: list[Action]) -> None:
+    """Release the replicas that have left, once their passes are committed: slices end with their replica's process.
+
+    While no replica works, they go at once. The one that must complete the step may need their machine.
+    """
+    results = chain(state.results.values(), state.early.values(), *state.votes.values()) if state.members else ()
+    holders = {
+        result.replica
+        for result in results
+        if isinstance(result.payload, PassResult) and isinstance(result.payload.sketches, SplitSketches)
+    }
+    actions.extend(Release(name, "it was asked to leave") for name in sorted(state.lingering - holders))
+    state.lingering &= holders
 
 
 def end_item(state: State, name: str, item: Item, now: float, actions: list[Action]) -> None:

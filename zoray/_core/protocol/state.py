@@ -206,6 +206,7 @@ class State:
         floor: Step up to which the ledger is compacted. No rewind goes below it.
         fewest_workers: Number of workers that the step was sized for.
         guesses, ahead, early: With a delay, the next steps, their passes that may run, and the results of those.
+        lingering: Replicas that have left `members`, and live on because summers may still read their passes.
     """
 
     settings: Settings
@@ -268,6 +269,7 @@ class State:
     guesses: dict[int, Guess] = field(default_factory=dict)
     ahead: frozenset[Item] = frozenset()
     early: dict[Item, Result] = field(default_factory=dict)
+    lingering: frozenset[str] = frozenset()
 
     @property
     def run_settings(self) -> Settings:

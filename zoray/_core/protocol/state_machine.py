@@ -68,6 +68,8 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
         state.postponed = state.postponed[1:]
         _handle(state, event, now, actions)
     _proceed(state, now, actions)
+    if state.lingering and state.phase is not Phase.FINISHED:
+        assign.release_lingering(state, actions)
     return state, tuple(actions)
 
 
@@ -89,6 +91,7 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             _ready(state, event, actions)
         case messages.ReplicaLost():
             state.expected -= {event.replica}
+            state.lingering -= {event.replica}
             if assign.remove(state, event.replica):
                 state.count("lost")
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
