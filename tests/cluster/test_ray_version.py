@@ -54,7 +54,7 @@ def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster
     for name in ("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT"):
         cluster.env[name] = f"{TIMEOUT:.0f}"  # a Ray that was just installed has no bytecode
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
-    del cluster.env["RAY_ADDRESS"]
+    address = cluster.env.pop("RAY_ADDRESS")
     cluster.slow.touch()
     there = ("--address", cluster.http)
     jobs = JobServer(cluster.http)
@@ -65,6 +65,10 @@ def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster
     until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 2, "the status on the dashboard")
     own = " ".join(name for name in actor_names(jobs) if name.startswith("far:"))
     assert "coordinator" in own and "-r0-" in own and "-r1-" in own
+    script = "import ray; from actors._internal.cluster.machines import no_room; ray.init(); print(no_room({'CPU': 1}))"
+    environment = cluster.env | {"RAY_ADDRESS": address}
+    refusal = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
+    assert "0 of 2 CPU" in refusal and "2 CPU by run far" in refusal
     cluster.slow.unlink()
     until(lambda: jobs.run("far")["end_time"], "the end of the run")
     log = cluster.run("logs", "far", *there)

@@ -33,6 +33,8 @@ from zoray._core.transport.records import End, write_request
 _RESERVE_TIMEOUT = 15.0
 """Seconds for Ray to reserve room that was free a moment ago."""
 
+_RESERVE_INTERVAL = 0.05
+
 
 class ReplicaProcesses(Link):
     """The link to a replica on Ray.
@@ -91,7 +93,7 @@ class ReplicaProcesses(Link):
         if self._group is not None:
             try:
                 async with asyncio.timeout(_RESERVE_TIMEOUT):
-                    await self._group.ready()
+                    await _wait_until_placed(self._group)
             except TimeoutError:
                 raise RoomTaken from None
         if not self.actors:
@@ -150,6 +152,12 @@ class ReplicaProcesses(Link):
     async def take_progress_notes(self) -> list[str]:
         """Return the lines that the processes have left in Ray's key-value store."""
         return [note for actor in self.actors if (note := await asyncio.to_thread(take_progress_note, actor))]
+
+
+async def _wait_until_placed(group: PlacementGroup) -> None:
+    """Wait while Ray looks for a group's room. In Ray 2.52, `group.ready()` would also wait for a new worker."""
+    while (await asyncio.to_thread(placement_group_table, group))["state"] not in ("CREATED", "REMOVED"):
+        await asyncio.sleep(_RESERVE_INTERVAL)
 
 
 def end_replicas_of(job: str) -> None:
