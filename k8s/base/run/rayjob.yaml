@@ -13,6 +13,7 @@ spec:
   # Starts the run, or continues it after its last committed step.
   entrypoint: zoray train --or-resume /etc/zoray/run.yaml
   metadata:
+    job_name: "first-run"      # for Ray's dashboard
     zoray_run: runs/first-run  # the run's folder on the volume, for `zoray status --address`
   backoffLimit: 3              # new Ray clusters after a fault, such as the loss of the head
   # The job is submitted only when the first pods are ready. A cluster that takes longer fails, and uses a retry.
