@@ -181,4 +181,5 @@ def _download(server: JobServer, job: Job, name: str, path: Path, advance: Calla
 
 def _broken(server: JobServer, why: str) -> ResourceError:
     what = f"The head's reply has not arrived whole, and nothing of it is kept: {why}."
-    return ResourceError(what, where=server.address, advice="try again")
+    advice = "try again. With token authentication, the cluster needs Ray 2.53 or later"
+    return ResourceError(what, where=server.address, advice=advice)
