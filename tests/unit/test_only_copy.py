@@ -142,7 +142,7 @@ class Run(RuleBasedStateMachine):
         """What only the table knew is lost with it."""
         self.folder.forget(table, -1)
         if table == "digests":
-            self.promised &= set(self.recorded)
+            self.promised &= {step for step in self.recorded if self.ledger.floor.kept[step].is_promised}
         else:
             self.losses = {key: self.losses[key] for key in self.best().items() if key[1] < self.ledger.floor_step}
 
@@ -156,7 +156,7 @@ class Run(RuleBasedStateMachine):
                 self.export_all(set(self.recorded) - {step if name == WEIGHTS else None})
                 faults = only_copy.faults(self.ledger, Shelf(self.folder, self.config), [step])
                 assert faults or name == MANIFEST
-        else:
+        elif self.keeper.ready is None:  # a prepared floor has read its snapshots already
             flip(self.copies(step, name))
 
     @rule(number=NUMBERS, offset=NUMBERS)
