@@ -16,13 +16,15 @@ from tests.ports import free_ports
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
-def test_pages_and_metrics_come_through_the_dashboard(cluster):
+def test_pages_and_metrics_come_through_the_dashboard(cluster, request):
     port, page_port, metrics_port = free_ports(3)
     cluster.slow.touch()
     cluster.start_head(jobs=True, **{"num-cpus": "1"})
     cluster.env["PATH"] += f":{prometheus.find()}"
     address = f"--address={cluster.http}"
-    cluster.start("monitor", address, f"--port={port}", f"--page-port={page_port}", "--output-dir=elsewhere")
+    monitor = cluster.start("monitor", address, f"--port={port}", f"--page-port={page_port}", "--output-dir=elsewhere")
+    request.addfinalizer(monitor.wait)
+    request.addfinalizer(monitor.terminate)  # if it were killed, its Prometheus would stay
     cluster.run("submit", "run.yaml", "run_name=a", "max_steps=10000", f"metrics_port={metrics_port}", address)
     until(lambda: f":{page_port}/" in cluster.output("monitor"), "the pages")
 
