@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("zoray", "actors", "launch")
 
 IMPORTERS = {
-    "deepspeed": [f"zoray/_core/memory/{name}.py" for name in ("gathering", "partitioning", "zero3")],
+    "deepspeed": [f"zoray/_core/memory/{name}.py" for name in ("partitioning", "zero3")],
     "triton": ["zoray/_core/update/triton_kernel.py"],
 }
 """Libraries that only these modules may import."""

@@ -18,7 +18,6 @@ from itertools import accumulate
 from typing import Any
 
 import torch
-from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
 from torch import distributed
 
 from zoray._core.memory.base import HOLDER
@@ -56,7 +55,7 @@ class Bundle:
         self.is_whole = True
         for parameter, place in zip(self.parameters, self._places(buffer, processes), strict=True):
             parameter.data = place.view(parameter.ds_tensor.dtype)[: parameter.ds_numel].view(parameter.ds_shape)
-            parameter.ds_status = ZeroParamStatus.AVAILABLE
+            parameter.ds_status = type(parameter.ds_status).AVAILABLE
             parameter.ds_active_sub_modules.add(HOLDER)
 
     def hide(self) -> None:
@@ -64,7 +63,7 @@ class Bundle:
         self.is_whole = False
         for parameter in self.parameters:
             parameter.data = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
-            parameter.ds_status = ZeroParamStatus.NOT_AVAILABLE
+            parameter.ds_status = type(parameter.ds_status).NOT_AVAILABLE
             parameter.ds_active_sub_modules.discard(HOLDER)
 
     def _places(self, buffer: torch.Tensor, processes: int = 1) -> list[torch.Tensor]:
