@@ -277,7 +277,7 @@ class ReplicaActor:
         self.worker.follow(header)
         blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
-        self._uploads = Uploads(self._snapshots, self.replica, kept_by_replica(self.config))
+        self._uploads = Uploads(self._snapshots, self.replica, kept_by_replica(self.config), self.config.compact)
         head = load_newest(self._snapshots, self.replica, agreed)
         self._head = head or (load_newest(floor, self.replica, agreed) if floor else None) or genesis
         return JoinReply(self.replica.step, self._warnings.take())

@@ -27,8 +27,11 @@ from launch._internal.terminal.display import Display
 from launch._internal.terminal.outcome import better_than_last, outcome
 from launch._internal.terminal.view import show_starting, show_status
 from launch._internal.watching.client import RunClient
+from zoray._core.ledger.floor import FOLDER
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.retention import is_complete, snapshot_steps
 from zoray._core.schema.sites import guest_sites
+from zoray._core.store.salvage import open_salvaged
 from zoray.errors import RunError
 
 
@@ -122,10 +125,19 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
             commands.append(f"zoray resume {shlex.quote(folder.reference)}")
     if status.progress.step:
         best = better_than_last(folder, status.progress.step)
-        step = "" if best is None else f" --step {best}"
+        step = "" if best is None or _is_out_of_reach(folder, best) else f" --step {best}"
         adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
         commands.append(f"zoray export {shlex.quote(folder.reference)}{step} --to DIR{adapter}")
     return commands
+
+
+def _is_out_of_reach(folder: RunFolder, step: int) -> bool:
+    """Return whether a step is below the floor and has no snapshot. Release 0.5.0 could pass the best step."""
+    secured = snapshot_steps(folder.store.locate(FOLDER))
+    if not secured or step in secured:
+        return False
+    with open_salvaged(folder.store) as ledger:
+        return step < ledger.floor_step and not is_complete(folder.snapshots_of(folder.config()), step)
 
 
 def watch(run: str, output_dir: str) -> None:
