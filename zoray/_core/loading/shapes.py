@@ -238,7 +238,8 @@ def trained_weights(config: RunConfig, shapes: Shapes) -> int:
     if isinstance(trainable, TrainableCalibrated):  # it has adapters on fewer layers than these
         trainable = TrainableLora(lora=LoraConfig(r=trainable.calibrated.r))
     if not isinstance(trainable, TrainableLora):
-        pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
+        patterns = {BIAS_AND_NORM: "bias|norm|ln_", "full": ""}
+        pattern = patterns.get(trainable, trainable) if isinstance(trainable, str) else ""
         return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))
     matrices = {module_of(name): shape for name, shape in shapes.items() if len(shape) == 2}
     targets = trainable.lora.target_modules
