@@ -40,6 +40,7 @@ def main(name: str, folder: str, steps: str, adapter: str, zero: str) -> None:
         per_device_train_batch_size=4,
         save_strategy="no",
         report_to="none",
+        train_sampling_strategy="sequential",
         disable_tqdm=True,
         deepspeed={"train_micro_batch_size_per_gpu": "auto", "zero_optimization": {"stage": 3, **json.loads(zero)}},
     )
@@ -49,14 +50,17 @@ def main(name: str, folder: str, steps: str, adapter: str, zero: str) -> None:
         prompt = tokenizer.encode(row["prompt"])
         completion = [*tokenizer.encode(row["completion"]), tokenizer.eos_token_id]
         rows.append({"input_ids": prompt + completion, "labels": [-100] * len(prompt) + completion})
+    # On CPUs the Trainer does not divide the rows among the processes.
+    rows = rows[torch.distributed.get_rank() :: 2] * int(steps)
     base = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     model = get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", **json.loads(adapter)))
+    model.enable_input_require_grads()  # or the first leaf module is released before its backward pass
     clock = Clock()
     trainer = transformers.Trainer(
         model, settings, transformers.DataCollatorForSeq2Seq(tokenizer), rows, callbacks=[clock]
     )
     trainer.train()
-    assert trainer.model_wrapped.zero_optimization_stage() == 3 and settings.world_size == 2
+    assert trainer.model_wrapped.zero_optimization_stage() == 3 and trainer.model_wrapped.world_size == 2
     if settings.process_index == 0:
         Path(folder, "seconds.json").write_text(json.dumps([end - start for start, end in pairwise(clock.times)]))
 
