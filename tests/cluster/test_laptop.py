@@ -34,6 +34,12 @@ from ray.scripts.scripts import main
 with without_client_server():  # on a busy machine it times out, and takes the head along
     main()
 """
+REWARD = """
+import os
+
+def length(completions):
+    return [len(text) + int(os.environ["BONUS"]) for text in completions]
+"""
 PEAK_MEMORY = """
 import atexit, zoray.__main__
 atexit.register(lambda: print(next(line for line in open("/proc/self/status") if "VmHWM" in line).split()[1]))
@@ -148,6 +154,19 @@ def test_five_commands_bring_an_adapter_home(apart: Apart, monkeypatch: pytest.M
     monkeypatch.chdir(apart.laptop)
     model = AutoPeftModelForCausalLM.from_pretrained("adapter")
     assert any(weight.any() for name, weight in model.named_parameters() if "lora_B" in name)
+
+
+def test_code_and_a_runtime_environment_reach_the_workers_also_after_a_resume(apart: Apart) -> None:
+    (apart.laptop / "code").mkdir()
+    (apart.laptop / "code/scores.py").write_text(REWARD)
+    (apart.laptop / "env.yaml").write_text('{working_dir: code, env_vars: {BONUS: "1000"}}')
+    task = {"train": "eval.jsonl", "prompt": "{text}", "reward": "scores:length", "max_new_tokens": 2}
+    keys = {"model": "model", "task": task, "optimizer": "adamw", "lr_scheduler_type": "constant", "replicas": 1}
+    (apart.laptop / "code/run.yaml").write_text(json.dumps(keys))
+    assert "INFO" not in apart.shell("zoray submit code/run.yaml run_name=own max_steps=1 --runtime-env env.yaml -f")
+    apart.shell("zoray resume own max_steps=2 --follow")
+    steps = (apart.runs / "own/metrics/steps.jsonl").read_text().splitlines()
+    assert [json.loads(step)["loss"] <= -1000 for step in steps] == [True, True]
 
 
 def test_the_other_commands_read_the_run(apart: Apart) -> None:

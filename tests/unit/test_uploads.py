@@ -93,6 +93,14 @@ def test_what_the_run_reads_is_uploaded_and_outlasts_the_upload_and_a_move(head,
     assert all((kept / name).read_text() == FILES[name] for name in head.names)
 
 
+def test_code_at_the_root_of_a_working_directory_is_found_there(head, monkeypatch):
+    submit("run.yaml", ["objective=scores:score", "method=mezo", "learning_rate=0.1"], ADDRESS, working_dir=Path("."))
+    started = []
+    monkeypatch.setattr("launch._internal.commands.train.train", lambda path: started.append(load(path)))
+    on_head.train("a", json.dumps(sent_keys(head)))
+    assert started[0].task.functions_dir == os.getcwd()
+
+
 def test_a_path_that_the_head_has_is_the_heads(head, capsys):
     rows = os.path.abspath("data/it's $a.jsonl")
     head.sizes = {rows: 1}

@@ -70,7 +70,15 @@ def with_unpacked_paths(keys: Any) -> Any:
     def moved(text: str) -> str:
         return _package_among(sys.path) + text if f"{text}/".startswith(f"/{UPLOAD}/") else text
 
-    return with_texts(keys, moved)
+    def anchored(path: str) -> str:
+        """Keep `.` from meaning the temporary folder of the job's run file."""
+        return os.getcwd() if os.path.normpath(path) == "." else path
+
+    keys = with_texts(keys, moved)
+    for section in (keys, keys.get("task", {})):
+        for name in section.keys() & {"model", "teacher", "train", "eval", "functions_dir"}:
+            section[name] = with_texts(section[name], anchored)
+    return keys
 
 
 def _package_among(python_path: Sequence[str]) -> str:
