@@ -9,6 +9,7 @@ from launch._internal.results import stored
 from launch._internal.terminal.console import plain_console
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading.base_digest import digest_from_files
+from zoray._core.models.bucket import is_downloaded
 from zoray._core.models.mapped import weights_in_files
 from zoray._core.models.source import find, model_file
 from zoray._core.run.folder import RunFolder
@@ -52,7 +53,7 @@ def scratch_folder(config: RunConfig, default: Path) -> Path:
 
 def _has_weights(config: RunConfig, may_download: bool) -> bool:
     """Return whether there are weights to check. A folder may hold only a model's settings and its tokenizer."""
-    source = find(config.model_keys, weights=may_download)
+    source = find(config.model_keys, weights=may_download or is_downloaded(config.model))
     if may_download and "revision" in source:
         return True
     settings = model_file(source, "config.json")

@@ -34,7 +34,7 @@ def download_folder(uri: str, weights: bool) -> Path:
         ModelError: There is no model at `uri`, or the download fails.
     """
     files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
-    folder = stores.cache_root() / "models" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
+    folder = _folder_of(files)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with FileLock(f"{folder}.lock"):
@@ -45,6 +45,15 @@ def download_folder(uri: str, weights: bool) -> Path:
         advice = "Check the network, and set ZORAY_CACHE to a folder with room."
         raise ModelError(f"The model cannot be downloaded: {error}.", where="model", advice=advice) from error
     return folder
+
+
+def is_downloaded(name: str) -> bool:
+    """Return whether a model is on an object store, and this machine has a copy of it with its weights."""
+    return stores.is_uri(name) and (_folder_of(list_files(name)) / "config.json").exists()
+
+
+def _folder_of(files: list[stores.File]) -> Path:
+    return stores.cache_root() / "models" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
 
 
 def list_files(uri: str) -> list[stores.File]:
