@@ -115,8 +115,10 @@ def live(folder: Path) -> Iterator[Row]:
         empty = [title for title in empty_panels(api, "live", "1m") if "GPU" not in title]
         job.stop()
     ratio = Ratio(*map(list, zip(*pairs, strict=True)))
-    is_tie = min(ratio.ratios) <= 1 and ratio.median <= 1.03
-    yield Row(f"a step with the requests of {PAGES} open pages / with none", str(ratio), "a tie", is_tie)
+    mean = statistics.mean(ratio.ratios)
+    error = statistics.stdev(ratio.ratios) / math.sqrt(ROUNDS)
+    timed = f"{mean:.3f} ± {error:.3f}; steps of {1000 * statistics.median(ratio.b):.0f} ms"
+    yield Row(f"a step with the requests of {PAGES} open pages / with none", timed, "a tie", mean <= 1 + error)
     what = "open panels without data in Prometheus, other than the GPU's: `configs/zero3.yaml` with the tests' model"
     yield Row(what, ", ".join(empty) or "none", "none", not empty)
 
