@@ -2,7 +2,8 @@
 
 DATA is that of benchmarks.learning. Every process has one thread, and the commands run one after the other.
 
-- speed: `calibrated` on SST-2, five steps and two evaluations of 64 rows, on two resident replicas and on two shards.
+- speed: `calibrated` on SST-2, five steps and two evaluations of 64 rows, on two resident replicas and on two shards,
+  twice in turn. The first step overlaps an evaluation, and does not count.
 - ledgers: the same run also with one shard, with four, and streamed. It implies `speed`.
 - memory: one step of SPSA on SmolLM2-1.7B, resident and on two shards. The peak includes the loading.
 - trainer: steps of LoRA with AdamW on 8 rows of E2E. The first two steps of each side do not count.
@@ -43,11 +44,12 @@ TRAINER_SETTINGS = {
 
 
 class Ran(NamedTuple):
-    """A finished command: its run, its wall time, and the peak of resident memory of its largest process in MiB."""
+    """A command's run, its wall time, and its largest process's peak of MiB with mapped files and without."""
 
     folder: RunFolder
     seconds: float
     peak: float
+    private_peak: float
 
     @property
     def steps(self) -> list[float]:
@@ -66,17 +68,18 @@ def train(work: Path, name: str, **keys: Any) -> Ran:
     os.environ["ZORAY_CACHE"] = str(work / f"cache-{name}")
     started = time.perf_counter()
     process = start(work, "train", "run.yaml", f"run_name={name}")
-    peak = 0
+    peaks = {"VmHWM": 0.0, "RssAnon": 0.0}
     while process.poll() is None:
         with suppress(psutil.Error, OSError):  # one has ended meanwhile
             for child in psutil.Process(process.pid).children(recursive=True):
                 status = Path(f"/proc/{child.pid}/status").read_text()
-                peak = max([peak, *map(int, re.findall(r"VmHWM:\s+(\d+) kB", status))])
+                for field, kib in re.findall(r"(VmHWM|RssAnon):\s+(\d+) kB", status):
+                    peaks[field] = max(peaks[field], int(kib) / 1024)
         with suppress(subprocess.TimeoutExpired):
             process.wait(1)
     if process.returncode:
         raise ChildProcessError((work / "output.txt").read_text())
-    return Ran(RunFolder(work / "runs" / name), time.perf_counter() - started, peak / 1024)
+    return Ran(RunFolder(work / "runs" / name), time.perf_counter() - started, *peaks.values())
 
 
 def sst2(data: Path) -> dict[str, Any]:
@@ -100,18 +103,24 @@ def ratio_row(figure: str, ours: float, theirs: float, unit: str, target: float)
 
 def speed(work: Path, data: Path, with_ledgers: bool) -> list[Row]:
     """Time two shards beside two resident replicas, and compare the ledgers."""
-    sharded = train(work, "sharded", **sst2(data), memory=TWO_SHARDS)
-    resident = train(work, "resident", **sst2(data), replicas=2)
-    steps = [statistics.mean(ran.steps[1:]) for ran in (sharded, resident)]  # the first one overlaps an evaluation
+    sharded: list[Ran] = []
+    resident: list[Ran] = []
+    for number in range(2):
+        sharded.append(train(work, f"sharded-{number}", **sst2(data), memory=TWO_SHARDS))
+        resident.append(train(work, f"resident-{number}", **sst2(data), replicas=2))
+    steps = [[seconds for ran in side for seconds in ran.steps[1:]] for side in (sharded, resident)]
+    commands = [statistics.mean(ran.seconds for ran in side) for side in (sharded, resident)]
     rows = [
-        ratio_row("a step of `calibrated`: two shards / two resident replicas", *steps, "s", 1.25),
-        ratio_row("the same run with its start-up", sharded.seconds, resident.seconds, "s", 1.4),
+        ratio_row(
+            "median step of `calibrated`: two shards / two resident replicas", *map(statistics.median, steps), "s", 1.25
+        ),
+        ratio_row("their mean step", *map(statistics.mean, steps), "s", 1.25),
+        ratio_row("their wall time with start-up", *commands, "s", 1.4),
     ]
-    assert sharded.ledger == resident.ledger
     if with_ledgers:
         stores = {"one": {"kind": "zero3"}, "four": {"kind": "zero3", "shards": 4}, "streamed": {"kind": "streamed"}}
         others = [train(work, name, **sst2(data), memory=store) for name, store in stores.items()]
-        count = len({ran.ledger for ran in (resident, *others)})
+        count = len({ran.ledger for ran in (*resident, *sharded, *others)})
         rows.append(Row("its distinct ledgers: resident, 1, 2 and 4 shards, streamed", str(count), "1", count == 1))
     return rows
 
@@ -123,7 +132,14 @@ def memory(work: Path, data: Path) -> list[Row]:
     sharded = train(work, "large-sharded", **keys, memory=TWO_SHARDS)
     resident = train(work, "large-resident", **keys, threads_per_replica=2)
     return [
-        ratio_row("SmolLM2-1.7B: peak memory of one of two shards / resident", sharded.peak, resident.peak, "MiB", 0.7)
+        ratio_row("SmolLM2-1.7B: peak memory of one of two shards / resident", sharded.peak, resident.peak, "MiB", 0.7),
+        ratio_row(
+            "the same without mapped files, sampled each second",
+            sharded.private_peak,
+            resident.private_peak,
+            "MiB",
+            0.7,
+        ),
     ]
 
 
