@@ -179,9 +179,10 @@ def test_a_cached_hub_model_is_loaded_without_network(
     tmp_path: Path, tiny_model: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = tmp_path / "hub"
-    shutil.copytree(tiny_model("gpt2", tmp_path), cache / "models--some--model" / "snapshots" / "0123abcd")
+    commit = "0123abcd" * 5  # the hub's client knows a commit by its 40 digits
+    shutil.copytree(tiny_model("gpt2", tmp_path), cache / "models--some--model" / "snapshots" / commit)
     (cache / "models--some--model" / "refs").mkdir()
-    (cache / "models--some--model" / "refs" / "main").write_text("0123abcd")
+    (cache / "models--some--model" / "refs" / "main").write_text(commit)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
     assert logits(load_model(config("some/model"))).shape == (2, 8, 128)
     assert needs_download(config("other/model"))
