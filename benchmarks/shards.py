@@ -148,11 +148,22 @@ def trainer(work: Path, data: Path) -> list[Row]:
     write_data(work, read_e2e(data / "e2e" / "train.jsonl")[:8], [])
     keys = {"task": {"train": "train.jsonl"}, "optimizer": "adamw", "batch_size": 8, "max_steps": TRAINER_STEPS}
     ours = train(work, "lora", **keys, per_pass_batch_size=4, memory=TWO_SHARDS)
+    keeping = train(work, "lora-kept", **keys, per_pass_batch_size=4, memory=TWO_SHARDS, gradient_checkpointing=False)
+    assert keeping.ledger == ours.ledger
     lora = ours.folder.config().trainable.lora
     adapter = {"r": lora.r, "lora_alpha": lora.lora_alpha, "target_modules": lora.target_modules}
     theirs, setting = min((trainer_step(work, adapter, zero), name) for name, zero in TRAINER_SETTINGS.items())
     figure = f"a step of LoRA on two shards: `adamw` / Trainer with ZeRO-3 ({setting})"
-    return [ratio_row(figure, statistics.median(ours.steps[WARM_UP:]), theirs, "s", 0.7)]
+    return [
+        ratio_row(figure, statistics.median(ours.steps[WARM_UP:]), theirs, "s", 0.7),
+        ratio_row(
+            "the same with `gradient_checkpointing: false`, as the Trainer has",
+            statistics.median(keeping.steps[WARM_UP:]),
+            theirs,
+            "s",
+            0.7,
+        ),
+    ]
 
 
 def trainer_step(work: Path, adapter: dict[str, Any], zero: dict[str, Any]) -> float:

@@ -22,6 +22,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from torch import distributed, nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers import AutoConfig
 
@@ -35,6 +36,7 @@ from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.loading.load import load_model, load_placed, make_replica, make_trainable_file
+from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.memory.partitioning import partitioned_loading
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3
@@ -176,10 +178,10 @@ def check_token_rows(folder: Path) -> None:
     assert results[0] == results[1]
 
 
-def check_policy_gradient(folder: Path) -> None:
+def check_policy_gradient(folder: Path, **keys: Any) -> None:
     """The model is gathered once for all tokens if it fits. Processes may have unequal numbers of backward passes."""
     task = {"reward": "tests.unit.reward_functions:variety", "prompt": "{text[:12]}", "chat": False, "stop": ["k"]}
-    keys = {"task": task | {"max_new_tokens": 24, "max_length": 32}, "optimizer": "adamw", "beta": 0.1}
+    keys |= {"task": task | {"max_new_tokens": 24, "max_length": 32}, "optimizer": "adamw", "beta": 0.1}
     config = load_config(write_config(folder.parent / f"reward-{RANK}", kind="reward", base=str(folder), **keys))
     resident = LocalRun(config, device=DEVICE)
     with partitioned_loading(torch.float32):
@@ -314,7 +316,7 @@ def check_sweeps(folder: Path, **keys: Any) -> None:
     assert len(ran) == 2
 
 
-def check_family(base: Path, **keys: Any) -> None:
+def check_family(base: Path, **keys: Any) -> Worker:
     """A family's passes and evaluations on shards are those of a resident replica, and its forwards take turns."""
     path = write_config(base.parent / f"run-{RANK}", base=str(base), **keys)
     resident = LocalRun(load_config(path), device=DEVICE)
@@ -330,6 +332,25 @@ def check_family(base: Path, **keys: Any) -> None:
     assert [(repr(one), one.sketches) for one in results] == [(repr(one), one.sketches) for one in expected]
     rows = resident.batches.of_evaluation(0)
     assert sharded.evaluate(rows) == resident.worker.evaluate(rows)
+    return sharded
+
+
+def check_without_checkpointing(folder: Path, **keys: Any) -> None:
+    """No block runs twice, and none stays in memory for the backward pass."""
+    sharded = check_family(folder, gradient_checkpointing=False, **keys)
+    blocks = transformer_blocks(sharded.replica.model)
+    storages = []
+
+    def note(block: nn.Module, _: object) -> None:
+        assert all(storage.expired() for storage in storages)
+        storages.append(StorageWeakRef(next(block.parameters()).untyped_storage()))
+
+    calls = []
+    for block in blocks:
+        block.register_forward_pre_hook(note)
+        next(block.children()).register_forward_pre_hook(lambda *_: calls.append(None))
+    sharded.run_pass(0, RANK)
+    assert len(calls) == len(storages) == len(blocks)
 
 
 def check_families(folder: Path) -> None:
@@ -453,6 +474,11 @@ def check_all(folder: Path) -> None:
     check_backprop(folder / "gpt2", "float32", MUON)
     check_backprop(folder / "llama", "bfloat16", MUON, trainable={"lora": {"r": 2}})
     check_backprop(folder / "llama", "float32", HYBRID)
+    check_without_checkpointing(folder / "llama", optimizer="adamw", dtype="bfloat16")
+    check_without_checkpointing(folder / "llama", optimizer="adamw", quantization={"bits": 4})
+    check_without_checkpointing(folder / "gpt2", optimizer="muon")
+    check_without_checkpointing(folder / "mixtral", optimizer="muon")
+    check_policy_gradient(folder / "llama", gradient_checkpointing=False)
     check_token_rows(folder / "gpt2")
     check_token_rows(folder / "llama")
     check_policy_gradient(folder / "llama")

@@ -263,7 +263,7 @@ class BackpropRecipes(Recipes):
         if config.lower_blocks == "spsa" and config.backprop_blocks is None:
             what = "lower_blocks is spsa, but the backward pass goes through all blocks."
             raise invalid("lower_blocks", what, "Set backprop_blocks to the number of top blocks.")
-        if not config.gradient_checkpointing and config.memory.kind != "resident":
+        if not config.gradient_checkpointing and config.memory.kind == "streamed":
             what = f"Without gradient_checkpointing a pass keeps all weights, and memory.kind is {config.memory.kind}."
             raise invalid("gradient_checkpointing", what, "Leave gradient_checkpointing out.")
 

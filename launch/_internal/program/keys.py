@@ -291,8 +291,9 @@ class RunKeys(TypedDict, total=False):
     lower_blocks: Literal["frozen", "spsa"]
     """For `muon` with `backprop_blocks`: whether the blocks below are frozen, or learn by SPSA."""
     gradient_checkpointing: Literal["auto"] | bool
-    """For `backprop`: recompute each block's activations in the backward pass. `false` is faster, and needs resident
-    weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.
+    """For `backprop`: recompute each block's activations in the backward pass. `false` is faster, needs more memory,
+    and excludes `streamed`. With resident weights, `auto` decides for each pass by the free memory. All give the
+    same ledger.
     """
     replicas: int
     """Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it. Those beyond

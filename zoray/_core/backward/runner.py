@@ -104,7 +104,7 @@ class BackwardRunner:
 
         Args:
             ranks: Ranks of each trained parameter, in the order of the layout. (0, 0) means no sketch.
-            checkpointing: Whether to save memory. Without it the bits are the same, but weights must be resident.
+            checkpointing: Whether to save memory. Without it the bits are the same, but weights must not be streamed.
         """
 
         def run() -> tuple[RowLosses, Taps]:
@@ -124,7 +124,8 @@ class BackwardRunner:
             keep_freed_memory()
         taps = self.new_taps(step, ranks, device)
         losses_of = self._loss_function(checkpointing)
-        with torch.enable_grad(), self._running(taps, checkpointing):
+        saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
+        with torch.enable_grad(), self._running(taps, checkpointing), saving:
             yield (lambda batch: self._objective.by_example(losses_of(batch), batch)), taps
 
     def evaluate(self, batch: Batch) -> RowLosses:

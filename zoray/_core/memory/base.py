@@ -69,6 +69,10 @@ class WeightStore(Sweeps):
         """
         return nullcontext()
 
+    def without_checkpointing(self) -> AbstractContextManager[None]:
+        """Return the context, within `forwards`, for a forward and a backward pass that runs no block again."""
+        return nullcontext()
+
     def whole(self, beside: int) -> AbstractContextManager[bool]:
         """Hold all weights during many forwards, if they fit beside this number of bytes. Yield whether it does.
 

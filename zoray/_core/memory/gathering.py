@@ -31,18 +31,28 @@ class Bundle:
 
     Attributes:
         parts: This process's parts of all parameters, as bytes.
-        is_whole: Whether the parameters have their values now. Otherwise they are empty.
+        buffer: The bytes of the whole parameters, or None while they are empty.
     """
 
     def __init__(self, parameters: Sequence[Any], pinned: bool) -> None:
         self.parameters = parameters
-        self.is_whole = False
+        self.buffer: torch.Tensor | None = None
         self._sizes = [parameter.ds_tensor.nbytes for parameter in parameters]
         self._starts = [0, *accumulate(_ALIGNMENT * math.ceil(size / _ALIGNMENT) for size in self._sizes[:-1])]
         total = self._starts[-1] + self._sizes[-1]
         self.parts = torch.zeros(total, dtype=torch.uint8, device=parameters[0].ds_tensor.device, pin_memory=pinned)
         for parameter, place in zip(parameters, self._places(self.parts), strict=True):
             parameter.ds_tensor.data = place.view(parameter.ds_tensor.dtype).copy_(parameter.ds_tensor)
+
+    @property
+    def is_whole(self) -> bool:
+        return self.buffer is not None
+
+    def holds(self, tensor: torch.Tensor) -> bool:
+        """Return whether a tensor is a view of the whole parameters."""
+        if self.buffer is None or tensor.layout != torch.strided:
+            return False
+        return tensor.untyped_storage().data_ptr() == self.buffer.untyped_storage().data_ptr()
 
     def unpack(self, rows: Sequence[torch.Tensor], buffer: torch.Tensor) -> None:
         """Copy the `parts` of all processes into a buffer, parameter by parameter."""
@@ -52,7 +62,7 @@ class Bundle:
 
     def show(self, buffer: torch.Tensor, processes: int) -> None:
         """Make the parameters views of an unpacked buffer. DeepSpeed leaves them alone until `hide`."""
-        self.is_whole = True
+        self.buffer = buffer
         for parameter, place in zip(self.parameters, self._places(buffer, processes), strict=True):
             parameter.data = place.view(parameter.ds_tensor.dtype)[: parameter.ds_numel].view(parameter.ds_shape)
             parameter.ds_status = type(parameter.ds_status).AVAILABLE
@@ -60,7 +70,7 @@ class Bundle:
 
     def hide(self) -> None:
         """Empty the parameters. Tensors that were detached from them keep their values."""
-        self.is_whole = False
+        self.buffer = None
         for parameter in self.parameters:
             parameter.data = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
             parameter.ds_status = type(parameter.ds_status).NOT_AVAILABLE

@@ -16,8 +16,8 @@ import ctypes
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 from torch import distributed, nn
@@ -146,6 +146,36 @@ class Zero3(WeightStore):
             yield
 
     @contextmanager
+    def without_checkpointing(self) -> Iterator[None]:
+        """Let autograd save only where a weight lies in its block. The backward pass gathers that block again."""
+
+        @lru_cache(maxsize=1)
+        def gathered_again(block: Bundle) -> torch.Tensor:
+            with self.held(block.parameters):
+                assert block.buffer is not None
+                return block.buffer
+
+        def pack(tensor: torch.Tensor) -> torch.Tensor | _SavedWeight:
+            if self._running is None or not self._running.holds(tensor):
+                return tensor.detach()
+            return _SavedWeight(
+                self._running, tensor.dtype, tensor.shape, tensor.stride(), int(tensor.storage_offset())
+            )
+
+        def unpack(saved: torch.Tensor | _SavedWeight) -> torch.Tensor:
+            if isinstance(saved, torch.Tensor):
+                return saved
+            storage = gathered_again(saved.block).untyped_storage()
+            view = torch.empty(0, dtype=saved.dtype, device=self._device)
+            return view.set_(storage, saved.offset, saved.shape, saved.stride)
+
+        try:
+            with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+                yield
+        finally:
+            gathered_again.cache_clear()
+
+    @contextmanager
     def whole(self, beside: int) -> Iterator[bool]:
         """Gather the model once if every process has room for it. Otherwise each forward gathers block by block."""
         needed = beside + self.size * sum(len(block.parts) for block in self._blocks.values())
@@ -226,6 +256,16 @@ class Zero3(WeightStore):
             _log.warning(text, self._order.names[block])
             self._used_outside.append(block)
             self.gatherer.gather(block)
+
+
+class _SavedWeight(NamedTuple):
+    """A view of a gathered block, without its memory."""
+
+    block: Bundle
+    dtype: torch.dtype
+    shape: torch.Size
+    stride: tuple[int, ...]
+    offset: int
 
 
 class _Order:

@@ -315,8 +315,9 @@ class TopLevelKeys(Section):
     )
     gradient_checkpointing: Literal["auto"] | bool = key(
         "auto",
-        "For `backprop`: recompute each block's activations in the backward pass. `false` is faster, and needs "
-        "resident weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.",
+        "For `backprop`: recompute each block's activations in the backward pass. `false` is faster, needs more "
+        "memory, and excludes `streamed`. With resident weights, `auto` decides for each pass by the free memory. "
+        "All give the same ledger.",
     )
     replicas: int = key(
         2,

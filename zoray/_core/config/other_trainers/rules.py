@@ -349,9 +349,8 @@ def sharding(value: Any, source: Source) -> Advice:
     """Advise on ZeRO-3 and FSDP."""
     if not is_on(value):
         return Advice()
-    checkpointing = source.data.get("gradient_checkpointing", "auto")
-    if _is_quantized(source) or is_on(source.get("use_vllm")) or not is_on(checkpointing) or "memory" in source.data:
-        what = "The weights are not sharded: that excludes quantization, vLLM, and `gradient_checkpointing: false`."
+    if _is_quantized(source) or is_on(source.get("use_vllm")) or "memory" in source.data:
+        what = "The weights are not sharded: that is not converted beside quantization, vLLM or the key memory."
         return Advice({}, f"{what} `zoray plan` says whether they fit.", "to do")
     what = "`zoray plan` says how many shards the model needs."
     return Advice({"memory.kind": "zero3", "memory.shards": 2}, what, "to do")
