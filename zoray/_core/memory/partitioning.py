@@ -15,7 +15,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from zoray._core.directions import shape_of
 from zoray._core.memory.arrival import on_arrival
-from zoray._core.system.devices import pin_exact_sizes, trim_heap
+from zoray._core.system.devices import pin_exact_sizes, returning_freed_memory, trim_heap
 from zoray.errors import ConfigError, ModelError, ResourceError
 
 _STAGE3 = {
@@ -45,7 +45,7 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
     except ImportError as error:
         raise _missing("accelerate") from error
     try:
-        with _initialized_on_the_cpu(), register_module_module_registration_hook(trim_heap):
+        with _initialized_on_the_cpu(), returning_freed_memory():
             yield
     finally:
         integration.unset_hf_deepspeed_config()

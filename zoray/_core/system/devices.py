@@ -10,8 +10,8 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -164,6 +164,19 @@ def keep_freed_memory() -> None:
         library = ctypes.CDLL(None)
         library.mallopt(_MMAP_THRESHOLD, 32 << 20)  # the most that it takes
         library.mallopt(_TRIM_THRESHOLD, -1)
+
+
+@contextmanager
+def returning_freed_memory() -> Iterator[None]:
+    """Let glibc map each allocation of 1 MiB or more by itself during the block, and unmap it when freed."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", lambda *_: 0)  # another C library has none
+    mallopt(_MMAP_THRESHOLD, 1 << 20)
+    try:
+        yield
+    finally:
+        # glibc has stopped adapting them. These are the values at which it would end up.
+        mallopt(_MMAP_THRESHOLD, 32 << 20)
+        mallopt(_TRIM_THRESHOLD, 64 << 20)
 
 
 def trim_heap(*_: object) -> None:
