@@ -19,7 +19,7 @@ from zoray._core.store.base import LOG
 Row = dict[str, Any]
 T = TypeVar("T")
 
-PAGE_ROWS = 1000
+PAGE_ROWS = 500
 """Number of rows of a table that a page draws, at most."""
 
 SHOWN_WARNINGS = 20

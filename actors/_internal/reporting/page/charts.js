@@ -59,7 +59,7 @@ function linesOf(run, alone) {
 }
 
 function layout(height, xaxis, yaxis, more) {
-  const axis = { gridcolor: color("line"), zeroline: false };
+  const axis = { type: "linear", gridcolor: color("line"), zeroline: false };
   return {
     height,
     margin: { l: 48, r: 10, t: 6, b: 38, pad: 3 },
