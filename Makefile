@@ -54,7 +54,7 @@ quickstart: .venv/.stamp ## train configs/quickstart/one-word.yaml, a reward for
 test: .venv/.stamp ## the tests to run while you work: under three minutes on two cores
 	$(PYTEST) $(IN_WORKERS) $(QUICK_WORKERS) -m "not (slow or release or gpu)"
 
-test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 25 minutes
+test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 30 minutes
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)"
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: 35 minutes
