@@ -1,6 +1,6 @@
 # All of Zoray in one run: SPSA on ZeRO-3 shards, submitted as a Ray job, scaled while it runs, and watched.
 # A language model learns whether critics liked a film. The replicas exchange one byte for each direction.
-# Its accuracy rises from 60% to 85%. On two CPU cores that takes eight minutes, half of them before the first step.
+# Its accuracy rises from 60% to 85%. On two CPU cores that takes two minutes, half of them before the first step.
 #   make install && . .venv/bin/activate    # has DeepSpeed, which is the extra `zero3`
 #   python configs/quickstart/prepare.py
 #   ray start --head --num-cpus 4        # or a cluster that has these paths; there, add gpus_per_replica=1
