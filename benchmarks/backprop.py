@@ -19,7 +19,7 @@ import torch
 
 from benchmarks.common import Ratio, Row, cpu_seconds, peak_memory, reset_peak_memory, write_section
 from benchmarks.learning_tasks import LORA, configure, lora_steps
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 
 PAIRS = {"trec": 5, "e2e": 3}
 """Steps that are timed, after one that is not."""

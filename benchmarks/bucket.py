@@ -25,8 +25,8 @@ import psutil
 
 from benchmarks.common import Row, small_run, write_section
 from launch._internal.results.copy import copy
-from tests.bucket import seaweed
-from tests.bucket.proxy import Proxy, Reply, Request, serving
+from tests.support.bucket import seaweed
+from tests.support.bucket.proxy import Proxy, Reply, Request, serving
 from zoray._core.ledger.commits import make_commit
 from zoray._core.run.folder import RunFolder
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.common import Row, small_run, write_section
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.opening import initial_state

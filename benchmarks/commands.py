@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import ROOT
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
 from zoray._core.run.folder import RunFolder

@@ -20,7 +20,7 @@ import torch
 
 from benchmarks.common import commit
 from benchmarks.mezo import KeptDirection
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.data.load import load_task
 from zoray._core.evaluation import Evaluation
 from zoray._core.forward.batch import Batch

@@ -25,7 +25,7 @@ import torch
 
 from benchmarks import learning_tasks
 from benchmarks.common import MODEL, ROOT, Row, table, write_section
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
 from zoray._core.schema import RunConfig

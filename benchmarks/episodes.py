@@ -25,7 +25,7 @@ from benchmarks.commands import zoray
 from benchmarks.common import MODEL, Ratio, Row, seconds
 from benchmarks.episode_tools import ORDERS, brevity, find_order
 from launch._internal.results.stored import open_run
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.models.generator import draw_tokens
 from zoray._core.rollouts import player
 from zoray._core.rollouts.tool_loop import ToolLoop

@@ -18,7 +18,7 @@ import torch
 
 from benchmarks import learning_tasks, reward
 from benchmarks.common import Row, write_section
-from tests.local_run import LocalRun, run_steps
+from tests.support.local_run import LocalRun, run_steps
 from zoray._core.codecs.base import Codec, WrappingCodec
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation

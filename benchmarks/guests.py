@@ -37,9 +37,9 @@ from actors._internal.joining.terms import Offer, accept, on_machines
 from benchmarks.common import Row, small_run, write_section
 from launch._internal.results.copy import copy
 from launch.control import Run
-from tests.bucket import seaweed
-from tests.bucket.machine import Machine
-from tests.bucket.proxy import Proxy, Reply, Request, serving
+from tests.support.bucket import seaweed
+from tests.support.bucket.machine import Machine
+from tests.support.bucket.proxy import Proxy, Reply, Request, serving
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.wire import decode_request

@@ -20,7 +20,7 @@ from benchmarks import tiny
 from benchmarks.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.common import Row, cpu_seconds
 from benchmarks.reward import configure, held_out
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.schema import RunConfig
 

@@ -25,7 +25,7 @@ import torch
 
 from benchmarks.common import Row, commit, cpu_name, write_section
 from benchmarks.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps, unrelated_loss
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 
 RUNS = Path(__file__).with_name("learning.jsonl")
 

@@ -17,7 +17,7 @@ import torch
 
 from benchmarks.common import Row, peak_memory, reset_peak_memory, spread, write_section
 from benchmarks.learning_tasks import configure
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.data.examples import sample_ids
 from zoray._core.data.load import load_task
 from zoray._core.loading.load import load_model

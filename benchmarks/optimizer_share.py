@@ -25,7 +25,7 @@ from benchmarks.common import Row, cpu_seconds, seconds, write_section
 from benchmarks.fake_gpu import FakeGPU
 from benchmarks.learning_tasks import LORA, configure
 from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray import Commit, Replica
 from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.slopes import SlopeCodec

@@ -31,8 +31,8 @@ from benchmarks.raylets import Job
 from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from launch.control import Run
-from tests.browser import chromium, opened
-from tests.integration import prometheus
+from tests.support import prometheus
+from tests.support.browser import chromium, opened
 from zoray._core.config.load import load
 from zoray._core.run.folder import RunFolder, table_name
 

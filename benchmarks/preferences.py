@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from benchmarks import tiny
 from benchmarks.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.common import MODEL, Row
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.schema import RunConfig
 

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 from benchmarks.common import ROOT, Row, write_section
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.forward.batch import Batch, join_batches
 from zoray._core.privacy.key import make_key

@@ -21,7 +21,7 @@ from opacus.optimizers import DPOptimizer
 
 from benchmarks.common import Ratio, Row, cpu_seconds, write_section
 from benchmarks.learning_tasks import configure
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.gradients.curator import with_noise
 from zoray._core.privacy.accounting import Terms
 from zoray._core.privacy.key import make_key

@@ -22,7 +22,7 @@ import torch
 from benchmarks.commands import load_adapter, trl_adapter, zoray
 from benchmarks.common import ROOT, Row, cpu_seconds, seconds, write_section
 from launch._internal.results.stored import open_run
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import dump, load
 from zoray._core.data.tasks.reward import prompt_tokens, prompts_and_cells
 from zoray._core.evaluation import Evaluation

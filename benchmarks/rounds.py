@@ -25,7 +25,7 @@ import yaml
 from benchmarks import tiny
 from benchmarks.common import Ratio, Row
 from benchmarks.slow_functions import variety
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.conversion import convert
 from zoray._core.config.load import load
 from zoray._core.rollouts import player

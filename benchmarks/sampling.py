@@ -17,7 +17,7 @@ import torch
 
 from benchmarks.common import MODEL, ROOT, Ratio, Row, seconds, write_section
 from benchmarks.long_work import write_run
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.system.cpus import physical_cores
@@ -56,7 +56,7 @@ def counted_rows(folder: Path) -> list[Row]:
     """Sample on the imitated device. In 16 bits, as on a GPU, nothing is merged."""
     keys = ["run_name=tokens", "task.max_new_tokens=5", "dtype=bfloat16"]
     run_file = write_run("completions", folder, MODEL, keys)
-    subprocess.run([sys.executable, "-m", "tests.unit.imitated_device", run_file], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-m", "tests.support.programs.imitated_device", run_file], cwd=ROOT, check=True)
     tokens = torch.load(run_file.with_suffix(".pt"))["tokens"]
     waits, operations, uploaded = (max(token[name] for token in tokens) for name in ("waits", "operations", "uploaded"))
     return [

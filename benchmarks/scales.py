@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from benchmarks.common import MODEL, Row, peak_memory, reset_peak_memory, write_section
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.forward.batch import join_batches

@@ -29,7 +29,7 @@ import psutil
 from benchmarks.commands import start
 from benchmarks.common import LARGER_MODEL, MODEL, ROOT, Row, write_section
 from benchmarks.whole_command import read_e2e, write_data
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from zoray._core.run.folder import RunFolder
 
 TWO_SHARDS = {"kind": "zero3", "shards": 2}

@@ -18,7 +18,7 @@ from typing import Any
 import yaml
 
 from benchmarks.common import Row, write_section
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"

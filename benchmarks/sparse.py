@@ -17,7 +17,7 @@ import torch
 
 from benchmarks.common import MODEL, Row, write_section
 from benchmarks.learning_tasks import lora_steps
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.schema import RunConfig
 
 STEPS = 30

@@ -24,7 +24,7 @@ from transformers import AutoConfig
 
 from benchmarks.common import MODEL, Row, write_section
 from benchmarks.learning_tasks import configure
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.objective import Candidates

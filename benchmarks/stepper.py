@@ -99,7 +99,7 @@ def _serve(connection: Connection, run_file: Path, trl_settings: dict[str, Any] 
 
 
 def _zoray(connection: Connection, config: RunConfig) -> None:
-    from tests.local_run import LocalRun
+    from tests.support.local_run import LocalRun
     from zoray._core.system.devices import prepare_gpu
 
     if config.gpus_per_replica:

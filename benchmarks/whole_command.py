@@ -26,7 +26,7 @@ from benchmarks.commands import evaluate, load_adapter, rows, start
 from benchmarks.common import MODEL, ROOT, Row, write_section
 from benchmarks.real_length import memory_row, products_row
 from benchmarks.stepper import ProductTime
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.system.cpus import physical_cores

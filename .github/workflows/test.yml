@@ -39,7 +39,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make install
-      - run: .venv/bin/python -m pytest tests/unit/test_macos.py tests/integration/test_macos.py
+      - run: .venv/bin/python -m pytest tests/unit/system/test_macos.py tests/integration/test_macos.py
       - run: make quickstart
 
   # Weekly, because the newest versions of the libraries change without a commit.

@@ -5,8 +5,8 @@ import secrets
 import pytest
 import s3fs
 
-from tests.bucket import seaweed
-from tests.bucket.proxy import Proxy, Request, serving
+from tests.support.bucket import seaweed
+from tests.support.bucket.proxy import Proxy, Request, serving
 
 
 @pytest.fixture(scope="package")

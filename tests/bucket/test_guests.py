@@ -15,11 +15,11 @@ import s3fs
 from benchmarks.guests import SLEEPING_LOSS
 from launch._internal.results.copy import copy
 from launch.control import Run
-from tests.bucket import seaweed
-from tests.bucket.machine import Machine, is_allowed
-from tests.commands import ZORAY
-from tests.unit.run_builder import write_config
-from tests.unit.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, follow_a_cut
+from tests.support.bucket import seaweed
+from tests.support.bucket.machine import Machine, is_allowed
+from tests.support.commands import ZORAY
+from tests.support.run_builder import write_config
+from tests.support.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, follow_a_cut
 from zoray._core.ledger.commits import make_commit
 from zoray._core.run.folder import RunFolder
 from zoray._core.store import bucket_lock, lock, mail

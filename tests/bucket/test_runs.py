@@ -19,13 +19,11 @@ from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.serving.served import Served
 from launch.cli import app
 from launch.control import Run
-from tests.bucket import seaweed
-from tests.bucket.proxy import Request, error
-from tests.commands import running_ray
-from tests.integration.conftest import until, until_active
-from tests.integration.test_command import read_until, start, zoray
-from tests.integration.test_elastic import flip
-from tests.unit.run_builder import build_run, write_config
+from tests.support.bucket import seaweed
+from tests.support.bucket.proxy import Request, error
+from tests.support.commands import read_until, running_ray, start, zoray
+from tests.support.ray_runs import flip, until, until_active
+from tests.support.run_builder import build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.data.source import find_files, read_rows
 from zoray._core.run.folder import RunFolder, StorageError

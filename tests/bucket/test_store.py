@@ -16,8 +16,8 @@ import s3fs
 
 from actors._internal.reporting.status import Progress
 from launch._internal.watching.status import show
-from tests.bucket import seaweed
-from tests.bucket.proxy import Request, error
+from tests.support.bucket import seaweed
+from tests.support.bucket.proxy import Request, error
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder, StorageError

@@ -6,7 +6,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.cluster.conftest import TIMEOUT, cluster, free_port, model, until  # noqa: F401
+from tests.support.ray_nodes import TIMEOUT, free_port, until
+from tests.support.ray_nodes import cluster as cluster
+from tests.support.ray_nodes import model as model
 from zoray._core.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
@@ -20,7 +22,7 @@ def complete(port):
 
 
 @pytest.mark.release
-def test_a_submitted_run_is_scaled_watched_served_and_stopped_through_its_bucket(cluster, runs):  # noqa: F811
+def test_a_submitted_run_is_scaled_watched_served_and_stopped_through_its_bucket(cluster, runs):
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
     del cluster.env["RAY_ADDRESS"]
     cluster.slow.touch()

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from launch._internal.inputs import with_inputs_in_bucket
-from tests.local_run import LocalRun
-from tests.unit.test_prompts import MODEL
-from tests.unit.test_teacher import run_file
+from tests.support.local_run import LocalRun
+from tests.support.paths import MODEL
+from tests.support.reward_tasks import run_file
 from zoray._core.config.load import load
 
 pytestmark = pytest.mark.slow

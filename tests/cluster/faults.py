@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from tests.cluster.conftest import Cluster
+    from tests.support.ray_nodes import Cluster
 
 _FOLDER = "ZORAY_TEST_FAULTS"
 _HOOK = "__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR"

@@ -11,7 +11,7 @@ import pytest
 
 from actors._internal.worker.fork_server import ADDRESS_VARIABLE
 from launch.control import Run
-from tests.cluster.conftest import TIMEOUT, Cluster, until
+from tests.support.ray_nodes import TIMEOUT, Cluster, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

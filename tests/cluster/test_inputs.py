@@ -12,7 +12,8 @@ import psutil
 import pytest
 import yaml
 
-from tests.cluster.conftest import ROOT, TIMEOUT, Cluster, until
+from tests.support.paths import ROOT
+from tests.support.ray_nodes import TIMEOUT, Cluster, until
 from zoray._core.data.examples import sample_ids
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 
 from launch._internal.jobs.job_client import ENDED, JobServer
-from tests.cluster.conftest import ROOT, TIMEOUT, Cluster, free_port, until
-from tests.commands import TOKEN
+from tests.support.commands import TOKEN
+from tests.support.paths import ROOT
+from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 

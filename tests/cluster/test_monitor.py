@@ -8,10 +8,11 @@ import pytest
 import yaml
 
 from benchmarks.dashboards import Api
-from tests.cluster.conftest import ROOT, until
-from tests.commands import TOKEN
-from tests.integration import prometheus
-from tests.ports import free_ports
+from tests.support import prometheus
+from tests.support.commands import TOKEN
+from tests.support.paths import ROOT
+from tests.support.ports import free_ports
+from tests.support.ray_nodes import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 

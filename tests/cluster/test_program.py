@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tests.cluster.conftest import Cluster
+from tests.support.ray_nodes import Cluster
 
 pytestmark = pytest.mark.slow
 

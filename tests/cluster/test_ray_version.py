@@ -15,7 +15,7 @@ import ray
 
 from actors._internal.cluster import ray_private
 from launch._internal.jobs.job_client import JobServer
-from tests.cluster.conftest import TIMEOUT, Cluster, until
+from tests.support.ray_nodes import TIMEOUT, Cluster, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 

@@ -13,15 +13,12 @@ import yaml
 
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch.control import Run
-from tests.cluster.conftest import TIMEOUT, Cluster, free_port, until
+from tests.support.processes import ended
+from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 Ledger = dict[str, bytes]
-
-
-def ended(pids):
-    return not any(psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE for pid in pids)
 
 
 def runs_node(process, node):

@@ -13,8 +13,8 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from tests.cluster.conftest import TIMEOUT, Cluster, until
-from tests.conftest import SENTENCES
+from tests.support.ray_nodes import TIMEOUT, Cluster, until
+from tests.support.tiny_models import SENTENCES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.cluster.conftest import until
 from tests.cluster.faults import Fault, Runs
-from tests.cluster.test_runs import ended
+from tests.support.processes import ended
+from tests.support.ray_nodes import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

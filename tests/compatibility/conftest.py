@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.commands import running_ray
+from tests.support.commands import running_ray
 
 
 @pytest.fixture(scope="package")

@@ -17,14 +17,14 @@ from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.stored.summary import summarize
 from launch._internal.terminal.outcome import outcome
-from tests.commands import ZORAY
+from tests.support.commands import ZORAY
+from tests.support.paths import MODEL
 from zoray._core.config.yaml12 import read_document
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, RunError
 
 STORED = Path(__file__).with_name("d59b0b2")
-MODEL = Path(__file__).resolve().parents[1] / "model"
 
 
 @pytest.fixture

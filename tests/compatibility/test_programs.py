@@ -11,7 +11,7 @@ import torch
 
 import zoray
 from tests.compatibility import programs
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model
 from zoray._core.privacy.key import make_key
@@ -27,7 +27,7 @@ PAIRS = {"train": str(HERE / "0.3.0/data/pairs.jsonl")}
 PROMPTS = {
     "kind": "reward",
     "train": str(HERE / "0.2.0/data/prompts.jsonl"),
-    "reward": "tests.unit.reward_functions:variety",
+    "reward": "tests.support.reward_functions:variety",
     "max_new_tokens": 6,
 }
 BACKPROP = {"estimator": "backprop", "batch_size": 4, "per_pass_batch_size": 2}
@@ -159,7 +159,7 @@ ESTIMATORS["one_batch"] = "{OLD}:OneBatch"
 
 import pytest
 from tests.compatibility.programs import train
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
 from zoray.config import load
 from zoray.errors import ConfigError
 
@@ -194,10 +194,10 @@ def test_an_objective_may_bring_its_engine():
 
 @pytest.mark.slow
 def test_a_program_makes_the_objective_of_a_reward_function(tmp_path):
-    from tests.unit.test_prompts import opened
+    from tests.support.prompts import opened
     from zoray.data.reward import Rewarded
 
-    name = "tests.unit.reward_functions:same"
+    name = "tests.support.reward_functions:same"
     _, task = opened(tmp_path, [{"prompt": "a film"}], {"kind": "reward", "reward": name})
     batch = task.batch([0])
     expected = task.objective.rated(["a"], batch).sums.tolist()

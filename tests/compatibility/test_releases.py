@@ -21,10 +21,11 @@ from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
 from launch._internal.results.stored import base_replica, open_run
 from launch._internal.results.verify import verify
-from tests.commands import ZORAY
 from tests.compatibility.interface import gone, interface
 from tests.compatibility.names import broken, record
-from tests.local_run import LocalRun
+from tests.support.commands import ZORAY
+from tests.support.local_run import LocalRun
+from tests.support.paths import MODEL
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header
 from zoray.loading import make_batches
@@ -36,7 +37,6 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0"]
-MODEL = Path(__file__).resolve().parents[1] / "model"
 
 
 def recorded(release, name):

@@ -8,12 +8,13 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
+from tests.support.paths import ROOT
 from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.load import load_task
 from zoray._core.schema import RunConfig
 from zoray.errors import DataError
 
-MODEL = str(Path(__file__).resolve().parents[1] / "model")
+MODEL = str(ROOT / "tests" / "model")
 HERE = Path(__file__).parent
 
 END = "<|endoftext|>"

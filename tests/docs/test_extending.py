@@ -6,9 +6,10 @@ import pytest
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
-from tests.docs.pages import DOCS, ROOT, code_blocks
-from tests.docs.test_tutorial import shell
-from tests.unit.run_builder import write_data
+from tests.support.commands import shell
+from tests.support.manual import DOCS, code_blocks
+from tests.support.paths import ROOT
+from tests.support.run_builder import write_data
 from zoray._core.config.load import load
 from zoray._core.run.folder import RunFolder
 from zoray.errors import ConfigError, LedgerError

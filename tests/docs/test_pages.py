@@ -10,7 +10,8 @@ import pytest
 
 import zoray
 from docs import api, generate
-from tests.docs.pages import DOCS, PAGES, ROOT, code_blocks, sections
+from tests.support.manual import DOCS, PAGES, code_blocks, sections, table_rows
+from tests.support.paths import ROOT
 from zoray import Ledger
 from zoray._core.ledger.commits import SketchUpdate, make_commit
 
@@ -48,10 +49,6 @@ HEADLINES = [
     ([(GROWN.format("8 become 128, by AdaScale's gain"), 0)], [(GROWN.format("a fixed batch of 8"), 0)]),
     ([(LEAD, 0)], []),
 ]
-
-
-def table_rows(text: str) -> list[list[str]]:
-    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("| ")]
 
 
 def figures(cell: str) -> list[str]:

@@ -9,7 +9,8 @@ import pytest
 
 import zoray
 from launch._internal.program.arguments import as_arguments
-from tests.docs.pages import DOCS, ROOT
+from tests.support.manual import DOCS
+from tests.support.paths import ROOT
 from zoray._core.config.load import RunFile
 
 SCRIPTS = dict(re.findall(r'```python title="(.+?)"\n(.*?)```', (DOCS / "trl.md").read_text("utf-8"), re.DOTALL))

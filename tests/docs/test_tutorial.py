@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -15,37 +14,27 @@ import yaml
 from safetensors.numpy import load_file
 
 from launch.cli import app
-from tests.commands import PYTHON, ZORAY
-from tests.docs.pages import DOCS, ROOT, sections, tutorial_commands, tutorial_files
+from tests.support.chat_templates import ROLE_AND_COLON
+from tests.support.commands import shell
+from tests.support.manual import DOCS, sections, tutorial_commands, tutorial_files
+from tests.support.paths import ROOT
 from zoray._core.run.folder import RunFolder
 
 STEPS = 4
 ON_THE_LAPTOP = ("Preview", "Train", "Export")
 ON_THE_CLUSTER = "Train on the cluster"
-CHAT_TEMPLATE = (
-    "{% for message in messages %}{{ message.role }}:\n{{ message.content }}{{ eos_token }}{% endfor %}"
-    "{% if add_generation_prompt %}assistant:\n{% endif %}"
-)
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """The reader's folder, with the files of the page."""
     model = shutil.copytree(ROOT / "tests" / "model", tmp_path / "model")
-    (model / "chat_template.jinja").write_text(CHAT_TEMPLATE)
+    (model / "chat_template.jinja").write_text(ROLE_AND_COLON)
     files = tutorial_files()
     run = yaml.safe_load(files["run.yaml"]) | {"model": "model", "max_steps": STEPS}
     for name, text in (files | {"run.yaml": yaml.safe_dump(run)}).items():
         (tmp_path / name).write_text(text)
     return tmp_path
-
-
-def shell(command: str, folder: Path) -> str:
-    """Run a line of the page in this environment; returns what it prints."""
-    script = f'zoray() {{ {shlex.join(ZORAY)} "$@"; }}\npython() {{ {shlex.join(PYTHON)} "$@"; }}\n{command}'
-    result = subprocess.run(["bash", "-c", script], cwd=folder, capture_output=True, text=True)
-    assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}"
-    return result.stdout
 
 
 def test_every_command_of_zoray_parses() -> None:

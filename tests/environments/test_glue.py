@@ -18,11 +18,12 @@ import psutil
 import pytest
 import yaml
 
-from tests.commands import ZORAY, running_ray
-from tests.conftest import make_model
-from tests.docs.pages import DOCS, ROOT, code_blocks, sections
-from tests.docs.test_tutorial import CHAT_TEMPLATE
-from tests.unit.test_episodes import replies, task_of
+from tests.support.chat_templates import ROLE_AND_COLON
+from tests.support.commands import ZORAY, running_ray
+from tests.support.episodes import replies, task_of
+from tests.support.manual import DOCS, code_blocks, sections
+from tests.support.paths import ROOT
+from tests.support.tiny_models import make_model
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.run.folder import RunFolder
 
@@ -168,7 +169,7 @@ def test_it_trains_on_ray(name, asked, tasks, turns, folder, tmp_path, server, s
     model = make_model("gpt2", tmp_path, vocab_size=2048, n_positions=512)
     for file in (ROOT / "tests" / "model").glob("tokenizer*"):
         shutil.copy(file, model)
-    (model / "chat_template.jinja").write_text(CHAT_TEMPLATE)
+    (model / "chat_template.jinja").write_text(ROLE_AND_COLON)
     shutil.copy(folder / f"glue_{name}.py", tmp_path)
     (tmp_path / "spy.py").write_text(SPY.format(file=str(tmp_path / "seen.jsonl")))
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))

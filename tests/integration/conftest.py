@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-import inspect
 import json
 import os
-import re
-import signal
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
-from tests.commands import running_ray
-from tests.conftest import SENTENCES, make_model
+from tests.support.commands import running_ray
+from tests.support.ray_recipes import LONG
+from tests.support.ray_runs import (
+    Inputs,
+    Launch,
+    Ran,
+    call_and_await,
+)
+from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
-
-LONG = {"max_steps": 24}
-"""Keys of a run that is long enough for several faults."""
 
 
 @pytest.fixture(scope="package")
@@ -44,17 +45,6 @@ def pool(local_ray: None) -> Iterator[Any]:
         yield pool
 
 
-@dataclass(frozen=True)
-class Inputs:
-    """A folder with a model and data, and the configuration that names them."""
-
-    folder: Path
-    base: dict[str, Any]
-
-    def config(self, **keys: Any) -> RunConfig:
-        return RunConfig.model_validate({**self.base, **keys})
-
-
 @pytest.fixture(scope="package")
 def inputs(tmp_path_factory: pytest.TempPathFactory) -> Inputs:
     folder = tmp_path_factory.mktemp("inputs")
@@ -73,35 +63,6 @@ def inputs(tmp_path_factory: pytest.TempPathFactory) -> Inputs:
     return Inputs(folder, base)
 
 
-@dataclass(frozen=True)
-class Ran:
-    """A run that ended."""
-
-    folder: RunFolder
-    finish: Any
-    coordinator: Any
-
-    @property
-    def ledger(self) -> bytes:
-        return (self.folder.ledger / "commits.bin").read_bytes()
-
-    @property
-    def log(self) -> str:
-        return self.folder.log.read_text()
-
-    @property
-    def snapshots_loaded(self) -> list[int]:
-        """The steps of the snapshots that replicas started with."""
-        return [int(step) for step in re.findall(r"loaded .*snapshot .*step (\d+)", self.log)]
-
-    def logged(self, *facts: str) -> bool:
-        """Whether one line of the log has all of these."""
-        return any(all(fact in line for fact in facts) for line in self.log.splitlines())
-
-
-Launch = Callable[..., Ran]
-
-
 @pytest.fixture(scope="package")
 def launch(pool: Any) -> Launch:
     """`launch(config, folder=None, at=None)`: run to the end, or resume the run of a folder.
@@ -116,7 +77,7 @@ def launch(pool: Any) -> Launch:
             async def report(self, record: Any) -> None:
                 await super().report(record)
                 if at is not None:
-                    await _call(at, self, record)
+                    await call_and_await(at, self, record)
 
         async def follow() -> Ran:
             run_folder = folder or RunFolder.create(config, "test")
@@ -135,44 +96,19 @@ def undisturbed(inputs: Inputs, launch: Launch) -> Ran:
     return launch(inputs.config(replicas=1, **LONG))
 
 
-def assert_same_result(ran: Ran, reference: Ran) -> None:
-    """Both runs are done, with the same ledger and the same weights."""
-    assert ran.finish.reason == reference.finish.reason == "done", (ran.finish, reference.finish)
-    assert ran.ledger == reference.ledger
-    assert ran.finish.digest == reference.finish.digest
-
-
-def kill(coordinator: Any, name: str) -> None:
-    """kill -9 of a replica."""
-    os.kill(coordinator.fleet.handshake.replies[name].pids[0], signal.SIGKILL)
-
-
-async def until(happened: Callable[[], Any]) -> None:
-    """Wait until something is true. The test's timeout ends a wait in vain."""
-    while not happened():
-        await asyncio.sleep(0.02)
-
-
-async def until_active(coordinator: Any, count: int) -> None:
-    """Wait until so many replicas take part in a run."""
-
-    def active() -> int:
-        return sum(member.phase.value == "active" for member in coordinator.fleet.members.replicas.values())
-
-    await until(lambda: active() == count)
-
-
-def after(actions: dict[int, Callable[[Any], Any]]) -> Callable[[Any, Any], Any]:
-    """For `launch(at=...)`: do something when so many steps are committed for the first time."""
-
-    async def at(coordinator: Any, record: Any) -> None:
-        if record.update is not None and record.step + 1 in actions:
-            await _call(actions.pop(record.step + 1), coordinator)
-
-    return at
-
-
-async def _call(function: Callable[..., Any], *arguments: Any) -> None:
-    result = function(*arguments)
-    if inspect.isawaitable(result):
-        await result
+@pytest.fixture
+def workplace(inputs: Inputs, tmp_path: Path) -> Path:
+    """A folder with run.yaml, where commands are run."""
+    keys = {
+        **inputs.base,
+        "max_steps": 1000,
+        "eval_steps": None,
+        "lr_scheduler_type": "constant",
+        "output_dir": "runs",
+        "run_name": "a",
+    }
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
+    (tmp_path / "actors").mkdir()
+    for name in ("launch.py", "actors/__init__.py"):  # the user's own, which no process of Zoray may import
+        (tmp_path / name).write_text("raise SystemExit(99)\n")
+    return tmp_path

@@ -5,36 +5,16 @@ from rich.console import Console
 
 from benchmarks.liar import negate_slopes
 from launch._internal.training.tune import Search, Trial, halve
-from tests.integration.conftest import after, assert_same_result, until_active
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
+from tests.support.ray_recipes import ADAMW
+from tests.support.ray_runs import after, assert_same_result, grow_to
 
 pytestmark = pytest.mark.slow
-
-KEYS = {
-    "optimizer": "adamw",
-    "directions": None,
-    "per_direction_batch_size": None,
-    "batch_size": 8,
-    "per_pass_batch_size": 2,
-    "learning_rate": 0.003,
-    "lr_scheduler_type": "constant_with_warmup",
-    "warmup_steps": 2,
-    "weight_decay": 0.1,
-    "max_steps": 16,
-}
 
 
 @pytest.fixture(scope="module")
 def alone(inputs, launch):
-    return launch(inputs.config(replicas=1, **KEYS))
-
-
-def grow_to(count):
-    async def grow(coordinator):
-        coordinator.scale(count)
-        await until_active(coordinator, count)
-
-    return grow
+    return launch(inputs.config(replicas=1, **ADAMW))
 
 
 def test_it_learns_and_the_metrics_count_the_real_bytes(alone):
@@ -47,14 +27,14 @@ def test_it_learns_and_the_metrics_count_the_real_bytes(alone):
 
 
 def test_passes_that_are_added_as_they_arrive_give_the_commits_of_one_process(inputs, launch):
-    config = inputs.config(**KEYS | {"replicas": 2, "batch_size": 8, "per_pass_batch_size": 1, "max_steps": 4})
+    config = inputs.config(**ADAMW | {"replicas": 2, "batch_size": 8, "per_pass_batch_size": 1, "max_steps": 4})
     with launch(config).folder.store.open_ledger() as ledger:
         in_one_process = LocalRun(config).updates(ledger.genesis)
         assert list(ledger.commits()) == [update.commit for update in in_one_process]
 
 
 def test_two_ranks_give_the_resident_ledger_in_bfloat16(inputs, launch):
-    keys = {**KEYS, "replicas": 1, "dtype": "bfloat16", "max_steps": 4}
+    keys = {**ADAMW, "replicas": 1, "dtype": "bfloat16", "max_steps": 4}
     sharded = launch(inputs.config(memory={"kind": "zero3", "shards": 2}, **keys))
     resident = launch(inputs.config(**keys))
     assert_same_result(sharded, resident)
@@ -70,14 +50,14 @@ def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, 
         (actor,) = coordinator.fleet._replicas["r1"].actors
         await actor.__ray_call__.remote(negate_slopes if fault == "wrong_slopes" else damage_moments)
 
-    config = inputs.config(replicas=3, check_share=0.5 if fault == "wrong_slopes" else 0.0, **KEYS)
+    config = inputs.config(replicas=3, check_share=0.5 if fault == "wrong_slopes" else 0.0, **ADAMW)
     ran = launch(config, at=after({1: grow_to(3), 5: disturb}))
     assert_same_result(ran, alone)
     assert getattr(ran.coordinator.state.counters, fault) == 1
 
 
 def test_a_search_finds_the_rate_that_learns(inputs, pool, tmp_path):
-    config = inputs.config(replicas=1, eval_steps=4, load_best_model_at_end=True, **KEYS)
+    config = inputs.config(replicas=1, eval_steps=4, load_best_model_at_end=True, **ADAMW)
     trials = [Trial(rate, config.epsilon) for rate in (1e-7, 3e-3, 1e-6)]
     assert halve(trials, 4, Search(config, tmp_path, pool, Console(quiet=True)).run)[0].trial == trials[1]
     assert not list(tmp_path.rglob("snapshot.json"))

@@ -2,21 +2,10 @@
 
 import pytest
 
-from tests.integration.conftest import after, assert_same_result, until_active
+from tests.support.ray_recipes import BACKPROP, HYBRID
+from tests.support.ray_runs import after, assert_same_result, until_active
 
 pytestmark = pytest.mark.slow
-
-KEYS = {
-    "estimator": "backprop",
-    "directions": None,
-    "per_direction_batch_size": None,
-    "batch_size": 8,
-    "per_pass_batch_size": 2,
-    "bytes_per_step": 4000,
-    "learning_rate": 0.05,
-    "max_steps": 16,
-}
-HYBRID = {**KEYS, "backprop_blocks": 1, "lower_blocks": "spsa"}
 
 
 def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
@@ -34,7 +23,7 @@ def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
 
 
 def test_the_metrics_count_slopes_and_bytes(inputs, launch):
-    ran = launch(inputs.config(replicas=1, **{**KEYS, "max_steps": 2}))
+    ran = launch(inputs.config(replicas=1, **{**BACKPROP, "max_steps": 2}))
     row = ran.folder.last("steps")
     assert 3000 < row["directions"] < 4000 and row["gradient_rms"] > 0 and row["tokens"] == 8 * 16
     assert 2 * 4 * row["directions"] < row["received"] < 2 * 4 * 4000

@@ -6,8 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.conftest import LONG, after, assert_same_result
-from tests.integration.test_guests import guest, without_own_replica
+from tests.support.guests import guest, without_own_replica
+from tests.support.ray_recipes import LONG
+from tests.support.ray_runs import after, assert_same_result
 
 pytestmark = pytest.mark.slow
 

@@ -6,59 +6,16 @@ import json
 import os
 import re
 import signal
-import subprocess
 from pathlib import Path
 
 import pytest
-import yaml
 
-from tests.commands import ZORAY
-from tests.integration.conftest import Inputs
+from tests.support.commands import read_until, start, zoray
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def workplace(inputs: Inputs, tmp_path: Path) -> Path:
-    """A folder with run.yaml, where commands are run."""
-    keys = {
-        **inputs.base,
-        "max_steps": 1000,
-        "eval_steps": None,
-        "lr_scheduler_type": "constant",
-        "output_dir": "runs",
-        "run_name": "a",
-    }
-    (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
-    (tmp_path / "actors").mkdir()
-    for name in ("launch.py", "actors/__init__.py"):  # the user's own, which no process of Zoray may import
-        (tmp_path / name).write_text("raise SystemExit(99)\n")
-    return tmp_path
-
-
-def zoray(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*ZORAY, *words], cwd=folder, capture_output=True, text=True, timeout=200)
-
-
-def start(folder: Path, *words: str) -> subprocess.Popen[str]:
-    """Start a command as a shell does, in a process group of its own."""
-    pipe = subprocess.PIPE
-    return subprocess.Popen(
-        [*ZORAY, *words], cwd=folder, stdout=pipe, stderr=subprocess.STDOUT, text=True, start_new_session=True
-    )
-
-
-def read_until(process: subprocess.Popen[str], beginning: str) -> str:
-    """What the command prints up to a line that begins so."""
-    assert process.stdout is not None
-    lines: list[str] = []
-    while not lines or not lines[-1].startswith(beginning):
-        lines.append(process.stdout.readline())
-        assert lines[-1], "".join(lines)
-    return "".join(lines)
 
 
 def run_folder(workplace: Path) -> RunFolder:

@@ -10,10 +10,10 @@ from actors._internal.supervision import in_process
 from launch._internal.results.compact import compact
 from launch._internal.results.verify import verify
 from launch._internal.watching.log import log
-from tests.integration.conftest import LONG, after, until
-from tests.integration.test_adamw import KEYS
-from tests.integration.test_guests import guest, without_own_replica
-from tests.unit.test_full_disk import full
+from tests.support.full_disk import full
+from tests.support.guests import guest, without_own_replica
+from tests.support.ray_recipes import ADAMW, LONG
+from tests.support.ray_runs import after, until
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import snapshot_steps
 from zoray._core.system.files import remove
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp_path, capsys):
-    keys = {**KEYS, "replicas": 1, "max_steps": 24, "batch_size": {0: 4, 3: 8, 6: 4}}
+    keys = {**ADAMW, "replicas": 1, "max_steps": 24, "batch_size": {0: 4, 3: 8, 6: 4}}
     whole = launch(inputs.config(**keys, eval_steps=5, save_steps=4, save_total_limit=3))
     saved = [row["step"] for row in whole.folder.rows("digests") if row.get("saved")]
     best = min(list(whole.folder.rows("evaluations"))[1:], key=lambda row: row["loss"])["step"]

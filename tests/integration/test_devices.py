@@ -10,7 +10,8 @@ import psutil
 import pytest
 import torch
 
-from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result
+from tests.support.ray_recipes import LONG
+from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result
 
 COUNT = torch.cuda.device_count() if torch.cuda.is_available() else 0
 

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.commands import ZORAY
+from tests.support.commands import ZORAY
 
 
 @pytest.mark.slow

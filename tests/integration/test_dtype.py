@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.conftest import after, until_active
+from tests.support.ray_runs import after, until_active
 
 
 @pytest.mark.slow

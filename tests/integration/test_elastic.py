@@ -20,7 +20,8 @@ from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors.coordinator import Coordinator
 from benchmarks.liar import negate_slopes
-from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
+from tests.support.ray_recipes import LONG
+from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, flip, kill, until, until_active
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.membership import NodeView
@@ -89,13 +90,6 @@ def test_examples_of_a_killed_replica_are_read_by_another(inputs: Inputs, launch
     ran = launch(inputs.config(replicas=2, **keys), at=after({4: wait_and_kill, 11: note}))
     assert_same_result(ran, alone)
     assert min(readers[0]) not in readers[1] and readers[1]
-
-
-def flip(replica: Any) -> None:
-    """Change one bit of one weight, as a cosmic ray would."""
-    import torch
-
-    next(replica.replica.memory.shards()).values.view(torch.int32)[0] ^= 1 << 21
 
 
 @pytest.mark.slow

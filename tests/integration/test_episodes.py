@@ -6,14 +6,14 @@ import pytest
 
 from launch._internal.results.evaluate import show_answers
 from launch._internal.terminal.view import facts
-from tests.conftest import make_model
-from tests.integration.conftest import after, assert_same_result, kill
-from tests.integration.test_adamw import grow_to
-from tests.integration.test_rewards import POLICY, VLLM, task
+from tests.support.paths import VLLM
+from tests.support.ray_recipes import POLICY, task
+from tests.support.ray_runs import after, assert_same_result, grow_to, kill
+from tests.support.tiny_models import make_model
 
 pytestmark = pytest.mark.slow
 
-FUNCTIONS = "tests.unit.episode_functions"
+FUNCTIONS = "tests.support.episode_functions"
 
 
 def config(inputs, environment="Fickle", engine="transformers", **keys):

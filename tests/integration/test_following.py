@@ -7,14 +7,14 @@ import signal
 import pytest
 
 from launch.control import Run
-from tests.integration.test_adamw import KEYS
-from tests.integration.test_takeover import supervised
-from tests.local_run import LocalRun
+from tests.support.local_run import LocalRun
+from tests.support.ray_recipes import ADAMW
+from tests.support.supervisor import supervised
 
 
 @pytest.mark.slow
 def test_a_run_that_grows_through_kills_has_the_weights_of_its_schedule(inputs, local_ray):
-    keys = {**KEYS, "replicas": 1, "batch_size": 2, "max_steps": 100_000}
+    keys = {**ADAMW, "replicas": 1, "batch_size": 2, "max_steps": 100_000}
     done = 0
     since = 0
 

@@ -14,11 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_command import read_until, start, workplace, zoray  # noqa: F401
+from tests.support.commands import read_until, start, zoray
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder
-
-# ruff: noqa: F811
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("shared_ray")]
 

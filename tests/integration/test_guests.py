@@ -4,62 +4,27 @@ import asyncio
 import json
 import math
 import random
-import threading
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from prometheus_client import generate_latest
 
-from actors._internal.cluster.ray_transport import RayTransport
-from actors._internal.guests.host import Host, TurnedAway
+from actors._internal.guests.host import TurnedAway
 from actors._internal.guests.replicas import OwnReplicas, _Commits
 from actors._internal.joining.site_file import Site
-from actors._internal.joining.terms import Offer, accept, on_machines
-from actors._internal.reporting.status import Progress
 from launch.control import Run
-from tests.integration.conftest import LONG, after, assert_same_result, until
-from tests.integration.test_adamw import KEYS
+from tests.support.guests import guest, without_own_replica
+from tests.support.ray_recipes import ADAMW, LONG
+from tests.support.ray_runs import after, assert_same_result, until
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol.wire import encode_reply
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.mail import FolderMailboxes
 from zoray._core.transport import mail, records
-from zoray.errors import ZorayError
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def guest(folder, pool, name, **options):
-    """Yield a host at work. Its `error` is set once it has ended with one."""
-    offer = Offer(name=name, **options)
-    log = SimpleNamespace(progress=Progress(0, 0), say=print, warn=print)
-    host = Host(folder.store, on_machines(accept(folder, offer), offer, 0), name, RayTransport(pool, log), print)
-    host.error = None
-
-    def work():
-        try:
-            asyncio.run(host.run())
-        except ZorayError as error:
-            host.error = error
-
-    thread = threading.Thread(target=work)
-    thread.start()
-    try:
-        yield host
-    finally:
-        host.leave("the test is over")
-        thread.join()
-
-
-async def without_own_replica(coordinator):
-    """Leave the work to guests, which would otherwise get none of such short steps."""
-    await until(lambda: any(place.phase.value == "active" for place in coordinator.fleet.members.guests.values()))
-    coordinator.fleet.members.left_to_guests = frozenset({""})
-    coordinator.fleet.end("r0", "the test says so", fault=False)
 
 
 def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool, undisturbed, monkeypatch):
@@ -97,7 +62,7 @@ def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool,
 
 
 def test_with_a_delay_two_guests_and_two_leads_write_the_ledger_of_one_replica(inputs, launch, pool, monkeypatch):
-    config = inputs.config(**KEYS | {"replicas": 1, "delay": 1, "max_steps": 24, "eval_steps": 8, "save_steps": 6})
+    config = inputs.config(**ADAMW | {"replicas": 1, "delay": 1, "max_steps": 24, "eval_steps": 8, "save_steps": 6})
     alone = launch(config)
     monkeypatch.setattr(mail, "MAX_INLINE", 0)
     carry_out = OwnReplicas.carry_out
@@ -198,7 +163,7 @@ def test_private_sites_join_as_guests_and_an_impostor_does_not(inputs, launch, p
         key = make_key(str(tmp_path / f"{name}-key"), [name], epsilon=3.0, delta=1e-5)
         sites[name] = Site(name=name, train=[str(rows)], key=key, epsilon=3.0)
     task = {"kind": "causal_lm", "prompt": "the film", "max_length": 16}
-    keys = {**KEYS, "task": task, "sites": dict.fromkeys(sites), "max_steps": 3, "privacy": {"epsilon": 3}}
+    keys = {**ADAMW, "task": task, "sites": dict.fromkeys(sites), "max_steps": 3, "privacy": {"epsilon": 3}}
     config = inputs.config(**keys)
     folder = RunFolder.create(config, "sites")
     own = {"overrides": [f"model={config.model}"], "may_lead": False}

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from tests.integration.conftest import Inputs, Launch, after
+from tests.support.ray_runs import Inputs, Launch, after
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,8 +18,8 @@ from typer.testing import CliRunner
 from launch.cli import app
 from tests.integration.kubernetes import Kubectl, api_server
 from tests.integration.operator_schemas import validate
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 K8S = ROOT / "k8s"
 CRDS = os.environ.get("ZORAY_CRDS", "")
 CUSTOM_KINDS = {"RayJob": "ray.io", "PodMonitor": "monitoring.coreos.com", "PrometheusRule": "monitoring.coreos.com"}

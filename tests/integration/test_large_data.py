@@ -12,9 +12,9 @@ import pytest
 from actors._internal.cluster import tokenizing
 from launch._internal.results.copy import copy
 from launch._internal.results.evaluate import evaluation
-from tests.commands import ZORAY
-from tests.integration.conftest import after
-from tests.integration.test_guests import guest, without_own_replica
+from tests.support.commands import ZORAY
+from tests.support.guests import guest, without_own_replica
+from tests.support.ray_runs import after
 from zoray._core.config.load import dump
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from launch._internal.runtime.cluster import connect
-from tests.integration.conftest import Inputs, Launch
+from tests.support.ray_runs import Inputs, Launch
 from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError
 

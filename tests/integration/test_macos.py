@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 import zoray
-from tests.macos import as_on_macos
+from tests.support.macos import as_on_macos
 
 ZORAY = ("-m", "zoray")
 

@@ -19,12 +19,11 @@ import yaml
 
 from benchmarks.dashboards import Api, Series, unanswered
 from launch._internal.watching.monitor import SHIPPED
-from tests.commands import ZORAY
-from tests.integration import prometheus
 from tests.integration.alerts import CASES
-from tests.integration.conftest import Inputs, Launch
-from tests.integration.test_backprop import KEYS
-from tests.integration.test_rewards import POLICY, task
+from tests.support import prometheus
+from tests.support.commands import ZORAY
+from tests.support.ray_recipes import BACKPROP, POLICY, task
+from tests.support.ray_runs import Inputs, Launch
 
 TIMEOUT = 200.0
 FAILED = 'ALERTS{alertname="ZorayRunFailed",alertstate="firing"}'
@@ -101,7 +100,7 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     monkeypatch.setattr("actors._internal.reporting.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
     grows = kind == "backprop"
-    keys = KEYS | {"batch_size": {0: 8, 2: 12}} if grows else {"task": {**prompts, "eval": prompts["prompts"]}}
+    keys = BACKPROP | {"batch_size": {0: 8, 2: 12}} if grows else {"task": {**prompts, "eval": prompts["prompts"]}}
     if kind == "policy gradients":
         keys |= POLICY
     config = inputs.config(

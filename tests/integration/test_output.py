@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from launch.control import Run
-from tests.commands import ZORAY
-from tests.integration.conftest import Inputs
+from tests.support.commands import ZORAY
+from tests.support.ray_runs import Inputs
 
 
 @pytest.mark.slow

@@ -21,9 +21,10 @@ from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from launch._internal.watching.plot import plot
 from launch.control import Run
-from tests.browser import chromium, opened
-from tests.commands import ZORAY
-from tests.integration import prometheus
+from tests.support import prometheus
+from tests.support.browser import chromium, opened
+from tests.support.commands import ZORAY
+from tests.support.paths import ROOT
 
 MARKUP = "</script><img src=x onerror=window.ran=1><a href='x'>&amp;"
 REWARD = """
@@ -68,7 +69,7 @@ def start(inputs, shared_ray, tmp_path):
 
 
 def documented_entry(ray_folder):
-    manual = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()
+    manual = (ROOT / "docs" / "monitoring.md").read_text()
     text = re.search(r"```yaml\n(.*?)```", manual, re.DOTALL)[1]
     return yaml.safe_load(text.replace("/tmp/ray/session_latest", str(ray_folder)).replace("15s", "1s"))
 

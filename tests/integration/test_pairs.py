@@ -9,17 +9,17 @@ import signal
 
 import pytest
 
-from tests.integration import test_adamw, test_backprop, test_policy_gradient
-from tests.integration.conftest import after, assert_same_result, until_active
+from tests.support.ray_recipes import ADAMW, BACKPROP, HYBRID, policy_config
+from tests.support.ray_runs import after, assert_same_result, until_active
 
 pytestmark = pytest.mark.slow
 
 OPTIMIZERS = ["spsa", "muon", "adamw", "policy gradient"]
 KEYS = {
     "spsa": {"directions_per_pass": 2},
-    "muon": test_backprop.KEYS,
-    "adamw": test_adamw.KEYS,
-    "hybrid": test_backprop.HYBRID,
+    "muon": BACKPROP,
+    "adamw": ADAMW,
+    "hybrid": HYBRID,
 }
 STORES = {"resident": "{kind: resident}", "streamed": "{kind: streamed}", "zero3": "{kind: zero3, shards: 2}"}
 
@@ -30,7 +30,7 @@ def configure(inputs):
         keys = {"replicas": 1, "max_steps": 10, "save_steps": 2, "check_share": 0.5}
         keys["memory"] = {"kind": store, "shards": 2} if store == "zero3" else {"kind": store}
         if optimizer == "policy gradient":
-            return test_policy_gradient.config(inputs, **keys)
+            return policy_config(inputs, **keys)
         return inputs.config(**KEYS[optimizer] | keys)
 
     return config

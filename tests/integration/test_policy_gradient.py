@@ -5,19 +5,12 @@ import json
 import pytest
 
 from launch._internal.terminal.view import facts
-from tests.integration.conftest import after, assert_same_result, until
-from tests.integration.test_rewards import FUNCTIONS, POLICY, task
+from tests.support.ray_recipes import REWARDS, policy_config, task
+from tests.support.ray_runs import after, assert_same_result, until
 
 pytestmark = pytest.mark.slow
 
-REWARDS = [f"{FUNCTIONS}:some_prompts", f"{FUNCTIONS}:same"]
 SHARDED = {"kind": "zero3", "shards": 2}
-
-
-def config(inputs, **keys):
-    # With this stop, the passes that two shards run side by side end at different tokens.
-    rewarded = {**task(inputs, ""), "reward": REWARDS, "stop": ["e"], "samples": 3}
-    return inputs.config(**{**POLICY, "task": {**rewarded, "eval": rewarded["prompts"]}, "replicas": 1, **keys})
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +19,7 @@ def alone(inputs, launch):
         coordinator.fleet.ask_for_reports()
         await until(lambda: coordinator.progress().answers)
 
-    return launch(config(inputs), at=after({5: report}))
+    return launch(policy_config(inputs), at=after({5: report}))
 
 
 def test_the_table_the_metrics_and_the_terminal_describe_the_completions(alone):
@@ -46,7 +39,7 @@ def test_the_table_the_metrics_and_the_terminal_describe_the_completions(alone):
 
 
 def test_a_run_without_any_signal_is_warned(inputs, launch):
-    ran = launch(config(inputs, task=task(inputs, "same")))
+    ran = launch(policy_config(inputs, task=task(inputs, "same")))
     assert ran.finish.reason == "done" and ran.logged("no signal", "num_generations")
 
 
@@ -56,6 +49,6 @@ def test_dpo_on_two_shards_gives_the_resident_ledger(inputs, launch):
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     pairs = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
     keys = {"task": {**pairs, "train": str(path), "eval": str(path), "max_length": 32}, "loss": "dpo", "batch_size": 2}
-    resident = launch(config(inputs, **keys))
-    assert_same_result(launch(config(inputs, memory=SHARDED, **keys)), resident)
+    resident = launch(policy_config(inputs, **keys))
+    assert_same_result(launch(policy_config(inputs, memory=SHARDED, **keys)), resident)
     assert resident.folder.last("evaluations")["accuracy"] == 1

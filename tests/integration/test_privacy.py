@@ -10,8 +10,8 @@ from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.view import facts
-from tests.integration.conftest import after, assert_same_result, kill
-from tests.integration.test_adamw import KEYS, grow_to
+from tests.support.ray_recipes import ADAMW
+from tests.support.ray_runs import after, assert_same_result, grow_to, kill
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
@@ -25,7 +25,7 @@ def test_kills_a_resume_and_shards_give_one_ledger_within_the_budget(inputs, lau
     key = tmp_path / "key"
     task = {"kind": "causal_lm", "prompt": "the film", "train": str(data), "max_length": 16}
     privacy = {"epsilon": 3, "parts": 3, "key": make_key(str(key))}
-    keys = {**KEYS, "task": task, "replicas": 1, "max_steps": 10, "batch_size": {0: 8, 6: 16}, "privacy": privacy}
+    keys = {**ADAMW, "task": task, "replicas": 1, "max_steps": 10, "batch_size": {0: 8, 6: 16}, "privacy": privacy}
     config = inputs.config(**keys)
     stopped = launch(config, at=after({1: grow_to(2), 3: lambda run: kill(run, "r0"), 5: lambda run: run.stop()}))
     assert not list((key / "sums.parts").iterdir())

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from launch._internal.results.verify import verify
-from tests.conftest import make_model
-from tests.integration.conftest import after, assert_same_result, kill
-from tests.unit.test_private_learning import write_rows
+from tests.support.private_classes import write_rows
+from tests.support.ray_runs import after, assert_same_result, kill
+from tests.support.tiny_models import make_model
 from zoray._core.privacy.key import make_key
 from zoray._core.schema import RunConfig
 

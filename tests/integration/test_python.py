@@ -7,16 +7,16 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import zoray
-from tests.commands import PYTHON
+from tests.support.commands import PYTHON
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.slow
 
-MODEL = str(Path(__file__).parents[1] / "model")
+MODEL = str(ROOT / "tests" / "model")
 ROWS = [{"prompt": f"Return the {word}"} for word in ("list", "value", "number", "name", "path", "file")]
 KEYS = {"model": MODEL, "optimizer": "adamw", "max_steps": 6, "replicas": 1, "batch_size": 2}
 

@@ -2,17 +2,15 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from tests.docs.test_pages import table_rows
+from tests.support.manual import table_rows
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
-
-ROOT = Path(__file__).parents[2]
 
 
 def report(*words):

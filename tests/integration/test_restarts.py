@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from launch.control import Run
-from tests.integration.test_command import read_until, start, workplace  # noqa: F401
+from tests.support.commands import read_until, start
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def test_a_real_ray_works_after_a_start_that_timed_out():
     assert done.returncode == 0 and done.stderr.count("note: attempt") == 1, done.stderr
 
 
-def test_the_next_head_of_a_job_keeps_what_zoray_scale_has_set(workplace, shared_ray, monkeypatch):  # noqa: F811
+def test_the_next_head_of_a_job_keeps_what_zoray_scale_has_set(workplace, shared_ray, monkeypatch):
     monkeypatch.setenv("ZORAY_JOB", "rayjob/a")
     sizes = []
     for _ in range(2):

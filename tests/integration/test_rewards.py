@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 from contextlib import ExitStack
@@ -14,34 +13,12 @@ from psutil import Process
 
 from actors._internal.worker.yielding import serving_request
 from launch._internal.terminal.view import facts
-from tests.conftest import make_model
-from tests.integration.conftest import Inputs, Launch, after, assert_same_result, kill, until, until_active
+from tests.support.paths import VLLM
+from tests.support.ray_recipes import POLICY, task
+from tests.support.ray_runs import Inputs, Launch, after, assert_same_result, kill, until, until_active
+from tests.support.tiny_models import make_model
 
 pytestmark = pytest.mark.slow
-
-FUNCTIONS = "tests.unit.reward_functions"
-POLICY = {
-    "optimizer": "adamw",
-    "directions": None,
-    "per_direction_batch_size": None,
-    "per_pass_batch_size": 1,
-    "learning_rate": 0.003,
-    "max_steps": 10,
-}
-VLLM = Path(__file__).parents[2] / ".venv-vllm" / ".stamp"
-
-
-def task(inputs: Inputs, function: str) -> dict[str, Any]:
-    path = inputs.folder / "prompts.jsonl"
-    rows = [{"prompt": f"{word} film was", "judge": str(inputs.folder / "judge")} for word in ("the", "a", "one", "no")]
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return {
-        "kind": "reward",
-        "prompts": str(path),
-        "reward": f"{FUNCTIONS}:{function}",
-        "max_new_tokens": 5,
-        "max_length": 32,
-    }
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ import pytest
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.supervision.in_process import run_here
 from actors.coordinator import Coordinator
-from tests.conftest import SENTENCES, make_model, make_tokenizer
-from tests.integration.conftest import Inputs, Launch, after
+from tests.support.ray_runs import Inputs, Launch, after
+from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage

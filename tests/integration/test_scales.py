@@ -4,9 +4,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.conftest import after, assert_same_result
-from tests.integration.test_guests import guest, without_own_replica
-from tests.unit.four_bits import model_keys
+from tests.support.four_bits import model_keys
+from tests.support.guests import guest, without_own_replica
+from tests.support.ray_runs import after, assert_same_result
 
 pytestmark = pytest.mark.release
 

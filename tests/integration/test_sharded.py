@@ -11,8 +11,8 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, until_active
-from tests.integration.test_rewards import task
+from tests.support.ray_recipes import LONG, task
+from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, until_active
 from zoray._core.protocol.messages import RemoveReplica
 from zoray.errors import ConfigError, ResourceError
 

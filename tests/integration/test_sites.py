@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.integration.test_adamw import KEYS
+from tests.support.ray_recipes import ADAMW
 from zoray._core.ledger.log import Ledger
 from zoray._core.privacy.key import make_key
 
@@ -19,7 +19,7 @@ def test_the_ledger_describes_each_site_and_no_row_leaves_one(is_private, inputs
         rows.write_text("".join(json.dumps({"text": f"{site} {row} fine film"}) + "\n" for row in range(count)))
         sites[site] = {"train": str(rows)} | ({} if is_private else {"eval": inputs.base["task"]["eval"]})
     task = {"kind": "causal_lm", "prompt": "the film", "max_length": 16}
-    keys = {**KEYS, "task": task, "sites": sites, "replicas": 1, "max_steps": 2}
+    keys = {**ADAMW, "task": task, "sites": sites, "replicas": 1, "max_steps": 2}
     if is_private:
         keys["privacy"] = {"epsilon": 3, "key": make_key(str(tmp_path / "key"))}
     ran = launch(inputs.config(**keys))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import S3
-from tests.integration.conftest import Inputs, Launch
+from tests.support.ray_runs import Inputs, Launch
+from tests.support.s3 import S3
 from zoray._core.run.retention import snapshot_steps
 
 

@@ -1,6 +1,5 @@
 """Coordinators die and freeze under a supervisor on a real Ray: the replicas stay, and the ledger does not change."""
 
-import contextlib
 import os
 import signal
 
@@ -12,23 +11,11 @@ from actors._internal.cluster.claims import ClaimedReplicaActor
 from actors._internal.cluster.remote import remote_class
 from actors._internal.cluster.server import Superseded
 from actors._internal.supervision import supervisor as supervising
-from actors._internal.supervision.supervisor import Supervisor
 from launch.control import Run
-from zoray._core.run.folder import RunFolder
+from tests.support.supervisor import supervised
 from zoray.errors import ResourceError
 
 pytestmark = pytest.mark.slow
-
-
-@contextlib.contextmanager
-def supervised(config, show):
-    folder = RunFolder.create(config, "test")
-    with (
-        folder.store.lock() as lock,
-        Supervisor(folder, config, lock, True, lambda s: show(folder, s)) as supervisor,
-    ):
-        supervisor.prepare()
-        yield folder, supervisor
 
 
 def ended(pids):

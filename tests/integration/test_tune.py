@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from launch._internal.training.tune import Search, Trial, compare, halve
-from tests.integration.conftest import Inputs, Launch
+from tests.support.ray_runs import Inputs, Launch
 from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError
 

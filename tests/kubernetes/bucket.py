@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from tests.bucket import seaweed
-from tests.bucket.proxy import Proxy, Reply, Request, serving
 from tests.kubernetes.cluster import HERE, IMAGE, Cluster, wait_for
+from tests.support.bucket import seaweed
+from tests.support.bucket.proxy import Proxy, Reply, Request, serving
 
 NODE = "10.244.0.1"
 PORT = 8333

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -192,3 +193,12 @@ def _shrink(part: Any) -> None:
     if isinstance(part, list):
         for child in part:
             _shrink(child)
+
+
+def assert_nothing_was_sent_out(cluster: Cluster, *pods: str) -> None:
+    """The pods have no route out, and the kernel counts each attempt."""
+    for pod in pods:
+        names, values = cluster.run(f"kubectl -n zoray exec {pod} -- grep ^Ip: /proc/net/snmp").splitlines()
+        assert dict(zip(names.split(), values.split(), strict=True))["OutNoRoutes"] == "0", pod
+    asked = set(re.findall(r'"(?:A|AAAA) IN (\S+)', (WORK / "state" / "coredns.log").read_text()))
+    assert asked and all(name.startswith(("first-", "refused-", "undisturbed-")) for name in asked), asked

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from benchmarks.dashboards import Api, unanswered
-from tests.kubernetes.cluster import IMAGE, ROOT, WORK, Cluster, wait_for
+from tests.kubernetes.cluster import IMAGE, ROOT, Cluster, assert_nothing_was_sent_out, wait_for
 from tests.kubernetes.kuberay import pod_of
 from tests.kubernetes.prometheus import start_prometheus
 
@@ -77,15 +77,6 @@ def wait_for_commit(cluster: Cluster) -> None:
 def python_in(cluster: Cluster, pod: str, script: str) -> None:
     """Run a script that may end the pod's container, and so itself."""
     cluster.attempt(f"kubectl -n zoray exec -i {pod} -- python -", script)
-
-
-def assert_nothing_was_sent_out(cluster: Cluster, *pods: str) -> None:
-    """The pods have no route out, and the kernel counts each attempt."""
-    for pod in pods:
-        names, values = cluster.run(f"kubectl -n zoray exec {pod} -- grep ^Ip: /proc/net/snmp").splitlines()
-        assert dict(zip(names.split(), values.split(), strict=True))["OutNoRoutes"] == "0", pod
-    asked = set(re.findall(r'"(?:A|AAAA) IN (\S+)', (WORK / "state" / "coredns.log").read_text()))
-    assert asked and all(name.startswith(("first-", "refused-", "undisturbed-")) for name in asked), asked
 
 
 def test_one_command_uploads_and_one_starts_a_run(cluster: Cluster, prometheus: Api) -> None:

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from tests.kubernetes.bucket import Bucket, bucket_beside
-from tests.kubernetes.cluster import Cluster, wait_for
+from tests.kubernetes.cluster import Cluster, assert_nothing_was_sent_out, wait_for
 from tests.kubernetes.kuberay import pod_of
-from tests.kubernetes.test_run import assert_nothing_was_sent_out
 
 RUN = "first-in-bucket"
 REWARD = "def length(completions, **columns):\n    return [float(len(text)) for text in completions]\n"

@@ -13,7 +13,9 @@ from tokenizers import AddedToken
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer, GenerationConfig, LlamaConfig, LlamaForCausalLM
 
-_VOCABULARY = Path(__file__).parents[1] / "model"
+from tests.support.paths import MODEL
+
+_VOCABULARY = MODEL
 
 _SPECIAL = re.compile(r"<[|\uff5c][^<> ]+[|\uff5c]>|<(?:start|end)_of_turn>|\[/?INST\]|\[gMASK\]|<sop>|<\|\w+>|<\w+\|>")
 _TAGS = re.compile(r"</?(?:think|tool_call|tool_response)>")

@@ -20,10 +20,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from launch._internal.program.rows import write_rows
-from tests.local_run import LocalRun
 from tests.oracle.functions import RECORD
 from tests.oracle.rows import Row
 from tests.oracle.sides import Tokens, tokenizer_of
+from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.forward.batch import TEMPERATURE
 from zoray._core.gradients.policy_gradient import PolicyGradient

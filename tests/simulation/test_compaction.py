@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.model import Problem, spsa
-from tests.simulation.simulator import InvariantError, Simulation, draw, with_a_liar
+from tests.support.simulation.model import Problem, spsa
+from tests.support.simulation.simulator import InvariantError, Simulation, draw, with_a_liar
 from zoray._core.protocol.state import Settings
 
 pytestmark = pytest.mark.slow

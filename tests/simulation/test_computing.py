@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.model import Problem
-from tests.simulation.simulator import NEVER, Faults, Simulation
-from tests.simulation.test_schedules import SIX_STEPS
-from tests.unit.test_protocol import Run, of
+from tests.support.protocol import Run, of
+from tests.support.simulation.model import Problem
+from tests.support.simulation.scenarios import SIX_STEPS
+from tests.support.simulation.simulator import NEVER, Faults, Simulation
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.membership import ScaleRequested
 from zoray._core.protocol.tolerance import Tolerance

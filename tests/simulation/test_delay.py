@@ -7,11 +7,17 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation import simulator
-from tests.simulation.growth import GrowingProblem, GrowingSimulation, growing, with_any_faults, with_wrong_weights
-from tests.simulation.model import Problem, undisturbed
-from tests.simulation.simulator import Faults, Simulation, draw, with_a_liar, with_guests
-from tests.simulation.test_guests import settings, step_time
+from tests.support.simulation import simulator
+from tests.support.simulation.growth import (
+    GrowingProblem,
+    GrowingSimulation,
+    growing,
+    with_any_faults,
+    with_wrong_weights,
+)
+from tests.support.simulation.model import Problem, undisturbed
+from tests.support.simulation.scenarios import settings, step_time
+from tests.support.simulation.simulator import Faults, Simulation, draw, with_a_liar, with_guests
 from zoray._core.protocol import assign, state_machine
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.opening import initial_state

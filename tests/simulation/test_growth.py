@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 
 from actors.coordinator import read_end
-from tests.simulation import simulator
-from tests.simulation.growth import MACHINES, GrowingSimulation, growing, with_any_faults, with_wrong_weights
-from tests.simulation.loop import InvariantError
-from tests.simulation.simulator import NEVER, Faults
+from tests.support.simulation import simulator
+from tests.support.simulation.growth import MACHINES, GrowingSimulation, growing, with_any_faults, with_wrong_weights
+from tests.support.simulation.loop import InvariantError
+from tests.support.simulation.simulator import NEVER, Faults
 from zoray._core.protocol import state_machine
 from zoray._core.protocol.growth import GRACE_PERIOD, Workforce
 from zoray._core.protocol.membership import ScaleRequested

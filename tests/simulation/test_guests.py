@@ -10,34 +10,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.simulation import simulator
-from tests.simulation.growth import GrowingSimulation, growing, with_any_faults
-from tests.simulation.model import Problem, spsa
-from tests.simulation.simulator import Faults, Simulation, with_guests
+from tests.support.simulation import simulator
+from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
+from tests.support.simulation.model import Problem
+from tests.support.simulation.scenarios import settings, step_time
+from tests.support.simulation.simulator import Faults, Simulation, with_guests
 from zoray._core.protocol import messages as m
 from zoray._core.protocol import shares
 from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
-
-
-def settings(passes, steps, **more):
-    return Settings(steps, spsa(passes), lambda step: 0.01, **more)
-
-
-def step_time(passes, own, guests, *, spread=0.02, round_trip=0.8, steps=40, seed=0, **more):
-    """Return the mean time of a step, once all have joined. A pass takes 10 s at speed 1."""
-    faults = Faults(own, guests=tuple(guests), round_trip=round_trip, longest_start=5.0, delay=0.0)
-    simulation = Simulation(seed, Problem(settings(passes, steps, **more)), faults)
-    simulation.speeds = {f"r{number}": 1.0 for number in range(own)} | guests
-    simulation.tick = 0.5
-    simulation.spread = spread
-    times = {}
-    simulation.before_action = lambda _, action: (
-        isinstance(action, m.AppendCommit) and times.setdefault(action.commit.step, simulation.now)
-    )
-    simulation.run()
-    return (times[steps - 1] - times[5]) / (steps - 6), simulation
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 100), marks=pytest.mark.slow)])

@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.model import Problem, spsa
-from tests.simulation.simulator import Faults, Process, Simulation, with_guests
+from tests.support.simulation.model import Problem, spsa
+from tests.support.simulation.simulator import Faults, Process, Simulation, with_guests
 from zoray._core.protocol import assign
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from actors.coordinator import Coordinator, read_end
-from tests.simulation import simulator
-from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
+from tests.support.simulation import simulator
+from tests.support.simulation.simulator import InvariantError, Simulation, with_a_liar
 from zoray._core.protocol import assign, checks, decide, state_machine
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import AppendCommit, CommitDurable

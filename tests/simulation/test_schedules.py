@@ -12,18 +12,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.model import Problem, spsa
-from tests.simulation.simulator import NEVER, Faults, Simulation, with_a_liar
-from zoray._core.protocol.state import Settings
+from tests.support.simulation.model import Problem, spsa
+from tests.support.simulation.scenarios import SIX_STEPS
+from tests.support.simulation.simulator import NEVER, Faults, Simulation, with_a_liar
 
 SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100"))
 SEEDS = [int(os.environ["ZORAY_SEED"])] if "ZORAY_SEED" in os.environ else range(SCHEDULES)
-SIX_STEPS = Settings(
-    max_steps=6,
-    committer=spsa(7, method="curvature"),
-    learning_rate=lambda step: 0.1,
-    eval_batches=2,
-)
 
 
 def test_every_schedule_ends_in_the_same_ledger_and_every_fault_happens() -> None:

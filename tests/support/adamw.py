@@ -1,0 +1,50 @@
+"""Runs of AdamW that can be compared with torch's: their weights, and a codec that does not round."""
+
+import numpy as np
+import torch
+
+from tests.support.local_run import LocalRun
+from tests.support.run_builder import write_config
+from zoray._core.codecs.columns import Columns, Encoded
+from zoray._core.codecs.rounding import Rounding
+from zoray._core.config.load import load
+
+UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
+
+
+def local_run(folder, model="llama", **keys):
+    return LocalRun(load(write_config(folder, model, **{"optimizer": "adamw", "task": UNEVEN_ROWS, **keys})))
+
+
+def trained(model):
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+def flat(model):
+    return torch.cat([parameter.detach().reshape(-1) for parameter in trained(model)])
+
+
+class Unrounded(Rounding):
+    """Sends each slope as a float32."""
+
+    block_bytes = 4 * 128
+
+    def pack(self, blocks, rotation):
+        return bytes(len(blocks)), (np.asarray(blocks) @ rotation.matrix / rotation.length).tobytes()
+
+    def unpack(self, scales, slopes, device):
+        values = np.frombuffer(slopes, np.float32).reshape(len(scales), -1)
+        return torch.tensor(values), torch.ones(len(scales), 1)
+
+
+class UnroundedColumns(Columns):
+    """The same on the coordinator."""
+
+    def levels(self, sketches, blocks):
+        return np.frombuffer(sketches.slopes, np.float32).reshape(self.blocks, -1)[blocks].T
+
+    def units(self, sketches):
+        return np.ones(self.blocks, np.float32)
+
+    def encode(self, values, rotation):
+        return Encoded(*Unrounded(self.bits).pack(values.T, rotation), np.square(values).sum(0))

@@ -1,0 +1,41 @@
+"""The coordinator's loop on asyncio, with a stand-in for its replica."""
+
+import asyncio
+import time
+
+from actors.coordinator import Coordinator
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol import messages as m
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+
+KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3, "directions": 1}
+
+
+def train(tmp_path, disturb):
+    """Run the loop after `disturb(coordinator)`. Return how it ends, and the steps that have a row."""
+    config = RunConfig.model_validate({**KEYS, "output_dir": str(tmp_path)})
+    folder = RunFolder.create(config, "test")
+
+    async def run(ledger):
+        coordinator = Coordinator(config, str(folder.path), embedded=True)
+
+        def assign(replica, items, commits, extent):
+            (item,) = items
+            payload = m.PassResult((1,), 1.0, 1.0) if item.kind is m.Kind.PASS else m.DigestValue(7)
+            coordinator.events.put_nowait(m.Reply(replica, item, payload))
+
+        coordinator.term = coordinator.lock.acquire().term
+        coordinator.fleet.assign = assign
+        coordinator.ledger = ledger
+        coordinator.state = coordinator._first_state(ledger, 0, None)
+        coordinator.events.put_nowait(m.ReplicaReady("r0", 0))
+        disturb(coordinator)
+        try:
+            return await coordinator._loop(time.monotonic)
+        finally:
+            coordinator.lock.release()
+            coordinator.journal.close()
+
+    with Ledger.create(folder.ledger, {}) as ledger:
+        return asyncio.run(run(ledger)), [row["step"] for row in folder.rows("steps")]

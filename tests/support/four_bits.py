@@ -1,0 +1,95 @@
+"""Tiny checkpoints in 4 or 8 bits, each written by its format's own library."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+
+from tests.support.tiny_models import build_once, make_model
+
+SIZES = {"hidden_size": 64, "intermediate_size": 320, "num_attention_heads": 2, "head_dim": 32}
+"""An MLP's 320 scales of bitsandbytes have two ranges in double quantization, and the last is not full."""
+
+BITSANDBYTES = {
+    "nf4": {"bnb_4bit_quant_type": "nf4"},
+    "double": {"bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True, "llm_int8_skip_modules": ["lm_head"]},
+    "int8": {"load_in_4bit": False, "load_in_8bit": True},
+}
+COMPRESSED_TENSORS = {
+    "groups": {"strategy": "group", "group_size": 32, "symmetric": True},
+    "rows with zeros": {"strategy": "channel", "symmetric": False},
+    "fp8 dynamic": {"strategy": "channel", "num_bits": 8, "type": "float"},
+}
+
+
+def model_keys(form: str, folder: Path, kind: str = "llama", **sizes: Any) -> dict[str, Any]:
+    """Return the arguments of `write_config` for a bfloat16 model that is stored in a form, or quantized `at load`."""
+    name = f"{kind} {sizes}"
+    plain = build_once(folder / "plain", f"bfloat16 {name}", lambda target: _in_bfloat16(kind, target, sizes))
+    if form == "at load":
+        return {"base": str(plain), "quantization": {"bits": 4}}
+    return {"base": str(build_once(folder / "stored", f"{form} {name}", lambda target: _quantize(plain, form, target)))}
+
+
+def _in_bfloat16(kind: str, target: Path, sizes: dict[str, Any]) -> None:
+    made = make_model(kind, target.parent, **(SIZES if kind == "llama" else {}) | sizes)
+    _save(transformers.AutoModelForCausalLM.from_pretrained(made, dtype=torch.bfloat16), made, target)
+
+
+def _quantize(plain: Path, form: str, target: Path) -> None:
+    if form == "fp8":
+        _in_fp8_blocks(plain, target)
+        return
+    if form in BITSANDBYTES:
+        keys = {"load_in_4bit": True, "bnb_4bit_compute_dtype": torch.bfloat16, **BITSANDBYTES[form]}
+        settings = transformers.BitsAndBytesConfig(**keys)
+        _save(transformers.AutoModelForCausalLM.from_pretrained(plain, quantization_config=settings), plain, target)
+        return
+    from compressed_tensors import ModelCompressor, QuantizationConfig
+    from compressed_tensors.quantization import apply_quantization_config
+    from compressed_tensors.quantization.utils import calculate_qparams
+
+    model = transformers.AutoModelForCausalLM.from_pretrained(plain)
+    group = {"targets": ["Linear"], "weights": {"num_bits": 4, "type": "int", **COMPRESSED_TENSORS[form]}}
+    if form == "fp8 dynamic":
+        group["input_activations"] = {"num_bits": 8, "type": "float", "strategy": "token", "dynamic": True}
+    ignored = [] if form == "rows with zeros" else ["lm_head"]
+    apply_quantization_config(model, QuantizationConfig(config_groups={"group_0": group}, ignore=ignored))
+    for layer in model.modules():
+        if hasattr(layer, "weight_scale"):
+            blocks = layer.weight.detach().view(*layer.weight_scale.shape, -1)
+            scales, zeros = calculate_qparams(blocks.amin(-1), blocks.amax(-1), layer.quantization_scheme.weights)
+            layer.weight_scale.data.copy_(scales)
+            layer.weight_zero_point.data.copy_(zeros)
+    storage = "float-quantized" if form == "fp8 dynamic" else "pack-quantized"
+    compressor = ModelCompressor.from_pretrained_model(model, storage)
+    compressor.compress_model(model)
+    _save(model, plain, target)
+    compressor.update_config(str(target))
+
+
+def _in_fp8_blocks(plain: Path, target: Path) -> None:
+    """Write the format of Qwen3's FP8 checkpoints, which transformers makes only on a GPU."""
+    shutil.copytree(plain, target, dirs_exist_ok=True)
+    tensors = load_file(plain / "model.safetensors")
+    for name in [name for name in tensors if name.endswith("_proj.weight") or ".experts." in name]:
+        weight = tensors[name].float()
+        blocks = weight.view(len(weight) // 4, 4, -1, 4)
+        scales = blocks.abs().amax((1, 3), keepdim=True) / 448
+        tensors[name] = (blocks / scales).view_as(weight).to(torch.float8_e4m3fn)
+        tensors[f"{name}_scale_inv"] = scales[:, 0, :, 0].contiguous()
+    save_file(tensors, target / "model.safetensors", {"format": "pt"})
+    settings = json.loads((plain / "config.json").read_text())
+    settings["quantization_config"] = {"quant_method": "fp8", "weight_block_size": [4, 4]}
+    (target / "config.json").write_text(json.dumps(settings))
+
+
+def _save(model: Any, source: Path, target: Path) -> None:
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.safetensors"), dirs_exist_ok=True)
+    model.save_pretrained(target)

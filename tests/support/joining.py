@@ -1,0 +1,25 @@
+"""A stored run, as a guest finds it."""
+
+import yaml
+
+from zoray._core.config.load import dump
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+
+BASE = {"model": "owner/model", "optimizer": "adamw", "learning_rate": 0.1, "max_steps": 5, "dtype": "float32"}
+BASE["revision"] = "a" * 40  # a site takes only a commit of the hub
+TASK = {"kind": "causal_lm", "prompt": "Q:A"}
+LOSS = "import pathlib\npathlib.Path({flag!r}).touch()\nfrom zoray._core.gradients.losses import Likelihood as Mine\n"
+
+
+def stored(folder, edit=None, **keys):
+    """Return a run whose config.yaml has these keys, and then the unchecked `edit`."""
+    task = TASK if "sites" in keys else TASK | {"train": "owner/data"}
+    text = yaml.safe_load(dump(RunConfig.model_validate({**BASE, "task": task, **keys})))
+    for name, value in (edit or {}).items():
+        section, _, key = name.rpartition("/")
+        (text[section] if section else text)[key] = value
+    run = RunFolder(folder / "runs" / "first")
+    run.path.mkdir(parents=True, exist_ok=True)
+    run.config_path.write_text(yaml.safe_dump(text))
+    return run

@@ -1,0 +1,37 @@
+"""Reads the manual: its pages, and the files and commands of the tutorial."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+DOCS = ROOT / "docs"
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "k8s" / "README.md", *sorted(DOCS.glob("*.md"))]
+
+
+def code_blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+
+
+def sections(page: Path) -> dict[str, str]:
+    """The text under each heading of the second level."""
+    _, *parts = re.split(r"^## (.*)\n", page.read_text("utf-8"), flags=re.MULTILINE)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def tutorial_files() -> dict[str, str]:
+    """What the reader is told to save, by file name: the code blocks after "as `NAME`:"."""
+    text = (DOCS / "tutorial.md").read_text("utf-8")
+    return dict(re.findall(r"as\s`([\w.-]+)`:\n\n```\w+\n(.*?)^```$", text, re.DOTALL | re.MULTILINE))
+
+
+def tutorial_commands(*headings: str) -> list[str]:
+    """The shell commands under some headings of the tutorial."""
+    texts = sections(DOCS / "tutorial.md")
+    return [line for heading in headings for block in code_blocks(texts[heading], "sh") for line in block.splitlines()]
+
+
+def table_rows(text: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("| ")]

@@ -1,0 +1,48 @@
+"""Trains a quantized model in a given weight store."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from tests.support.local_run import run_steps
+from tests.support.run_builder import write_config
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.loading.check import Reference
+from zoray._core.loading.load import MakeMemory, load_placed, make_batches, make_replica
+from zoray._core.models.source import load_tokenizer
+from zoray._core.pacing.pace import Pacing
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import LoadCheckKeys
+from zoray._core.step import Committer, Worker
+
+
+def quantized_config(folder: Path, base: Path, bits: int = 4, optimizer: str = "adamw", **keys: Any) -> RunConfig:
+    keys |= {"optimizer": "adamw"} if optimizer == "adamw" else {}
+    lora = {"lora": {"r": 2, "target_modules": "all-linear"}}
+    return load(write_config(folder, base=str(base), trainable=lora, quantization={"bits": bits}, max_steps=2, **keys))
+
+
+def trained(config: RunConfig, model: nn.Module, memory: MakeMemory, reference: Reference | None = None) -> list[Any]:
+    """Return a replica's header and base digest, and the hash of each commit with the digest after it."""
+    task = load_task(config, load_tokenizer(config))
+    replica = make_replica(config, model, b"", task.objective, memory)
+    worker = Worker(make_recipe(config), replica, make_batches(config, task, model, config.device))
+    header = worker.prepare()
+    worker.follow(header)
+    results = [header, replica.base_digest()]
+    if reference is not None:
+        reference.check(replica)
+    for update in run_steps([worker], Committer(worker.recipe), Pacing.of(config), config.rate_at):
+        results.append((update.commit.hash, replica.digest()))
+    assert results[-1][1] != results[-2][1]
+    return results
+
+
+def checked_and_trained(config: RunConfig) -> list[Any]:
+    reference = Reference(LoadCheckKeys.of(config), load_tokenizer(config), "cpu")
+    return trained(config, *load_placed(config, reference=reference), reference)

@@ -1,0 +1,32 @@
+"""Messages of AdamW's passes, and the committer that adds them."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from zoray._core.codecs.rounding import rotations
+from zoray._core.optimizers.adamw import AdamW
+from zoray._core.recipe import plain_recipe
+from zoray._core.records import PassResult, PassSketches, Step
+from zoray._core.step import Committer
+from zoray.compat._rounding import NumpyRounding
+
+BLOCKS = 12
+STEP = Step(0, 0.01)
+
+
+def committer(passes, bits=2, blocks=BLOCKS, **of_codec):
+    recipe = plain_recipe(AdamW(bits), passes, 0).for_ledger({"sketches": [[blocks, 128, 1.0]]})
+    return Committer(replace(recipe, codec=replace(recipe.codec, **of_codec)))
+
+
+def message(gradient, targets, bits=2):
+    rounded = NumpyRounding(bits).encode(gradient.astype(np.float32).reshape(-1, 128), rotations(0, 0)[0])
+    return PassResult((), 0.0, 1.0, sketches=PassSketches(targets, *rounded), gradient_rms=1.0)
+
+
+def messages(count, bits=2, decades=1.0, seed=0):
+    """Return passes with unequal targets, whose blocks differ in size from pass to pass."""
+    rng = np.random.default_rng(seed)
+    sizes = 10 ** rng.uniform(-decades, decades, (count, BLOCKS, 1))
+    return [message(size * rng.standard_normal((BLOCKS, 128)), int(rng.integers(1, 999)), bits) for size in sizes]

@@ -1,0 +1,62 @@
+"""Cells of the feature `Json` of `datasets` are read from its files as that library gives them."""
+
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.support.paths import MODEL
+from zoray._core.config.load import load
+from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.source import find_files, read_rows
+
+CALL = {"name": "pick", "arguments": {"kind": "pear"}}
+ROWS = [
+    {"messages": [{"role": "user", "content": 'Say "hi".'}], "calls": [CALL], "answer": "12"},
+    {"messages": [{"role": "user", "content": [{"type": "text", "text": "Hi"}]}], "calls": [], "answer": 12.5},
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["rows.parquet", "saved"])
+def test_values_are_no_texts(tmp_path, form):
+    from datasets import Dataset, Features, Json, List, Value
+
+    message = {"role": Value("string"), "content": Json()}
+    features = Features({"messages": List(message), "calls": List(Json()), "answer": Json()})
+    data = Dataset.from_list(ROWS, features=features)
+    path = str(tmp_path / form)
+    data.save_to_disk(path) if form == "saved" else data.to_parquet(path)
+
+    def read(rules):
+        return [cells for cells, _ in read_rows(find_files(path), {"messages": "value"}, others=True, rules=rules)]
+
+    assert read(5) == list(data)
+    assert read(4)[1]["answer"] == "12.5"
+
+
+def classes_of(folder, name, labels, *overrides):
+    """Return the classes of a run on rows.jsonl, or on rows.parquet, whose labels are of the type `Json`."""
+    rows = [{"text": f"Text {number}", "label": label} for number, label in enumerate(4 * labels)]
+    (folder / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    cells = pa.array([json.dumps(row["label"]) for row in rows], pa.json_())
+    pq.write_table(pa.table({"text": [row["text"] for row in rows], "label": cells}), folder / "rows.parquet")
+    keys = {"model": str(MODEL), "max_steps": 1, "task": {"train": name}}
+    (folder / "run.yaml").write_text(json.dumps(keys))
+    return read_classes(load(folder / "run.yaml", overrides)).names
+
+
+@pytest.mark.parametrize("name", ["rows.jsonl", "rows.parquet"])
+@pytest.mark.parametrize(
+    ("labels", "classes"), [(["1,0,0", "0,1,1"], "012"), (["[1, 0, 0]", "[0, 1, 1]"], "012"), (["a#b", "b", "a"], "ab")]
+)
+def test_several_labels_are_recognized_as_in_jsonl(tmp_path, name, labels, classes):
+    assert classes_of(tmp_path, name, labels) == list(classes)
+
+
+@pytest.mark.parametrize(
+    ("key", "classes"), [("task.multi_label=true", ["0,1,1", "1,0,0"]), ("task.label_separator=','", ["0", "1"])]
+)
+def test_runs_of_release_0_5_keep_their_classes(tmp_path, key, classes):
+    assert classes_of(tmp_path, "rows.parquet", ["1,0,0", "0,1,1"], "data_rules=5", key) == classes

@@ -1,0 +1,116 @@
+"""Repeated passes: how often they come, whom they blame, and how far honest results may differ."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.support.simulation.model import spsa
+from zoray._core.codecs.sketches import add_sketches, aggregate
+from zoray._core.optimizers.muon import Muon
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.state import Settings
+from zoray._core.protocol.state_machine import transition
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.recipe import plain_recipe
+from zoray._core.records import NO_SLOPE, PassSketches
+
+HONEST = m.PassResult((100,), 0.1, 2.0)
+
+
+def play(machines, steps, share, liars=(), secret="secret"):
+    """Replicas r0, r1, ... on these machines answer in turn, until the run ends or goes back. Returns all actions."""
+    settings = Settings(steps, spsa(len(machines)), lambda step: 0.01, check_share=share)
+    state, done = initial_state(settings, 0, bytes(32), secret=secret), []
+    events = [m.ReplicaReady(f"r{number}", 0, nodes=(node,)) for number, node in enumerate(machines)]
+    while events:
+        state, actions = transition(state, events.pop(0), 0.0)
+        done += actions
+        for action in actions:
+            if isinstance(action, m.AppendCommit):
+                events.append(m.CommitDurable(action.commit.step))
+            elif isinstance(action, m.Assign):
+                (item,) = action.items
+                result = replace(HONEST, slopes=(-100,)) if action.replica in liars else HONEST
+                events.append(m.Reply(action.replica, item, result if item.kind is m.Kind.PASS else m.DigestValue(1)))
+    return state, done
+
+
+def checked_steps(actions):
+    records = [action.record for action in actions if isinstance(action, m.Report)]
+    before = [0, *(record.counters.checks for record in records)]
+    return [record.step for record, checks in zip(records, before, strict=False) if record.counters.checks > checks]
+
+
+@pytest.mark.slow
+def test_checks_take_their_share_of_the_time_at_steps_that_only_the_secret_tells():
+    steps = checked_steps(play("ab", 2000, 0.03)[1])
+    gaps = np.diff(steps)
+    assert 0.026 < len(steps) / 2000 < 0.034 and gaps.max() <= 50 and gaps.min() < 15 and steps[-1] == 1999
+    assert checked_steps(play("ab", 200, 0.03, secret="other")[1])[:3] != steps[:3]
+
+
+def test_a_liar_is_outvoted_and_its_machine_and_its_steps_are_given_up():
+    state, actions = play("abcd", 100, 0.03, liars={"r2"})
+    assert state.step <= 50 and state.counters.wrong_slopes == 1
+    assert m.Avoid(("c",)) in actions and m.Rewind(0) in actions
+    assert [action.replica for action in actions if isinstance(action, m.Release) and action.fault] == ["r2"]
+
+
+def test_replicas_of_one_faulty_machine_do_not_vouch_for_each_other():
+    state, actions = play("aaabc", 100, 0.1, liars={"r0", "r1", "r2"})
+    assert [action.nodes for action in actions if isinstance(action, m.Avoid)] == [("a",)]
+    state, actions = play("aaab", 30, 0.1, liars={"r0", "r1", "r2"})
+    assert state.counters.undecided and not state.counters.wrong_slopes
+
+
+def test_the_only_machine_is_not_avoided():
+    state, actions = play("aaaa", 100, 0.1, liars={"r1"})
+    assert state.counters.wrong_slopes == 1 and not any(isinstance(action, m.Avoid) for action in actions)
+
+
+def sketches(values, targets=4):
+    scale = np.abs(values).max() / 127
+    return PassSketches(targets, np.float32([scale]).tobytes(), np.rint(values / scale).astype(np.int8).tobytes())
+
+
+@pytest.mark.parametrize(("bits", "epsilon", "error"), [(32, 1e-3, 0.01), (16, 3e-3, 0.15)])
+def test_rounding_is_tolerated_and_wrong_results_are_not(bits, epsilon, error):
+    values = np.random.default_rng(0).normal(size=(2, 64))
+    codec = plain_recipe(Muon(), 1, 64_000).for_ledger({"sketches": [[8, 8, 1.0]]}).codec
+    tolerance = Tolerance(bits, epsilon, codec.decoder)
+    scalar, backward = m.PassResult((127, -50), 1.0, 2.0), m.PassResult((), 0.0, 2.0, sketches=sketches(values[0]))
+    assert tolerance.is_telling(scalar) and tolerance.is_telling(backward)
+    assert tolerance.agree(scalar, replace(scalar, scale=1 + error))
+    assert tolerance.agree(backward, replace(backward, sketches=sketches(values[0] + error * values[1])))
+    wrong = [{"slopes": (-127, 50)}, {"slopes": (0, 0)}, {"scale": 3.0}, {"scale": math.inf}, {"loss": 3.0}]
+    for change in [*wrong, {"slopes": (127, NO_SLOPE)}, {"curvature": 1.0}]:
+        assert not tolerance.agree(scalar, replace(scalar, **change)), change
+    for other in (sketches(-values[0]), sketches(values[1]), sketches(values[0], 5), PassSketches(0, b"", b"")):
+        assert not tolerance.agree(backward, replace(backward, sketches=other))
+
+
+def test_slopes_within_rounding_of_zero_clear_nobody():
+    assert not Tolerance().is_telling(m.PassResult((127, 3), 1e-5, 2.0))
+
+
+def test_the_sum_of_passes_is_that_of_their_values():
+    passes = [
+        sketches(values * 3.0**index) for index, values in enumerate(np.random.default_rng(0).normal(size=(5, 6)))
+    ]
+    exact = sum(np.frombuffer(one.scales, "<f4") * np.frombuffer(one.slopes, np.int8).astype(float) for one in passes)
+    np.testing.assert_allclose(add_sketches(passes * 9, [(2, 3)]), 9 * exact, atol=2e-3 * np.abs(exact).max())
+
+
+@pytest.mark.parametrize("how", ["trimmed_mean", "median"])
+def test_one_bad_pass_cannot_wreck_a_robust_step(how):
+    rng = np.random.default_rng(0)
+    gradient = rng.normal(size=64)
+    good = [sketches(targets * (gradient + 0.1 * rng.normal(size=64)), targets) for targets in (2, 4, 8)]
+    passes = [*good, sketches(-1e6 * gradient)]
+    robust = aggregate(passes, [(8, 8)], how)
+    assert np.linalg.norm(robust.summed - 18 * gradient) < 0.15 * np.linalg.norm(18 * gradient)
+    assert robust.outliers == 1 and aggregate(good, [(8, 8)], how).outliers == 0
+    assert aggregate(passes, [(8, 8)]).summed @ gradient < 0

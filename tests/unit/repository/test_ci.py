@@ -1,0 +1,81 @@
+"""`.ci/run` names what failed or did not run, and passes only if all of it is an allowed skip."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.support.paths import ROOT
+
+PARTS = ("install", "test", "gpu", "test-slow", "lint", "kubernetes-image", "kubernetes-short")
+PYTEST = f"{sys.executable} -m pytest --junitxml=$(REPORTS)/$@.xml test_sample.py"
+
+
+def run_ci(folder, recipes=None, sample="", node="true", heading="What did not run"):
+    """Run the real script on a Makefile with these recipes. Return its exit status, and its output after a heading."""
+    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    recipes = dict.fromkeys(PARTS, "touch $@.done") | (recipes or {})
+    (folder / "Makefile").write_text("".join(f"{target}:\n\t@{recipe}\n" for target, recipe in recipes.items()))
+    (folder / "test_sample.py").write_text(f"import pytest\ndef test_good(): pass\n{sample}\n")
+    check = folder / "tests" / "kubernetes" / "node.sh"
+    check.parent.mkdir(parents=True)
+    check.write_text(f"#!/bin/sh\n{node}\n")
+    check.chmod(0o755)
+    environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(["bash", folder / ".ci" / "run"], env=environment, capture_output=True, text=True)
+    return done.returncode, done.stdout.partition(heading)[2]
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("needs two GPUs", 0), ("Prometheus is missing", 1)])
+def test_a_skip_is_named_and_passes_only_if_it_is_listed(reason, expected, tmp_path):
+    status, ending = run_ci(tmp_path, {"test": PYTEST}, f"def test_other(): pytest.skip({reason!r})")
+    assert status == expected
+    assert reason in ending and "test_other" in ending
+    assert "1 passed, 1 skipped" in ending.splitlines()[-2]
+
+
+def test_the_junit_files_stay_and_the_parts_and_the_slowest_tests_are_listed_with_their_times(tmp_path):
+    cases = "".join(f'<testcase classname="c" name="t{seconds}" time="{seconds}"/>' for seconds in range(40))
+    (tmp_path / "made.xml").write_text(f"<testsuite>{cases}</testsuite>")
+    status, ending = run_ci(tmp_path, {"test": "cp made.xml $(REPORTS)/test.xml"}, heading="slowest")
+    assert status == 0 and (tmp_path / "build" / "reports" / "test.xml").is_file()
+    assert re.findall(r"([\d.]+) +c::t(\d+)", ending) == [(f"{n}.0", str(n)) for n in range(39, 9, -1)]
+    assert set(re.findall(r"\d+:\d\d +make (\S+)", ending)) == set(PARTS)
+
+
+@pytest.mark.slow
+def test_a_skipped_module_fails(tmp_path):
+    status, ending = run_ci(tmp_path, {"test": f"{PYTEST} || true"}, "pytest.importorskip('absent_library')")
+    assert status == 1 and "absent_library" in ending
+
+
+def test_failed_tests_and_linters_are_named(tmp_path):
+    recipes = {"test": PYTEST, "lint": "$(MAKE) lint-mypy", "lint-mypy": "false"}
+    status, ending = run_ci(tmp_path, recipes, "def test_bad(): assert False")
+    assert status == 1 and "test_bad" in ending and "lint-mypy" in ending
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_a_failed_part_is_named_and_the_others_run(part, tmp_path):
+    status, ending = run_ci(tmp_path, {part: "false"})
+    assert status == 1 and f"make {part} " in ending
+    assert {path.stem for path in tmp_path.glob("*.done")} == set(PARTS) - {part}
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("the cgroups are read-only", 0), ("there is no micromamba", 1)])
+def test_kubernetes_is_left_out_only_for_a_listed_reason(reason, expected, tmp_path):
+    status, ending = run_ci(tmp_path, node=f"echo {reason}; exit 1")
+    assert status == expected
+    assert reason in ending and "make kubernetes" in ending
+
+
+def test_every_allowed_skip_exists_and_has_a_reason():
+    files = [path for path in (ROOT / "tests").rglob("*") if path.suffix in (".py", ".sh")]
+    source = "".join(path.read_text("utf-8") for path in files if not path.samefile(__file__))
+    for skip in tomllib.loads((ROOT / ".ci" / "skips.toml").read_text("utf-8"))["skip"]:
+        assert skip["reason"]
+        assert [message for message in skip["messages"] if message not in source] == []

@@ -1,0 +1,60 @@
+"""docs/internals.md, followed to the letter in a copy of the package."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+TRAIN = """
+import json, sys
+from pathlib import Path
+from tests.support.run_builder import build_run, weights
+from launch.cli import app
+from zoray._core.loading.load import load_model
+from tests.support.local_run import LocalRun
+
+keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
+run = build_run(Path(sys.argv[1]), task={"max_length": 32}, max_steps=2, **keys)
+before, after = weights(load_model(run.config)), weights(run.model)
+for command in (["preview", str(run.folder.config_path)], ["verify", str(run.folder.path)]):
+    app(command, standalone_mode=False)
+
+task = {"prompt": "{text}", "reward": "tests.support.reward_functions:same", "max_new_tokens": 2, "max_length": 32}
+task = LocalRun(build_run(Path(sys.argv[1] + "-reward"), kind="reward", task=task, max_steps=1).config).task
+print(task.objective.score_completions(["a", "b"], task.batch([0, 0]), [[1], [1, 2, 3]]).sums.diff().item())
+print(json.dumps([name for name in before if not before[name].equal(after[name])]))
+"""
+
+
+def follow_the_page(copy: Path) -> None:
+    page = (ROOT / "docs" / "internals.md").read_text()
+    for title, code in re.findall(r'```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
+        if title.endswith(".py"):
+            (copy / title).write_text(code)
+            continue
+        registry = copy / "zoray" / "_core" / ("methods/__init__.py" if title == "METHODS" else "lookup/registry.py")
+        imports = re.findall(r"`(from zoray\._core\.methods\S+ import \w+)`", page) if title == "METHODS" else []
+        (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
+        registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
+
+
+@pytest.mark.slow
+def test_a_run_trains_with_what_the_page_adds(tmp_path):
+    copy = tmp_path / "clone"
+    shutil.copytree(ROOT / "zoray", copy / "zoray")
+    follow_the_page(copy)
+    environment = {**os.environ, "PYTHONPATH": f"{copy}{os.pathsep}{ROOT}"}
+    command = [sys.executable, "-c", TRAIN, str(tmp_path / "run")]
+    done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    *said, cost_of_two_tokens, trained = done.stdout.splitlines()
+    assert "verified" in said
+    assert float(cost_of_two_tokens) == pytest.approx(0.02)
+    assert json.loads(trained) and all("attn" in name for name in json.loads(trained))
