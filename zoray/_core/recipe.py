@@ -107,13 +107,6 @@ class Recipes(RecipeRules[RunConfig]):
         player = Player(task.generator, tools, make_engine(config).make_sampler(), turn_reader(config, task))
         return Rewarded(player, scoring)
 
-    @classmethod
-    def check_private(cls, config: RunConfig) -> None:
-        """Refuse a method that needs more than noised slopes."""
-        if config.method_rule.estimator != "two_sided":
-            what = f"Method {config.method} needs exact losses, which are not private."
-            raise invalid("method", what, "Leave method out, and give a learning_rate.")
-
 
 def make_recipe(config: RunConfig) -> Recipe:
     """Return the stages of a run's steps.
@@ -215,12 +208,6 @@ class BackpropRecipes(Recipes):
         return "dpo" if given.get("optimizer") == "adamw" and given.get("loss") is None else None
 
     @classmethod
-    def check_private(cls, config: RunConfig) -> None:
-        if config.optimizer == "muon":
-            what = "Privacy works with AdamW and with SPSA, not with muon."
-            raise invalid("optimizer", what, "Set optimizer to adamw.")
-
-    @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
         """Leave out the keys of other optimizers and losses. The hybrid reads `epsilon` too."""
         of_parts = {key for part in (*OPTIMIZERS.values(), *LOSSES.values()) for key in part.keys}
@@ -252,7 +239,7 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
-        """Refuse what the loss or the optimizer cannot train, and keys that contradict each other."""
+        """Refuse what the loss or the optimizer cannot train, and a robust mean of too few passes."""
         loss_class(vars(config)).check(config)
         optimizer_class(vars(config)).check(config)
         if config.aggregation != "mean" and len(config.passes) < 3:
@@ -260,12 +247,6 @@ class BackpropRecipes(Recipes):
             raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
         if config.aggregation != "mean":
             _check_later_passes(config)
-        if config.lower_blocks == "spsa" and config.backprop_blocks is None:
-            what = "lower_blocks is spsa, but the backward pass goes through all blocks."
-            raise invalid("lower_blocks", what, "Set backprop_blocks to the number of top blocks.")
-        if not config.gradient_checkpointing and config.memory.kind == "streamed":
-            what = f"Without gradient_checkpointing a pass keeps all weights, and memory.kind is {config.memory.kind}."
-            raise invalid("gradient_checkpointing", what, "Leave gradient_checkpointing out.")
 
 
 class SpsaRecipes(Recipes):
@@ -306,7 +287,7 @@ class SpsaRecipes(Recipes):
         method = config.method_rule
         if config.learning_rate is None and method.default_learning_rate is None:
             what = f"The best learning rate of method {config.method} depends on the model, and none is given."
-            advice = "Give one; `zoray tune` finds it. Or leave method out, which then needs none."
+            advice = "Give one; `zoray tune` finds it."
             if config.privacy:
                 advice = "Give one that `zoray tune` has found on public data. Or set optimizer to adamw."
             raise invalid("learning_rate", what, advice)
@@ -314,12 +295,6 @@ class SpsaRecipes(Recipes):
             if directions < method.min_directions:
                 what = f"Method {config.method} compares the directions of a step."
                 raise invalid(f"directions.{step}", what, f"Use at least {method.min_directions} directions.")
-        if method.estimator == "two_sided_with_curvature" and config.objective != "loss":
-            what = f"Method {config.method} needs the curvature of the loss, and the objective is {config.objective}."
-            raise invalid("method", what, "Set method to mezo or fzoo, and give a learning_rate.")
-        if method.repeats_batches and not config.trainable_rule.is_linear_probe:
-            what = f"Method {config.method} needs steps with the same examples, which only a linear probe has."
-            raise invalid("method", what, "Leave method out.")
 
 
 class _LinearProbePlan(DirectionPlan):

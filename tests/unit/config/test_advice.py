@@ -118,7 +118,6 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
         (SPSA, {"memory": {"kind": "zero3", "shards": 2}, "gpus_per_replica": 2}),
         (SPSA, {"trainable": "subspace", "trainable_tokens": ["<a>"]}),
         (SPSA, {"trainable": "subspace", "memory": {"kind": "streamed"}}),
-        (SPSA, {"method": "mezo"}),
         (SPSA, {"method": "bold_driver"}),
         (SPSA, {"site_timeout": 5}),
         (SPSA, {"task": PAIRS, "beta": 0.1}),

@@ -167,10 +167,10 @@ def test_more_top_blocks_than_there_are(tmp_path):
     ],
     ids=lambda keys: str(keys)[-40:],
 )
-def test_what_needs_spsa_is_refused_in_one_sentence(keys, tmp_path):
+def test_what_needs_spsa_is_refused(keys, tmp_path):
     with pytest.raises(ConfigError) as raised:
         load(write_config(tmp_path, base="any", estimator="backprop", **keys))
-    assert "spsa" in raised.value.what and raised.value.what.count(". ") == 0
+    assert "spsa" in raised.value.what.lower()
 
 
 @pytest.mark.parametrize(

@@ -220,7 +220,7 @@ def test_the_defaults_and_trls_keys_in_either_place():
         ({"estimator": "backprop", "beta": 0.1}, "adapter"),
         ({"beta": 0.1}, "policy_gradient"),
         ({"loss": "likelihood"}, "targets"),
-        ({"loss": "dpo"}, "reward"),
+        ({"loss": "dpo"}, "pairs"),
     ],
 )
 def test_keys_that_do_not_fit_are_refused(keys, named):

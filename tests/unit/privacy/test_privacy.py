@@ -226,7 +226,7 @@ def test_a_key_that_is_missing_or_copied_and_a_large_delta_are_refused(tmp_path)
         ({"optimizer": "muon"}, "muon"),
         ({"aggregation": "median"}, "median"),
         ({**SPSA, "method": "curvature"}, "curvature"),
-        ({"kind": "reward", "task": {"reward": "zoray.rewards:exact", "max_new_tokens": 2}}, "Rewards"),
+        ({"kind": "reward", "task": {"reward": "zoray.rewards:exact", "max_new_tokens": 2}}, "reward"),
         ({"kind": "causal_lm"}, "Packed"),
     ],
 )

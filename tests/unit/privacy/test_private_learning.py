@@ -96,7 +96,7 @@ def test_the_defaults_of_a_private_run(keys: dict[str, Any], trainable: str, bat
     ("keys", "named"),
     [
         ({"task": WORDS}, "label words"),
-        ({"optimizer": None}, "not by spsa"),
+        ({"optimizer": None}, "SPSA"),
         ({"backprop_blocks": 1}, "no blocks"),
         ({"memory": {"kind": "streamed"}}, "one process"),
     ],

@@ -65,7 +65,7 @@ def test_an_override_may_have_the_other_spelling(config, in_file, name):
 @pytest.mark.parametrize(
     ("trainable", "task", "fact"),
     [
-        ("subspace", CLASSES, "trainable: head"),
+        ("subspace", CLASSES, "trainable to head"),
         ("{head: {}}", WORDS, "trainable: head"),
         ("{subspace: {number: 3}}", TEXT, "trainable.subspace.numbers"),
         ("{subspace: {}, lora: {}}", TEXT, "only one"),

@@ -248,13 +248,13 @@ def test_answers_are_shown(trainable: str, tmp_path: Path, capsys: pytest.Captur
 def test_what_it_cannot_do_is_refused() -> None:
     keys = {"model": "m", "max_steps": 1, "trainable": "head"}
     words = {**WORDS, "train": "t"}
-    with pytest.raises(ValidationError, match=r"memory\.kind.*streamed"):
+    with pytest.raises(ValidationError, match="streaming"):
         RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}})
     with pytest.raises(ValidationError, match="label words"):
         RunConfig.model_validate({**keys, "trainable": "subspace", "task": {"kind": "classification", "train": "t"}})
-    with pytest.raises(ValidationError, match=r"objective.*accuracy"):
+    with pytest.raises(ValidationError, match="objective"):
         RunConfig.model_validate({**keys, "task": words, "objective": "accuracy"})
-    with pytest.raises(ValidationError, match="bold_driver"):
+    with pytest.raises(ValidationError, match="bold driver"):
         RunConfig.model_validate({**keys, "task": words, "trainable": "full", "method": "bold_driver"})
 
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
+from zoray._core.config.conflict_advice import explain_conflict
 from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Source, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.recognize import KINDS
@@ -130,6 +131,8 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
     value = details["input"]
     if details["type"] == "invalid":
         return context["message"], document.where(tuple(context["key"].split("."))), context["advice"]
+    if details["type"] == "conflict":
+        return explain_conflict(context, document)
     keys = error_keys(details["loc"], document.data)
     name = ".".join(keys)
     where = document.where(keys)

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.engines.base import Engine
 from zoray._core.schema import RunConfig
-from zoray._core.schema.section import invalid
 
 if TYPE_CHECKING:
     import psutil
@@ -31,28 +30,12 @@ if TYPE_CHECKING:
     from zoray._core.replica import MakeProber
     from zoray._core.rollouts.episodes import Context, Turns
 
-_MAX_RANK = 512
-
 
 class _WithServer(Engine):
     """What both ways to use vLLM have in common."""
 
     title = "vLLM"
     has_server = True
-
-    def check(self) -> None:
-        config = self.config
-        rank = config.trainable_rule.lora_rank
-        if rank is None or rank > _MAX_RANK:
-            what = f"vLLM runs what is trained as LoRA adapters of rank {_MAX_RANK} at most, and trainable is not one."
-            raise invalid("trainable", what, "Set trainable to {lora: {r: 1}}.")
-        if config.memory.kind != "resident":
-            raise invalid("memory.kind", "vLLM places the weights itself.", "Leave memory out.")
-        if config.gpus_per_replica and config.dtype == "float32":
-            raise invalid("dtype", "On GPUs, vLLM's adapters have 16 bits, not 32.", "Set dtype to bfloat16.")
-        if config.quantization:
-            advice = "Leave quantization out, and name a quantized model or give vLLM's --quantization in engine_args."
-            raise invalid("quantization", "With engine: vllm, vLLM has the weights.", advice)
 
     def processes(self) -> list[psutil.Process]:
         from zoray._core.engines.vllm_server import engine_processes

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
-from zoray._core.gradients.losses import Loss, PassLoss, require_adapter
+from zoray._core.gradients.losses import Loss, PassLoss
 from zoray._core.rollouts.source import Compared, WithReference
 from zoray._core.schema import RunConfig
-from zoray._core.schema.section import invalid
-from zoray._core.schema.tasks.supervised import MultipleChoiceTask
+from zoray._core.schema.conflicts import check_conflicts
+from zoray._core.schema.features import DPO
 
 if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
@@ -35,17 +35,8 @@ class Dpo(Loss[Compared]):
     @classmethod
     def check(cls, config: RunConfig) -> None:
         """Refuse a run without pairs of answers, or without a reference."""
-        task = config.task
-        if not isinstance(task, MultipleChoiceTask) or isinstance(task.choices, str) or len(task.choices) != 2:
-            has = f"the choices {task.choices}" if isinstance(task, MultipleChoiceTask) else f"kind {task.kind}"
-            advice = "Name the columns chosen and rejected, and leave the task's other keys out (docs/tasks.md)."
-            raise invalid("loss", f"DPO compares two columns of answers, and the task has {has}.", advice)
+        check_conflicts(config, DPO)
         super().check(config)
-        require_adapter(config, "DPO")
-        if config.beta == 0:
-            raise invalid("beta", "With beta 0, DPO has no gradient.", "Leave beta out, for 0.1.")
-        if config.lower_blocks == "spsa":
-            raise invalid("lower_blocks", "lower_blocks spsa cannot train with DPO.", "Leave lower_blocks out.")
 
     def objective(self) -> Preferences:
         """Evaluate with the DPO loss too."""

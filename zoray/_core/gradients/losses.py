@@ -12,7 +12,8 @@ from typing_extensions import TypeVar
 
 from zoray._core.rollouts.source import Examples, Source
 from zoray._core.schema import RunConfig
-from zoray._core.schema.section import invalid
+from zoray._core.schema.conflicts import check_conflicts
+from zoray._core.schema.features import LOSS_ON_TARGETS
 
 if TYPE_CHECKING:
     import torch
@@ -69,15 +70,7 @@ class Loss(ABC, Generic[_Samples]):
     @classmethod
     def check(cls, config: RunConfig) -> None:
         """Raise `ValueError` for a run that has no such loss. By default, that is one without labeled targets."""
-        if not config.task.has_targets:
-            what = f"A {config.task.metric.name} has no targets, which loss {config.loss} needs."
-            raise invalid("loss", what, "Leave loss out.")
-        if config.objective != "loss":
-            what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
-            is_default = config.optimizer == RunConfig.model_fields["optimizer"].default
-            advice = "Set estimator to spsa" + ("" if is_default else " and leave optimizer out")
-            advice += ", use method mezo and give a learning_rate; or leave objective out."
-            raise invalid("estimator", what, advice)
+        check_conflicts(config, LOSS_ON_TARGETS)
 
     def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
         """Return the batch for `compute`, by default unchanged. The model may run here, without gradients."""
@@ -127,10 +120,3 @@ class Likelihood(Loss):
         total = losses.sums.sum()
         targets = losses.counts.sum()
         return PassLoss(total, int(targets), float(total.detach() / targets))
-
-
-def require_adapter(config: RunConfig, feature: str) -> None:
-    """Refuse a run that changes the base weights, and so has no reference."""
-    if not config.has_adapter:
-        what = f"{feature} compares with the model without its adapter, and trainable {config.trainable} has none."
-        raise invalid("trainable", what, "Set optimizer to adamw, and trainable to lora.")

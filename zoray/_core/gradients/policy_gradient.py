@@ -13,12 +13,13 @@ from dataclasses import dataclass, field
 from statistics import fmean, pstdev
 from typing import TYPE_CHECKING, Self, cast
 
-from zoray._core.gradients.losses import Loss, PassLoss, require_adapter
+from zoray._core.gradients.losses import Loss, PassLoss
 from zoray._core.lookup.versions import versioned
 from zoray._core.records import PassResult
 from zoray._core.rollouts.groups import Groups, Rollouts, TrainedRows
 from zoray._core.schema import RunConfig
-from zoray._core.schema.section import invalid
+from zoray._core.schema.conflicts import check_conflicts
+from zoray._core.schema.features import DISTILLATION, KL_TERM, POLICY_GRADIENT
 from zoray._core.schema.tasks.reward import RewardTask
 
 if TYPE_CHECKING:
@@ -60,26 +61,11 @@ class PolicyGradient(Loss[Rollouts]):
     @classmethod
     def check(cls, config: RunConfig) -> None:
         """Refuse a run without rewards or without groups, and keys that contradict each other."""
-        task = config.task
-        if not isinstance(task, RewardTask):
-            what = f"A policy gradient needs rewards, and task.kind is {task.kind}."
-            raise invalid("loss", what, "Leave loss out, or name a function in task.reward.")
-        if config.teacher and not task.temperature:
-            what = "A teacher scores sampled tokens, and task.temperature is 0."
-            raise invalid("task.temperature", what, "Leave it out, for temperature 1.")
-        if config.teacher and config.scale_rewards == "batch":
-            what = "scale_rewards batch divides a whole step by one number, which would change the teacher's term too."
-            raise invalid("scale_rewards", what, "Set it to group or none.")
-        if task.samples < 2 and (task.reward_names or not config.teacher):
-            what = "A policy gradient compares the completions of a prompt, and task.samples (num_generations) is 1."
-            raise invalid("task.samples", what, "Leave it and task.temperature out, for 8 samples at temperature 1.")
-        if config.lower_blocks == "spsa":
-            raise invalid("lower_blocks", "lower_blocks spsa needs a loss, not a reward.", "Leave lower_blocks out.")
+        if config.teacher:
+            check_conflicts(config, DISTILLATION)
+        check_conflicts(config, POLICY_GRADIENT)
         if config.beta:
-            require_adapter(config, f"beta {config.beta:g}")
-            if config.scale_rewards == "batch":
-                what = "scale_rewards batch divides a whole step by one number, which would change the KL term too."
-                raise invalid("scale_rewards", what, "Set it to group or none, or leave beta out.")
+            check_conflicts(config, KL_TERM)
 
     def source(self) -> Groups:
         floor = _SMALLEST_DEVIATION if self.scale_rewards == "group" else None

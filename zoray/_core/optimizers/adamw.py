@@ -30,8 +30,9 @@ from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
 from zoray._core.records import Step, StepGradient
 from zoray._core.schema import RunConfig
+from zoray._core.schema.conflicts import check_conflicts
 from zoray._core.schema.defaults import noise_factor
-from zoray._core.schema.section import invalid
+from zoray._core.schema.features import ADAMW
 from zoray._core.update import exact
 from zoray.errors import ConfigError, LedgerError, NumericsError
 
@@ -151,9 +152,7 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     @classmethod
     def check(cls, config: RunConfig) -> None:
         """Refuse to train all weights."""
-        if config.trainable == "full":
-            what = f"optimizer {config.optimizer} sends a slope for each trained weight, so it is for adapters."
-            raise invalid("trainable", what, "Leave trainable out for LoRA, or set optimizer to muon for all weights.")
+        check_conflicts(config, ADAMW)
 
     def describe(self, budget: int) -> str:
         return f"{type(self).__name__} on {self.bits}-bit slopes"

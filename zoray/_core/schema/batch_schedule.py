@@ -112,17 +112,6 @@ def read_grow(value: object) -> object:
     return value
 
 
-def check_growth_is_allowed(grow: Grow | None, *, is_private: bool, is_linear_probe: bool) -> None:
-    """Raise `invalid` for `grow` in a kind of run that cannot use it."""
-    if grow and is_private:
-        what = "A private run's batch cannot grow by itself: its noise is chosen for sizes that are known beforehand."
-        advice = "Leave grow out: replicas share a step as it is. A schedule works, as batch_size: {0: 512, 20: 1024}."
-        raise invalid("grow", what, advice)
-    if grow and is_linear_probe:
-        what = "A linear probe gains nothing by growing: its steps take milliseconds, and it needs as many of them."
-        raise invalid("grow", what, "Leave grow out, or train adapters: set optimizer to adamw, without trainable.")
-
-
 def check_growth(grow: Grow | None, max_batch_size: int | None, plan: Callable[[], StepShape], estimator: str) -> None:
     """Raise `invalid` unless `grow` and `max_batch_size` fit the run's first step."""
     if grow is None and max_batch_size is None:

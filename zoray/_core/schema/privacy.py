@@ -1,4 +1,4 @@
-"""The section `privacy`, its defaults and checks, and the limits of any run that hides its data.
+"""The section `privacy`, and the defaults of a private run.
 
 The functions take every run, and do nothing for one that they do not concern.
 """
@@ -13,12 +13,10 @@ from pydantic import field_validator
 from zoray._core.lookup.registry import ESTIMATORS, TRAINABLES
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema import section
-from zoray._core.schema.rules import RecipeRules, TrainableRules
-from zoray._core.schema.section import Section, invalid, refuse_credentials
-from zoray._core.schema.sites import AT_SITES
+from zoray._core.schema.rules import RecipeRules
+from zoray._core.schema.section import Section, refuse_credentials
 from zoray._core.schema.tasks import section_of
-from zoray._core.schema.tasks.base import TaskSection
-from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.schema.trainables import trainable_name
 
 PRIVATE_DEFAULTS = {
@@ -159,55 +157,6 @@ def private_probe_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     return {"learning_rate": _PROBE_RATE} if is_private_probe else {}
 
 
-def check_privacy(config: Any) -> None:
-    """Raise `invalid` for a key of a `RunConfig` that would break its privacy guarantee."""
-    if config.privacy is None:
-        return
-    if not config.task.has_targets:
-        what = "Rewards cannot be private: their functions and statistics see the rows."
-        raise invalid("privacy", what, "Leave privacy out, or train on labels or preferences.")
-    if config.task.eval is not None and not config.privacy.public_eval:
-        what = "Scores of held-out data are exact, and so not private."
-        override = "site=NAME sites.NAME.eval=PATH" if config.sites else "task.eval=PATH"
-        advice = (
-            f"Leave the held-out data out, and score them on your machine with `zoray eval RUN {override}`. Set "
-            "privacy.public_eval only if they are public."
-        )
-        raise invalid("privacy", what, advice)
-    if config.task.eval == config.task.train != AT_SITES:
-        what = "The held-out data are the training data, whose exact loss is not private."
-        raise invalid("privacy.public_eval", what, "Name other held-out data, or none.")
-    if config.check_share:
-        raise invalid("check_share", "A private sum is computed once, so it cannot be checked.", "Leave the key out.")
-    if config.aggregation != "mean":
-        raise invalid("aggregation", f"No clip bounds a row's effect on a {config.aggregation}.", "Leave the key out.")
-    config.recipe_rules.check_private(config)
-
-
 def hiding_key(given: Mapping[str, Any]) -> str | None:
     """Return the key that hides a run's data from all that the run sends or stores, if it has one."""
     return next((name for name in ("sites", "privacy") if given.get(name) is not None), None)
-
-
-def check_hidden_features(given: Mapping[str, Any], trainable: TrainableRules) -> None:
-    """Raise `invalid` for a trainable that would put something of hidden data into the run's files."""
-    if hiding_key(given) is None:
-        return
-    is_private_probe = trainable.is_linear_probe and given["privacy"] is not None  # its file comes from no row
-    if trainable.has_file and not trainable.files and not is_private_probe:
-        kind = "linear probe without privacy" if trainable.is_linear_probe else "adapter that is made from the data"
-        what = f"With {hiding_key(given)}, there is no {kind}: the run would store features of rows."
-        raise invalid("trainable", what, "Set trainable to lora.")
-
-
-def check_hidden_data(given: Mapping[str, Any], task: TaskSection) -> None:
-    """Raise `invalid` for a key of the task that would put something of hidden data into the run's files."""
-    if hiding_key(given) is None:
-        return
-    why = f"With {hiding_key(given)}"
-    if isinstance(task, LabelWordsTask) and task.examples:
-        what = f"{why}, few-shot examples cannot be taken from the data."
-        raise invalid("task.examples", what, "Leave task.examples out, and write public examples into task.prompt.")
-    if isinstance(task, ClassificationTask) and task.labels is None:
-        what = f"{why}, the classes cannot be taken from the data."
-        raise invalid("task.labels", what, "List them in task.labels: [negative, positive].")

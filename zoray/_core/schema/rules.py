@@ -171,10 +171,6 @@ class RecipeRules(Generic[_Config]):
     def check(cls, config: _Config) -> None:
         """Raise `invalid` for a run that this estimator cannot train."""
 
-    @classmethod
-    def check_private(cls, config: _Config) -> None:
-        """Raise `invalid` for a run with `privacy` whose guarantee this estimator cannot keep."""
-
 
 class TrainableRules(Generic[_Config]):
     """The keys of a kind of trainable, and what it means for the rest of a run.

@@ -1,7 +1,6 @@
 """A run's configuration: the values that follow from its keys, and the checks that span several keys.
 
-`zoray._core.schema.keys` declares the keys. A check that belongs to one task, trainable, estimator or engine is in
-that class.
+`zoray._core.schema.keys` declares the keys. `zoray._core.schema.conflicts` says which features do not combine.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ from zoray._core.schema.batch_schedule import (
     BatchSchedule,
     Span,
     check_growth,
-    check_growth_is_allowed,
     schedules_in,
     spans,
     with_first_sizes,
 )
+from zoray._core.schema.conflicts import check_conflicts
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.pass_size import sampling_pass
-from zoray._core.schema.privacy import check_hidden_data, check_hidden_features, check_privacy, hiding_key
+from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid, listed
-from zoray._core.schema.sites import check_sites, with_site_files
+from zoray._core.schema.sites import with_site_files
 from zoray._core.schema.trainables import trainable_name
 from zoray._core.user_code.functions import models_of
 from zoray.errors import ConfigError
@@ -83,6 +82,11 @@ class RunConfig(TopLevelKeys):
     def method_rule(self) -> Method:
         method: Method = METHODS[self.method]
         return method
+
+    @property
+    def update_rule(self) -> str:
+        """Return the name of the optimizer or the SPSA method, which gives the learning rate its meaning."""
+        return self.optimizer if self.recipe_rules.backpropagates else self.method
 
     @property
     def recipe_rules(self) -> type[RecipeRules[RunConfig]]:
@@ -343,56 +347,15 @@ class RunConfig(TopLevelKeys):
         return {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
 
     @model_validator(mode="after")
-    def _teacher_has_samples(self) -> Self:
-        if self.teacher is None and self.teacher_revision is not None:
-            raise invalid("teacher_revision", "teacher_revision is given, but teacher is not.", "Leave it out.")
-        if self.teacher and not self.task.sampled_tokens:
-            what = f"A teacher scores the run's own samples, and task.kind is {self.task.kind}."
-            raise invalid("teacher", what, "Leave task.kind out, and name the prompts in task.prompts.")
-        if self.teacher and not self.recipe_rules.backpropagates:
-            what = f"A teacher needs a backward pass, and estimator is {self.estimator}."
-            raise invalid("teacher", what, "Leave estimator out, and set optimizer to adamw.")
-        return self
-
-    @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:
-        check_hidden_features(vars(self), self.trainable_rule)  # first: other checks would blame its default method
-        check_privacy(self)
+        if self.teacher is None and self.teacher_revision is not None:
+            raise invalid("teacher_revision", "teacher_revision is given, but teacher is not.", "Name the teacher.")
+        check_conflicts(self)
         self.engine_rule.check()
         self.trainable_rule.check()
-        check_growth_is_allowed(
-            self.grow, is_private=self.privacy is not None, is_linear_probe=self.trainable_rule.is_linear_probe
-        )
         self.recipe_rules.check(self)
         self.task.check(self)
-        check_hidden_data(vars(self), self.task)
-        check_sites(self.sites, self.aggregation, self.lower_blocks)
         check_growth(self.grow, self.max_batch_size, lambda: self.plan, self.estimator)
-        return self
-
-    @model_validator(mode="after")
-    def _steps_can_overlap(self) -> Self:
-        if not self.delay:
-            return self
-        if self.privacy:
-            what = "A private step is charged and noised for the weights that it runs at, so it cannot begin early."
-            raise invalid("delay", what, "Leave delay out.")
-        if self.trainable_rule.is_linear_probe:
-            what = "A linear probe gains nothing from a delay: its passes take milliseconds, where their features are."
-            raise invalid("delay", what, "Leave delay out, or set trainable to lora.")
-        if not self.has_adapter:
-            what = "With a delay, replicas keep several copies of what is trained, and this run trains base weights."
-            raise invalid("delay", what, "Set trainable to lora, or leave delay out.")
-        return self
-
-    @model_validator(mode="after")
-    def _tokens_can_be_trained(self) -> Self:
-        if self.trainable_tokens and self.engine_rule.has_server:
-            what = f"{self.engine_rule.title} cannot train the rows of {self.trainable_tokens}."
-            raise invalid("trainable_tokens", what, "Leave trainable_tokens out, or set task.engine to transformers.")
-        if self.trainable_tokens and not self.trainable_rule.trains_tokens:
-            what = f"`trainable: {self.trainable_name}` cannot train the rows of {self.trainable_tokens}."
-            raise invalid("trainable_tokens", what, "Leave trainable_tokens out, or set trainable to lora.")
         return self
 
     @model_validator(mode="after")
@@ -406,9 +369,6 @@ class RunConfig(TopLevelKeys):
         if self.load_best_model_at_end and self.eval_steps is None:
             what = "load_best_model_at_end chooses among the evaluated steps, and eval_steps is not given."
             raise invalid("load_best_model_at_end", what, "Set eval_steps, and name held-out data in task.eval.")
-        if self.num_train_epochs is not None and self.trainable_rule.is_linear_probe:
-            what = "A linear probe has no epochs: each of its steps has the same examples."
-            raise invalid("num_train_epochs", what, "Set max_steps in its place.")
         if self.warmup and self.lr_scheduler_type == "constant":
             what = "lr_scheduler_type constant has no warmup."
             raise invalid("lr_scheduler_type", what, "Set it to constant_with_warmup.")
@@ -416,9 +376,6 @@ class RunConfig(TopLevelKeys):
 
     @model_validator(mode="after")
     def _weights_can_be_placed(self) -> Self:
-        if self.quantization and not self.has_adapter:
-            what = "Quantized weights cannot be trained."
-            raise invalid("quantization", what, "Set trainable to lora or scales, or leave quantization out.")
         if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")

@@ -95,15 +95,6 @@ def guest_sites(sites: dict[str, SiteConfig] | None) -> frozenset[str]:
     return frozenset(name for name, site in (sites or {}).items() if site.is_guest)
 
 
-def check_sites(sites: dict[str, SiteConfig] | None, aggregation: str, lower_blocks: str) -> None:
-    """Raise `invalid` for a key with which the sites' passes cannot be weighted."""
-    if sites and aggregation != "mean":
-        what = f"aggregation {aggregation} would drop the passes of a site whose data differ from the others'."
-        raise invalid("aggregation", what, "With sites, leave aggregation out.")
-    if sites and lower_blocks != "frozen":
-        raise invalid("lower_blocks", "With sites, lower blocks cannot learn by SPSA.", "Leave lower_blocks out.")
-
-
 def data_section(site: str | None) -> str:
     """Return the section of the run file that names a site's data. A run without sites has them in `task`."""
     return f"sites.{site}" if site else "task"

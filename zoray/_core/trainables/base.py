@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys, TrainableKeys
 from zoray._core.schema.rules import TrainableRules
-from zoray._core.schema.section import invalid
 from zoray.errors import RunError
 
 if TYPE_CHECKING:
@@ -97,21 +96,6 @@ class Trainable(TrainableRules[RunConfig]):
         from zoray._core.models.outputs import logits_of
 
         return logits_of
-
-    # For the `check` of subclasses
-
-    def _require_estimator(self, what: str, advice: str, *, backprop: bool) -> None:
-        if self.config.recipe_rules.backpropagates != backprop:
-            raise invalid("trainable", what, advice)
-
-    def _require_spsa_and_resident_weights(self) -> None:
-        name = self.config.trainable_name
-        memory = self.config.memory.kind
-        what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
-        self._require_estimator(what, "Leave trainable out, or set it to {lora: {r: 8}}.", backprop=False)
-        if memory != "resident":
-            what = f"`trainable: {name}` needs all weights in one process, and memory.kind is {memory}."
-            raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")
 
 
 class WithTokenRows(Trainable):

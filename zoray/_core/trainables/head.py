@@ -55,11 +55,7 @@ class Head(Trainable):
         return dict(_DEFAULTS) if given.get("privacy") is None else {}
 
     def check(self) -> None:
-        """Refuse backpropagation, weights that are not resident, objectives other than the loss, and useless sizes."""
-        self._require_spsa_and_resident_weights()
-        if self.config.objective != "loss":
-            what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
-            raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
+        """Refuse a schedule that lowers the number of directions."""
         first = self.config.directions
         for step, directions in self.config.later_sizes:
             if directions < first:
@@ -123,23 +119,7 @@ class _PrivateHead(Head):
     few_shot_examples = 0
 
     def check(self) -> None:
-        """Refuse all but a classification head that AdamW trains on resident weights."""
-        config = self.config
-        if config.task.architecture != "classifier":
-            what = "With privacy, a linear probe needs a classification head, and this task has label words."
-            raise invalid("trainable", what, "Set trainable to lora.")
-        what = "With privacy, a linear probe learns from gradients, and not by spsa."
-        advice = "Set optimizer to adamw, and leave estimator and the keys of spsa out."
-        self._require_estimator(what, advice, backprop=True)
-        if config.loss != "likelihood":
-            what = f"A linear probe learns from the likelihood alone, and loss is {config.loss}."
-            raise invalid("loss", what, "Leave loss out, or set trainable to lora.")
-        if config.backprop_blocks is not None:
-            what = "A linear probe trains no blocks."
-            raise invalid("backprop_blocks", what, "Leave the key out, or set trainable to lora.")
-        if config.memory.kind != "resident":
-            what = f"A linear probe needs all weights in one process, and memory.kind is {config.memory.kind}."
-            raise invalid("memory.kind", what, "Leave memory out, or set trainable to lora.")
+        """Accept any schedule: each step samples its own examples."""
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         """Return the scale of the features of fixed texts."""

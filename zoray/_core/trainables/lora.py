@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.replica_keys import TrainableKeys
-from zoray._core.schema.section import invalid
 from zoray._core.schema.trainables import LoraConfig, TrainableLora
 from zoray._core.trainables.base import WithTokenRows
 from zoray.errors import ConfigError, reason, shorten
@@ -37,13 +36,6 @@ class Lora(WithTokenRows):
     def starts_from_seed(self) -> bool:
         """Return True, except for a subclass: it may initialize from the base weights, as PiSSA does."""
         return type(self) is Lora
-
-    def check(self) -> None:
-        """Refuse a frozen factor with vLLM, where a replica holds only the trained weights."""
-        engine = self.config.engine_rule
-        if self.settings.freeze_a and engine.has_server:
-            what = f"With {engine.title}, both factors of an adapter are trained."
-            raise invalid("trainable.lora.freeze_a", what, "Leave freeze_a out, or set task.engine to transformers.")
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`."""

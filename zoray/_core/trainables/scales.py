@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.schema.section import invalid
 from zoray._core.trainables.base import Trainable
 from zoray.errors import ModelError, RunError
 
@@ -47,16 +46,6 @@ class Scales(Trainable):
         if given.get("method") == "evolution":
             return {**defaults, "method": "evolution", "learning_rate": _EVOLUTION_RATE}
         return defaults
-
-    def check(self) -> None:
-        """Refuse 8 bits, and shards."""
-        config = self.config
-        if config.quantization and config.quantization.bits != 4:
-            what = f"`trainable: scales` is for 4 bits, and quantization.bits is {config.quantization.bits}."
-            raise invalid("quantization.bits", what, "Set it to 4, or set trainable to lora.")
-        if config.memory.kind == "zero3":
-            what = "`trainable: scales` needs each layer's codes and scales in one process, and memory.kind is zero3."
-            raise invalid("memory.kind", what, "Set it to streamed, or set trainable to lora.")
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Give the quantized layers their changes, which start at 0.

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema.defaults import noise_factor
-from zoray._core.schema.section import invalid
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig, TrainableSubspace
 from zoray._core.system.files import local_copy
 from zoray._core.trainables.base import Trainable
@@ -67,13 +66,6 @@ class Subspace(Trainable):
     def starts_from_seed(self) -> bool:
         """Return True, except for a subclass: the bases are in the run's file."""
         return type(self) is Subspace
-
-    def check(self) -> None:
-        """Refuse backpropagation, weights that are not resident, and a classification head."""
-        self._require_spsa_and_resident_weights()
-        if self.config.task.architecture == "classifier":
-            what = "Subspace adapters cannot train a new head, and this classification has no label words."
-            raise invalid("trainable", what, "Write `trainable: head`.")
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Freeze everything. The adapters come with `attach`, when there are data."""

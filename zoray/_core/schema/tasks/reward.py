@@ -200,22 +200,10 @@ class RewardTask(PromptTask):
         return {**_DEFAULTS, **_DEFAULTS_BY_TRAINABLE.get(trainable, {})}
 
     def check(self, config: RunKeys) -> None:
-        """Refuse what needs a loss, and a run in which nothing scores the completions."""
+        """Refuse a run in which nothing scores the completions."""
         if not config.reward_names:
             advice = "Name a function in task.reward; or give task.judge, task.environment or teacher."
             raise invalid("task.reward", "The key task.reward is missing.", advice)
-        if self.has_turns and not config.recipe_rules.backpropagates:
-            what = f"Episodes are trained by policy gradients, and the estimator is {config.estimator}."
-            raise invalid("estimator", what, "Set optimizer to adamw.")
-        if self.judge and self.eval and not config.has_adapter:
-            what = "A judge evaluates against the model without its adapter, and this run trains no adapter."
-            raise invalid("trainable", what, "Set trainable to lora, or leave task.eval out.")
-        if config.objective != "loss":
-            what = f"The objective of a reward task is its reward, and objective is {config.objective}."
-            raise invalid("objective", what, "Leave objective out.")
-        if config.method_rule.estimator != "two_sided":
-            what = f"Method {config.method} needs a loss, and the task has rewards."
-            raise invalid("method", what, "Leave method out, or use mezo with a learning_rate.")
 
     @model_validator(mode="before")
     @classmethod
