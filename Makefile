@@ -117,7 +117,7 @@ kubernetes-short: .venv/.stamp kubernetes-image ## of those, one run with a scal
 	$(PYTEST) -m "not release" tests/kubernetes
 
 soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
-	$(BIN)/python -m benchmarks.elastic soak
+	$(BIN)/python -m benchmarks.elasticity.faults soak
 
 gpu: .venv/.stamp ## the tests that need a GPU
 	$(PYTEST) -m gpu --fresh-workers --timeout 3600 $$(grep -rl --include='test_*.py' mark.gpu tests)
@@ -144,9 +144,9 @@ format: .venv/.stamp ## let ruff fix what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md that need no data set
-	for name in spsa cluster checks throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
-	$(BIN)/python -m benchmarks.elastic picture takeover liar shards
+bench: .venv/.stamp ## measure some figures of benchmarks/RESULTS.md that need no data set
+	for name in spsa.step elasticity.checks size.throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
+	$(BIN)/python -m benchmarks.elasticity.faults picture takeover liar shards
 
 # As a variable of the environment, a name stays text in the shell.
 bench-gpu: export MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct

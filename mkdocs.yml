@@ -58,6 +58,7 @@ nav:
       - Python API: docs/api.md
       - File formats and numerics: docs/formats.md
       - Benchmark results: benchmarks/RESULTS.md
+      - Benchmark scripts: benchmarks/README.md
       - Changelog: CHANGELOG.md
   - Internals:
       - Design: docs/design.md

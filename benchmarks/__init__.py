@@ -1,1 +1,1 @@
-"""What RESULTS.md quotes: `make bench` runs most of it, one module alone its own section."""
+"""The scripts that measure the figures of RESULTS.md. README.md is their index."""

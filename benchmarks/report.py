@@ -1,8 +1,8 @@
 """Zoray beside TRL on your GPU, as a report to paste into an issue: make bench-gpu MODEL=OWNER/NAME.
 
-It times the steps of benchmarks.real_length and a whole command, and checks that two runs write one ledger. It needs no
-data set, and changes no file. Both trainers are loaded at once, so the model must fit twice, beside TRL's activations.
-Without a GPU it runs on the CPU, and says so.
+It times the steps of benchmarks.speed.real_length and a whole command, and checks that two runs write one ledger. It
+needs no data set, and changes no file. Both trainers are loaded at once, so the model must fit twice, beside TRL's
+activations. Without a GPU it runs on the CPU, and says so.
 """
 
 from __future__ import annotations
@@ -10,18 +10,20 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import torch
 
-from benchmarks import real_length, whole_command
-from benchmarks.commands import zoray
-from benchmarks.common import MODEL, Row, commit, machine, table
-from benchmarks.long_work import WORK, passages, write_run
+from benchmarks.speed import real_length, whole_command
+from benchmarks.support.commands import zoray
+from benchmarks.support.common import MODEL, commit, machine
+from benchmarks.support.figures import Figure
+from benchmarks.support.long_work import WORK, passages, write_run
 from zoray._core.models.source import find
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.replica_keys import SourceKeys
@@ -31,11 +33,46 @@ from zoray.errors import ZorayError
 COMMAND_ROWS = 300
 
 
+class Row(NamedTuple):
+    """A line of the report."""
+
+    figure: str
+    value: str
+    has_failed: bool = False
+
+
+def rows_of(part: str, title: str, figures: Sequence[Figure]) -> Iterator[Row]:
+    """Yield the lines for a part's figures of time, memory and loss."""
+    for figure in figures:
+        values = figure.values
+        if figure.key.endswith("time"):
+            timed = "{ratio:.2f}; {ours:.2f} s / {baseline:.2f} s".format_map(values)
+            if "low" in values:
+                timed += "; pairs from {low:.2f} to {high:.2f}".format_map(values)
+            if any(values.get("sampled_tokens", ())):
+                timed += "; {:,} and {:,} tokens sampled".format(*values["sampled_tokens"])
+            yield Row(f"{title} / TRL's", timed)
+            yield Row(
+                f"{part}: Zoray's time / that of its matrix products", f"{values['ours'] / values['products']:.2f}"
+            )
+        elif figure.key.endswith("memory"):
+            yield Row(
+                f"{part}: peak memory / TRL's", "{ratio:.2f}; {ours:,.0f} MiB / {baseline:,.0f} MiB".format_map(values)
+            )
+        else:
+            yield Row(f"{part}: held-out loss; TRL's", "{ours:.3f}; {baseline:.3f}".format_map(values))
+
+
+def step(name: str, folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
+    """Time the steps of one `WORK`."""
+    return list(rows_of(name, WORK[name].figure, real_length.compare(name, folder, model, keys)))
+
+
 def same_ledger(what: str, runs: Sequence[RunFolder]) -> Row:
     """Return the row that shows whether the commits of two runs are the same bytes."""
     first, second = ((run.ledger / "commits.bin").read_bytes() for run in runs)
     figure = f"{what}: two runs write one ledger"
-    return Row(figure, "yes" if first == second else "no", "yes", first == second)
+    return Row(figure, "yes" if first == second else "no", has_failed=first != second)
 
 
 def command(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
@@ -45,7 +82,7 @@ def command(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
     whole_command.write_data(folder, data[whole_command.HELD_OUT :], data)
     measured, run = whole_command.compare(folder, model, keys, ["grouped by length"])
     _, again = whole_command.train_zoray(folder, model, keys, "again")
-    return [*measured, same_ledger("command", [run, again])]
+    return [*rows_of("command", "`zoray train`", measured), same_ledger("command", [run, again])]
 
 
 def sampling_twice(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
@@ -59,7 +96,7 @@ def sampling_twice(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
 
 
 PARTS: dict[str, Callable[..., list[Row]]] = {
-    **{name: partial(real_length.compare, name) for name in WORK},
+    **{name: partial(step, name) for name in WORK},
     "command": command,
     "ledger": sampling_twice,
 }
@@ -74,7 +111,7 @@ def measure(part: str, model: str, keys: Sequence[str]) -> list[Row]:
     except (ZorayError, ChildProcessError, torch.OutOfMemoryError) as error:
         print(error, file=sys.stderr)
         last_line = str(error).strip().splitlines()[-1].replace("|", "/")
-        return [Row(part, f"failed: {last_line}", "", False)]
+        return [Row(part, f"failed: {last_line}", has_failed=True)]
 
 
 def main() -> int:
@@ -99,8 +136,9 @@ def main() -> int:
     measured = [row for part in args.parts for row in measure(part, model, keys)]
     settings = " ".join([f"model={args.model}", *keys])
     versions = f"{machine()}, trl {version('trl')}; commit {commit()}"
-    print("\n\n".join(["## Zoray beside TRL", device, versions, f"`{settings}`", table(measured)]))
-    return int(any(row.met is False and row.target in ("", "yes") for row in measured))
+    table = "\n".join(["| figure | measured |", "|---|---|", *(f"| {row.figure} | {row.value} |" for row in measured)])
+    print("\n\n".join(["## Zoray beside TRL", device, versions, f"`{settings}`", table]))
+    return int(any(row.has_failed for row in measured))
 
 
 if __name__ == "__main__":

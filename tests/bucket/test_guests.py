@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import s3fs
 
-from benchmarks.guests import SLEEPING_LOSS
+from benchmarks.elasticity.guests import SLEEPING_LOSS
 from launch._internal.results.copy import copy
 from launch.control import Run
 from tests.support.bucket import seaweed

@@ -7,7 +7,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import yaml
 
-from benchmarks.dashboards import Api
+from benchmarks.support.dashboards import Api
 from tests.support import prometheus
 from tests.support.commands import TOKEN
 from tests.support.paths import ROOT

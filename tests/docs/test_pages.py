@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import zoray
+from benchmarks.support import results
 from docs import api, generate
 from tests.support.manual import DOCS, PAGES, code_blocks, sections, table_rows
 from tests.support.paths import ROOT
@@ -17,43 +18,25 @@ from zoray._core.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 
-PASSES = [f"{task}: passes to that loss / MeZO's" for task in ("sst2", "trec", "e2e")]
-ROW = "a step on one row of 2,048 tokens / TRL's"
-ROW_MEMORY = "row, one step, with TRL's default gradient checkpointing: peak memory / TRL's"
-COMPLETIONS = "a step of 8 completions of up to 128 tokens / TRL's"
-SLOW_LINK = "8 workers at 10 Mbit/s each, steps of 4 s, r = 8: a step {} / DDP's in float16"
-DELAYED_LINK = SLOW_LINK.format("with `delay: 1`")
-SCALED = "passes that sleep 2 s, and then compute; examples a second of 16 replicas after `--grow` / of 2 before"
-GROWN = "TREC with MiniLM, three seeds, {}: loss; after the change"
-LEAD = "the lead is killed: time to the next commit, of which 10 s are passes; models loaded again"
+SHARES = "; ".join(f"{{zeroth_order/{task}-TRAINER/share:.2g}}" for task in ("sst2", "trec", "e2e"))
 
-# For each row of the README's table "Measured" and each of its two cells: the figures that it quotes, in their order,
-# as a row of RESULTS.md and the place of the figure in it.
+# For each row of the README's table "Measured": the values that its cells quote, as a chapter of RESULTS.md would.
 HEADLINES = [
-    (
-        [("e2e-300: adamw", 0), ("trec-roberta: adamw", 0)],
-        [("e2e-300: peft, r = 8", 0), ("trec-roberta: peft, r = 8", 0)],
-    ),
-    (
-        [(f"{passes}: `trainable: calibrated`", 0) for passes in PASSES],
-        [
-            (f"{passes}: {baseline}", 0)
-            for baseline in ("`fzoo` at 0.007, all weights", "`adamw`, with a backward pass for each")
-            for passes in PASSES
-        ],
-    ),
-    ([(ROW, 1), (ROW_MEMORY, 1)], [(ROW, 2), (ROW_MEMORY, 2)]),
-    ([(COMPLETIONS, 1)], [(COMPLETIONS, 2)]),
-    ([(DELAYED_LINK, 1), (SLOW_LINK.format("without a delay"), 1)], [(DELAYED_LINK, 2)]),
-    ([(SCALED, 1)], [(SCALED, 2)]),
-    ([(GROWN.format("8 become 128, by AdaScale's gain"), 0)], [(GROWN.format("a fixed batch of 8"), 0)]),
-    ([(LEAD, 0)], []),
+    "{supervised/e2e-300: adamw/score:.3f} {supervised/trec-roberta: adamw/score:.1%} "
+    "{supervised/e2e-300: peft/score:.3f} {supervised/trec-roberta: peft/score:.1%}",
+    " ".join(SHARES.replace("TRAINER", trainer) for trainer in ("calibrated", "fzoo", "adamw")),
+    "{real_length/row-time/ours:.2f} s {real_length/checkpointing/ours:,.0f} MiB "
+    "{real_length/row-time/baseline:.2f} s {real_length/checkpointing/baseline:,.0f} MiB",
+    "{real_length/completions-time/ours:.2f} s {real_length/completions-time/baseline:.2f} s",
+    "{slow_link/delay-1/ours:.1f} s {slow_link/delay-0/ours:.1f} s {slow_link/delay-1/baseline:.1f} s",
+    "{scaling/computing/ours:.2f} {scaling/computing/baseline:.2f}",
+    "{growth/trec-gain/loss:.3f} {growth/trec-fixed/loss:.3f}",
+    "{guests/lead-killed/seconds:.0f} s",
 ]
 
 
 def figures(cell: str) -> list[str]:
-    """Return the numbers of a cell with their units, but not its commit, or the range or seeds in parentheses."""
-    cell = re.sub(r"\(.*?\)|; commit .*", "", cell)
+    """Return the numbers of a cell with their units."""
     return re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell)
 
 
@@ -68,12 +51,11 @@ def test_the_readme_links_to_every_page() -> None:
 
 
 def test_the_headline_figures_are_those_that_were_measured() -> None:
-    measured = {row[0]: row[1] for row in table_rows((ROOT / "benchmarks" / "RESULTS.md").read_text("utf-8"))}
+    stored = results.stored_figures()
     _, *rows = table_rows(sections(README)["Measured"])
     assert len(rows) <= 8
     for (headline, *cells), sources in zip(rows, HEADLINES, strict=True):
-        quoted = [[figures(measured[row])[place] for row, place in of_cell] for of_cell in sources]
-        assert [figures(cell) for cell in cells] == quoted, headline
+        assert figures(" ".join(cells)) == figures(results.filled(sources, stored)), headline
 
 
 def test_the_source_files_that_pages_name_exist() -> None:

@@ -1,56 +1,115 @@
-"""Benchmarks write their sections of RESULTS.md, and never credit a figure to a commit that did not measure it."""
+"""The benchmarks' scripts, their stored figures and RESULTS.md agree, and each figure keeps its commit and machine."""
 
 from __future__ import annotations
 
+import ast
 import re
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from benchmarks import common
-from benchmarks.common import Row, write_section
+from benchmarks.support import figures, results
+from benchmarks.support.figures import Figure, compared, paired, record, repeated
+
+FOLDER = results.FOLDER
+STORED = results.stored_figures()
+SCRIPTS = [
+    f"{chapter}/{path.name}" for chapter in results.CHAPTERS for path in sorted(FOLDER.glob(f"{chapter}/[a-z]*.py"))
+]
+SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
+NOT_MEASURED = {"size/long_run.py": {"disk", "join", "resume"}, "learning/episodes.py": {"trl"}}
 
 
-def write(patch: pytest.MonkeyPatch, commit: str, figure: str, value: str) -> None:
-    patch.setattr(common, "commit", lambda: commit)
-    write_section("speed", "Speed", "python -m speed", [Row(figure, value, "reported", None)], "a machine", add=True)
+def declared_figures(script: str) -> Iterator[tuple[str, set[str]]]:
+    """Yield a pattern of the key, and the names of the values, of each `Figure(...)` in a script's source."""
+    for node in ast.walk(ast.parse((FOLDER / script).read_text("utf-8"))):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", None) == "Figure":
+            key = node.args[0]
+            parts = key.values if isinstance(key, ast.JoinedStr) else [key]
+            pattern = "".join(re.escape(part.value) if isinstance(part, ast.Constant) else ".+" for part in parts)
+            names = set()
+            for keyword in node.keywords:
+                names.update([keyword.arg] if keyword.arg else SHARED_VALUES[keyword.value.func.id])
+            yield pattern, names
 
 
-def test_kept_rows_name_the_commit_that_measured_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = tmp_path / "RESULTS.md"
-    page.write_text("# Results\n")
-    monkeypatch.setattr(common, "RESULTS", page)
-    write(monkeypatch, "aaa", "first", "1 s")
-    write(monkeypatch, "bbb", "second", "2 s")
-    write(monkeypatch, "ccc", "second", "3 s")
-    write(monkeypatch, "ccc", "third", "4 s")
-    text = page.read_text()
-    rows = [line.split(" | ")[:2] for line in text.splitlines() if "reported" in line]
-    assert rows == [["| first", "1 s; commit aaa"], ["| second", "3 s"], ["| third", "4 s"]]
-    assert text.count("## Speed") == 1
-    assert ", commit ccc\n" in text
-    assert text.startswith("# Results\n\n<!-- speed -->\n")
+@pytest.fixture
+def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = shutil.copytree(FOLDER, tmp_path / "benchmarks", ignore=shutil.ignore_patterns("*.py", "__pycache__"))
+    monkeypatch.setattr(results, "FOLDER", folder)
+    monkeypatch.setattr(figures, "commit", lambda: "abc1234")
+    monkeypatch.setattr(figures, "cpu_name", lambda: "Abacus")
+    return folder
 
 
-def test_every_commit_on_the_page_has_a_name() -> None:
-    text = common.RESULTS.read_text("utf-8")
-    assert not re.search(r"(earlier|older|another) commit|-dirty", text)
-    sections = re.findall(r"^<!-- ([\w-]+) -->$(.*?)^<!-- /\1 -->$", text, re.DOTALL | re.MULTILINE)
-    assert sections
-    for key, section in sections:
-        origin = re.search(r"python -m benchmarks\.(\w+).*`, [\d-]+, commit [0-9a-f]{7,}$", section, re.MULTILINE)
-        assert origin and common.RESULTS.with_name(f"{origin[1]}.py").exists(), key
+def test_the_page_is_current_and_short() -> None:
+    text = (FOLDER / "RESULTS.md").read_text("utf-8")
+    assert text == results.page(), "run `python -m benchmarks.support.results`"
+    assert len(text.split()) <= 5000
+    assert not re.search(r"\{\w+/", text)
+
+
+def test_every_figure_is_on_the_page_with_a_script_and_a_clean_commit() -> None:
+    assert set(results.quoted_figures("\n".join(results.chapter_texts()))) == set(STORED)
+    for name, figure in STORED.items():
+        assert figure["script"] in SCRIPTS and re.fullmatch("[0-9a-f]{7,}", figure["commit"]), name
+
+
+def test_the_index_has_every_script_under_a_name_of_its_own() -> None:
+    assert set(SCRIPTS) <= set(re.findall(r"\]\((.+?)\)", (FOLDER / "README.md").read_text("utf-8")))
+    assert len({Path(script).name for script in SCRIPTS}) == len(SCRIPTS)
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_script_makes_the_figures_that_are_stored(script: str) -> None:
+    stored = {
+        name.partition("/")[2]: set(figure["values"]) for name, figure in STORED.items() if figure["script"] == script
+    }
+    made = set()
+    for pattern, names in declared_figures(script):
+        keys = {key for key in stored if re.fullmatch(pattern, key) and stored[key] == names}
+        assert keys or pattern in NOT_MEASURED.get(script, ()), f"no stored figure {pattern} has the values {names}"
+        made |= keys
+    assert made == set(stored)
+
+
+def test_a_new_measurement_replaces_only_its_own_figure(copy: Path) -> None:
+    before = results.page().splitlines()
+    record(str(copy / "spsa" / "step.py"), [Figure("mezo", **paired([6, 14, 9], [1, 2, 1]))])
+    after = results.stored_figures()
+    assert {name for name in STORED | after if after[name] != STORED[name]} == {"step/mezo"}
+    machines, *_, row = (line for line in (copy / "RESULTS.md").read_text("utf-8").splitlines() if line not in before)
+    assert "Abacus" in machines
+    assert "7.00 (6.00–9.00) | [Abacus@abc1234](spsa/step.py)" in row
+
+
+def test_a_figure_of_an_earlier_command_keeps_its_origin(copy: Path) -> None:
+    origin = figures.current_origin() | {"commit": "0123456", "cpu": "Slide rule"}
+    record(str(copy / "spsa" / "step.py"), [Figure("mezo", origin, **paired([2], [1]))])
+    assert "[Slide-rule@0123456]" in results.page()
+
+
+def test_a_trial_records_nothing(copy: Path) -> None:
+    record(str(copy / "spsa" / "step.py"), [Figure("mezo", **paired([2], [1]))], is_trial=True)
+    assert results.stored_figures() == STORED
+
+
+def test_a_measurement_is_kept_if_the_page_lacks_a_value(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    record(str(copy / "spsa" / "step.py"), [Figure("mezo", seconds=2)])
+    assert results.stored_figures()["step/mezo"]["values"] == {"seconds": 2}
+    assert "step/mezo/ratio" in capsys.readouterr().err
 
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "rows"), [("episodes", 3), ("judges", 5), ("preferences", 2)])
-def test_a_benchmark_runs_to_its_end_on_the_tiny_model(name: str, rows: int) -> None:
-    before = common.RESULTS.read_bytes()
-    command = [sys.executable, "-m", f"benchmarks.{name}", "--tiny"]
-    done = subprocess.run(command, cwd=common.ROOT, capture_output=True, text=True)
+@pytest.mark.parametrize(("name", "count"), [("episodes", 3), ("judges", 4), ("preferences", 2)])
+def test_a_benchmark_runs_to_its_end_on_the_tiny_model(name: str, count: int) -> None:
+    command = [sys.executable, "-m", f"benchmarks.learning.{name}", "--tiny"]
+    done = subprocess.run(command, cwd=FOLDER.parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert len(re.findall(r"^\| (?!figure )", done.stdout, re.MULTILINE)) == rows
-    assert common.RESULTS.read_bytes() == before
+    assert len(re.findall(r"^figure ", done.stdout, re.MULTILINE)) == count
+    assert results.stored_figures() == STORED

@@ -3,7 +3,7 @@
 import pytest
 from rich.console import Console
 
-from benchmarks.liar import negate_slopes
+from benchmarks.support.liar import negate_slopes
 from launch._internal.training.tune import Search, Trial, halve
 from tests.support.local_run import LocalRun
 from tests.support.ray_recipes import ADAMW

@@ -19,7 +19,7 @@ from actors._internal.cluster.machines import find_machines
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors.coordinator import Coordinator
-from benchmarks.liar import negate_slopes
+from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG
 from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, flip, kill, until, until_active
 from zoray._core.ledger.log import Ledger

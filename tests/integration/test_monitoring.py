@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
-from benchmarks.dashboards import Api, Series, unanswered
+from benchmarks.support.dashboards import Api, Series, unanswered
 from launch._internal.watching.monitor import SHIPPED
 from tests.integration.alerts import CASES
 from tests.support import prometheus

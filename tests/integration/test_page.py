@@ -16,7 +16,7 @@ import yaml
 from playwright.sync_api import expect
 
 from actors._internal.cluster.ray_private import logs_folder
-from benchmarks.dashboards import empty_panels
+from benchmarks.support.dashboards import empty_panels
 from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from launch._internal.watching.plot import plot

@@ -1,4 +1,4 @@
-"""A real Kubernetes cluster of one node, and a user's laptop beside it. `benchmarks.kubernetes` uses it too."""
+"""A real Kubernetes cluster of one node, and a user's laptop beside it. A benchmark uses it too."""
 
 from __future__ import annotations
 

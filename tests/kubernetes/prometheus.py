@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from benchmarks.dashboards import Api
+from benchmarks.support.dashboards import Api
 from tests.kubernetes.cluster import ROOT, WORK, Cluster
 
 MONITORING = ROOT / "k8s" / "monitoring"

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from benchmarks.dashboards import Api, unanswered
+from benchmarks.support.dashboards import Api, unanswered
 from tests.kubernetes.cluster import IMAGE, ROOT, Cluster, assert_nothing_was_sent_out, wait_for
 from tests.kubernetes.kuberay import pod_of
 from tests.kubernetes.prometheus import start_prometheus

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from benchmarks.dashboards import Api
+from benchmarks.support.dashboards import Api
 from launch._internal.watching.monitor import Server
 
 

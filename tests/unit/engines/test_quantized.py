@@ -15,7 +15,7 @@ from safetensors.torch import load as load_bytes
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from benchmarks.quantized import ROOT, write_model, write_python
+from benchmarks.support.quantized import ROOT, write_model, write_python
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.config.load import load
@@ -186,7 +186,7 @@ def test_a_model_on_two_fake_gpus_looks_like_a_model_on_one(tmp_path: Path) -> N
 
 def run_on_two_fake_gpus(folder: Path) -> None:
     """Fake tensors compute nothing, but refuse an operation on tensors of two devices."""
-    from benchmarks.fake_gpu import FakeGPU
+    from benchmarks.support.fake_gpu import FakeGPU
 
     model = AutoModelForCausalLM.from_pretrained(folder)
     name = "model.layers.1.mlp.down_proj"

@@ -111,7 +111,7 @@ def test_nothing_is_offered_that_this_kind_of_run_cannot_have(tiny_model: Any, t
 def test_a_replica_takes_what_is_planned(tmp_path: Path) -> None:
     from transformers import OPTConfig, OPTForCausalLM
 
-    from benchmarks import plan
+    from benchmarks.size import plan
 
     # OPT-125M's width. Weights and activations are still about half of the sum.
     OPTForCausalLM(OPTConfig(num_hidden_layers=2, vocab_size=24_000)).save_pretrained(tmp_path)

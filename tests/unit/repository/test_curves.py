@@ -13,9 +13,9 @@ import pytest
 import torch
 import transformers
 
-from benchmarks.curves import Curve, Journal, MezoTrainer, Point, ZorayTrainer, passes_per_step
-from benchmarks.mezo import KeptDirection, mezo_step
-from benchmarks.spsa_noise import moves_of, noise_over_signal
+from benchmarks.spsa.noise import moves_of, noise_over_signal
+from benchmarks.support.curves import Curve, Journal, MezoTrainer, Point, ZorayTrainer, passes_per_step
+from benchmarks.support.mezo import KeptDirection, mezo_step
 from tests.support.run_builder import weights, write_config
 from tests.support.tiny_models import make_model
 from zoray._core.config.load import load
@@ -67,7 +67,7 @@ def test_an_interrupted_run_is_continued(tmp_path: Path, is_mezo: bool) -> None:
 
 def test_a_loss_is_reached_between_two_evaluations() -> None:
     losses = {0: 1.0, 100: 1.1, 200: 0.7, 300: 0.9, 400: 0.5}
-    curve = Curve([Point(passes, loss, 0.0) for passes, loss in losses.items()], 1, 0.0, "")
+    curve = Curve([Point(passes, loss, 0.0) for passes, loss in losses.items()], 1, 0.0, {})
     assert curve.passes_to(0.8) == pytest.approx(175)
     assert curve.passes_to(0.4) is None
 

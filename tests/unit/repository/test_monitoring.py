@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import yaml
 
 from actors._internal.reporting.exporter import Exporter
-from benchmarks.dashboards import panels
+from benchmarks.support.dashboards import panels
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "k8s" / "monitoring"

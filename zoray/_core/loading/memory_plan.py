@@ -1,8 +1,8 @@
 """How much memory a replica needs, from the shapes of its parameters alone, and the advice when it runs out.
 
 The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and the
-libraries. On CPUs it is within 20 % of measured peaks (benchmarks/plan.py). The sizes of CUDA, the compiler and vLLM
-are assumptions. They are generous, because a pod that exceeds its limit is killed.
+libraries. On CPUs it is within 20 % of measured peaks (benchmarks/size/plan.py). The sizes of CUDA, the compiler and
+vLLM are assumptions. They are generous, because a pod that exceeds its limit is killed.
 """
 
 from __future__ import annotations

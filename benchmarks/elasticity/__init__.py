@@ -1,0 +1,1 @@
+"""What faults, scaling and delays cost."""

@@ -1,0 +1,185 @@
+"""What a run learns if its batch grows.
+
+    python -m benchmarks.elasticity.growth DATA [--parts e2e reward]
+
+DATA is the folder of data sets. The baseline is the same run with a fixed batch. Steps are counted, not timed.
+The part `rules` compares AdaScale's gain with the square root of the batch, at a batch beyond the noise scale.
+
+The batch grows after a quarter of the run, and steps are counted from there; SPSA's from the start.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any, NamedTuple
+
+import torch
+
+from benchmarks.learning import reward
+from benchmarks.support import learning_tasks
+from benchmarks.support.common import SUPPORT
+from benchmarks.support.figures import Figure, record
+from tests.support.local_run import LocalRun, run_steps
+from zoray._core.codecs.base import Codec, WrappingCodec
+from zoray._core.config.load import load
+from zoray._core.evaluation import Evaluation
+from zoray._core.pacing.pace import Extent, Pacing
+from zoray._core.records import PassResult
+from zoray._core.schema import RunConfig
+from zoray._core.step import Committer, Worker
+
+E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
+MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
+RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8"]
+SPSA = ["model=distilbert/distilgpt2", "trainable=full", "task.template=sst2", "max_eval_samples=300"]
+SPSA_STEPS = 160
+PARTS = ["e2e", "rules", "reward", "spsa"]
+
+
+class Outcome(NamedTuple):
+    """The held-out loss at a run's end, and its steps and examples after the first quarter."""
+
+    loss: float
+    steps: int
+    examples: int
+
+
+class Remembering(Worker):
+    """Takes the passes of the first quarter from an earlier run, whose steps were the same up to there."""
+
+    def __init__(self, worker: Worker, quarter: int, results: dict[tuple[int, int], PassResult]) -> None:
+        super().__init__(worker.recipe, worker.replica, worker.data)
+        self._quarter = quarter
+        self._results = results
+
+    def run_pass(self, step: int, part: int, extent: Extent | None = None) -> PassResult:
+        """Return the message of a pass."""
+        if step >= self._quarter:
+            return super().run_pass(step, part, extent)
+        if (step, part) not in self._results:
+            self._results[step, part] = super().run_pass(step, part, extent)
+        return self._results[step, part]
+
+
+class WithoutNoise(WrappingCodec[Any, Any, Codec[Any, Any]]):
+    """Measures no noise. A step then counts by its examples, and its rate grows with their square root."""
+
+    def encode(self, *arguments: Any) -> PassResult:
+        """Return the inner codec's message."""
+        return self.inner.encode(*arguments)
+
+    def defect(self, *arguments: Any) -> str | None:
+        """Return the inner codec's verdict."""
+        return self.inner.defect(*arguments)
+
+    def combine(self, *arguments: Any) -> Any:
+        """Return the inner codec's sum."""
+        return self.inner.combine(*arguments)
+
+
+@dataclass
+class Family:
+    """Runs that differ in their batch after the first quarter."""
+
+    config: RunConfig
+    results: dict[tuple[int, int], PassResult] = field(default_factory=dict)
+
+    def train(self, growth: int, by_root: bool = False) -> Outcome:
+        """Train a run whose batch grows by a factor."""
+        config = self.config
+        quarter = config.max_steps // 4
+        run = LocalRun(config)
+        recipe = run.worker.recipe
+        committer = Committer(replace(recipe, codec=WithoutNoise(recipe.codec)) if by_root else recipe)
+        pacing = replace(Pacing.of(config), later_sizes=((quarter, growth * config.batch_size),))
+        worker = Remembering(run.worker, quarter, self.results)
+        steps = 0
+        for update in run_steps([worker], committer, pacing, config.rate_at, config.weight_decay):
+            steps += 1
+            print(f"step {steps}: loss {update.commit.loss:.3f}, {update.commit.pace}", flush=True)
+        batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
+        loss = Evaluation.total(map(run.worker.evaluate, batches)).loss
+        outcome = Outcome(loss, steps - quarter, (steps - quarter) * growth * config.batch_size)
+        print(f"seed {config.seed}, {growth} times the batch:", outcome, flush=True)
+        return outcome
+
+
+def e2e(data: Path) -> list[Figure]:
+    """Grow the batch 4 times."""
+    family = Family(learning_tasks.configure(data, "e2e", E2E))
+    fixed = family.train(1)
+    grown = family.train(4)
+    return [Figure("e2e", ours=grown.loss, baseline=fixed.loss, step_share=grown.steps / fixed.steps)]
+
+
+def rules(data: Path) -> list[Figure]:
+    """Grow a batch 16 times by each rule, with each seed."""
+    configs = [learning_tasks.configure(data, "trec-roberta", [*RULES, f"seed={seed}"]) for seed in reward.SEEDS]
+    families = [Family(config) for config in configs]
+    figures = []
+    for name, growth, by_root in (("fixed", 1, False), ("gain", 16, False), ("root", 16, True)):
+        losses, steps, examples = zip(*(family.train(growth, by_root) for family in families), strict=True)
+        error = stdev(losses) / math.sqrt(len(losses))
+        figures.append(
+            Figure(f"trec-{name}", loss=fmean(losses), error=error, steps=fmean(steps), examples=fmean(examples))
+        )
+    return figures
+
+
+def rewards() -> list[Figure]:
+    """Grow the batch of the quickstart 4 times, with each seed."""
+    families = [Family(reward.configure("quickstart", f"seed={seed}", "grow=null")) for seed in reward.SEEDS]
+    pairs = [(family.train(1), family.train(4)) for family in families]
+    gains = [fixed.loss - grown.loss for fixed, grown in pairs]
+    fixed_reward, grown_reward = (-fmean(outcome.loss for outcome in side) for side in zip(*pairs, strict=True))
+    share = fmean(grown.steps / fixed.steps for fixed, grown in pairs)
+    error = stdev(gains) / math.sqrt(len(gains))
+    return [Figure("reward", ours=grown_reward, baseline=fixed_reward, error=error, step_share=share)]
+
+
+def spsa(data: Path) -> list[Figure]:
+    """Give all steps but the first 8 times the directions. If that ends at a higher loss, try twice its length."""
+    folder = (data / "sst2").resolve()
+    files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
+
+    def train(steps: int, directions: str) -> tuple[float, float, int]:
+        keys = [*files, *SPSA, f"max_steps={steps}", f"directions={directions}"]
+        run = LocalRun(load(SUPPORT / "learning.yaml", keys))
+        before = run.evaluate().loss
+        count = sum(1 for _ in run.steps())
+        result = before, run.evaluate().loss, count
+        print(f"directions {directions}:", result, flush=True)
+        return result
+
+    before, fixed, steps = train(SPSA_STEPS, "2")
+    for length in (SPSA_STEPS, 2 * SPSA_STEPS - 8):
+        _, loss, count = train(length, "{0: 2, 1: 16}")
+        if loss <= fixed:
+            break
+    return [Figure("spsa", before=before, ours=loss, baseline=fixed, step_share=count / steps)]
+
+
+def main() -> None:
+    """Measure, and record the figures."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    parts = {
+        "e2e": partial(e2e, args.data),
+        "rules": partial(rules, args.data),
+        "reward": rewards,
+        "spsa": partial(spsa, args.data),
+    }
+    for part in args.parts:
+        record(__file__, parts[part]())
+
+
+if __name__ == "__main__":
+    main()

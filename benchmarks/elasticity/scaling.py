@@ -1,0 +1,100 @@
+"""Measure how much faster a run gets from `zoray scale RUN 16 --grow`.
+
+    python -m benchmarks.elasticity.scaling [--replicas N] [--padded]
+
+Two replicas train the tiny model with AdamW. Each pass sleeps for 2 s, as if a GPU ran it, so that a few cores carry
+all replicas. The figure is wall time between commits, with everything that the coordinator does. It needs an idle
+machine, and half a gigabyte of memory for each replica.
+
+A pass also computes, and waits for a core if replicas share them. With `--padded`, it sleeps only for the rest of 2 s.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from pathlib import Path
+
+from benchmarks.support.commands import rows, zoray
+from benchmarks.support.common import small_run
+from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.raylets import Job
+
+FIRST_REPLICAS = 2
+WARM_STEPS = 2
+STEPS = 10
+
+KEYS = [
+    "optimizer=adamw",
+    "loss=slow:Slow",
+    "batch_size=4",
+    "per_pass_batch_size=2",
+    "max_steps=100000",
+    f"replicas={FIRST_REPLICAS}",
+]
+
+SLOW_LOSS = """
+import time
+from zoray._core.gradients.losses import Likelihood
+
+class Slow(Likelihood):
+    def compute(self, forward, batch):
+        time.sleep(2.0)
+        return super().compute(forward, batch)
+"""
+
+PADDED_LOSS = """
+import time
+from zoray._core.gradients.losses import Likelihood as Slow
+from zoray._core.step import Worker
+
+def padded(self, *arguments, run_pass=Worker.run_pass):
+    end = time.monotonic() + 2.0
+    result = run_pass(self, *arguments)
+    time.sleep(max(0.0, end - time.monotonic()))
+    return result
+
+Worker.run_pass = padded
+"""
+
+
+def examples_per_second(job: Job, replicas: int) -> float:
+    """Wait until a number of replicas work, and return the speed of the next steps."""
+    job.until(lambda: len(job.active()) == replicas)
+    job.go_on(WARM_STEPS)
+    first = job.step
+    job.go_on(STEPS)
+    before, *steps = rows(job.path)[first - 1 : first + STEPS]
+    return float(sum(row["batch_size"] for row in steps) / (steps[-1]["time"] - before["time"]))
+
+
+def measure(folder: Path, replicas: int, padded: bool) -> Figure:
+    """Train, scale, and return the figure."""
+    (folder / "slow.py").write_text(PADDED_LOSS if padded else SLOW_LOSS)
+    job = Job(folder, "scaling", [*small_run(folder), *KEYS, f"task.functions_dir={folder}"])
+    try:
+        before = examples_per_second(job, FIRST_REPLICAS)
+        scaled = zoray("scale", "scaling", str(replicas), "--grow", folder=folder)
+        assert scaled.returncode == 0, scaled.stderr
+        after = examples_per_second(job, replicas)
+        job.stop()
+    finally:
+        job.process.terminate()
+        job.process.wait()
+    passes = "padded" if padded else "computing"
+    return Figure(passes, **compared(after, before))
+
+
+def main() -> None:
+    """Measure, and record the figure."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--replicas", type=int, default=16)
+    parser.add_argument("--padded", action="store_true")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        figure = measure(Path(folder), args.replicas, args.padded)
+    record(__file__, [figure], is_trial=args.replicas != parser.get_default("replicas"))
+
+
+if __name__ == "__main__":
+    main()

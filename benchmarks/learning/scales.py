@@ -1,0 +1,188 @@
+"""What the scales of a 4-bit model learn.
+
+    python -m benchmarks.learning.scales DATA FOLDER [options]
+
+DATA is the folder of data sets. The model is quantized to NF4 as it loads. Every run has the default rates, and is a
+new process on one core, without Ray. FOLDER keeps its result for this commit, so a second call runs only what is
+missing.
+
+- E2E with `adamw`: the fall of the eval loss, beside that of LoRA of rank 8 on all linear layers.
+- SST-2 with SPSA, and no backward pass: the accuracy before and after, on the same examples.
+- The peak resident memory of two such steps, after loading, beside that of inference on the same examples. It has as
+  many rows at a time, and Zoray's products, which take less memory than those of bitsandbytes.
+
+Memory is that of the whole process, in which libraries take more than this model's weights.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import multiprocessing
+import os
+import statistics
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.support.common import MODEL, SUPPORT, commit, peak_memory, reset_peak_memory
+from benchmarks.support.figures import Figure, compared, record
+from tests.support.local_run import LocalRun
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.forward.batch import join_batches
+from zoray._core.loading.load import load_model, make_batches
+from zoray._core.models.checkpoint import align, load_checkpoint
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+from zoray._core.system.devices import trim_heap
+
+RANK = 8
+"""LoRA's rank. On E2E it learns more than the default of 2, and it has more weights than the model has scales."""
+
+MEMORY_STEPS = 2
+
+_TASKS = {
+    "e2e": ["task.kind=causal_lm", "task.prompt={facts}\nText:", "optimizer=adamw", "batch_size=8"],
+    "sst2": ["task.template=sst2"],
+}
+
+
+def configure(data: Path, task: str, keys: list[str]) -> RunConfig:
+    """The run of a task, whose folder under `data` has train.jsonl and validation.jsonl."""
+    folder = (data / task).resolve()
+    files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
+    model = [f"model={MODEL}", "quantization.bits=4", "trainable=scales"]
+    return load(SUPPORT / "learning.yaml", [*model, *files, *_TASKS[task], *keys])
+
+
+def losses(data: Path, keys: list[str]) -> dict[str, float]:
+    """The eval loss of E2E before and after a run, and the number of trained weights."""
+    run = LocalRun(configure(data, "e2e", keys))
+    before = run.evaluate().loss
+    list(run.steps())
+    return {"before": before, "after": run.evaluate().loss, "trained": run.replica.layout.numel}
+
+
+def predictions(data: Path, keys: list[str]) -> dict[str, Any]:
+    """Which held-out examples of SST-2 are right before and after a run, and its forward passes of an example."""
+    run = LocalRun(configure(data, "sst2", keys))
+
+    def are_right() -> list[int]:
+        batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
+        return torch.cat([run.replica.evaluate(batch).correct for batch in batches]).int().tolist()
+
+    before = are_right()
+    steps = len(list(run.steps()))
+    return {"before": before, "after": are_right(), "examples": steps * run.config.plan.examples}
+
+
+def training_peak(data: Path, keys: list[str]) -> float:
+    """Peak MiB of a replica's self-check and its steps."""
+    config = configure(data, "sst2", keys)
+    task = load_task(config, load_tokenizer(config))
+    model = load_model(config)
+    trim_heap()
+    reset_peak_memory()
+    list(LocalRun(config, task, model).steps())
+    return peak_memory()
+
+
+def inference_peak(data: Path, keys: list[str]) -> float:
+    """Peak MiB of predicting the next token for the rows of those steps, with a model that has nothing to train."""
+    config = configure(data, "sst2", [*keys, "trainable=lora"])
+    task = load_task(config, load_tokenizer(config))
+    with quiet():
+        model = load_checkpoint(config.model_keys).model
+    align(model)  # as a replica does: it drops the mapping of the checkpoint
+    batches = make_batches(config, task, model)
+    trim_heap()
+    reset_peak_memory()
+    for step in range(config.max_steps):
+        for number in range(len(config.passes)):
+            rows = join_batches(2 * batches.of_pass(step, number))
+            with torch.no_grad():
+                model(rows["input_ids"], attention_mask=rows["attention_mask"], logits_to_keep=1)
+    return peak_memory()
+
+
+Measure = Callable[[Callable[[Path, list[str]], Any], list[str]], Any]
+
+
+def remembering(data: Path, folder: Path) -> Measure:
+    """Return what calls one of the functions above in a new process, unless the folder has its result."""
+
+    def measure(function: Callable[[Path, list[str]], Any], keys: list[str]) -> Any:
+        path = folder / f"{' '.join([commit(), function.__name__, *keys])}.json"
+        if not path.exists():
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                result = pool.apply(function, (data, keys))
+            path.write_text(json.dumps(result))
+        return json.loads(path.read_text())
+
+    return measure
+
+
+def beside_lora(measure: Measure, steps: int, examples: int) -> Figure:
+    """The figure of E2E."""
+    keys = [f"max_steps={steps}", f"max_eval_samples={examples}"]
+    ours = measure(losses, keys)
+    lora = measure(losses, [*keys, f"trainable={{lora: {{r: {RANK}}}}}"])
+    return Figure(
+        "e2e",
+        steps=steps,
+        before=ours["before"],
+        ours=ours["after"],
+        baseline=lora["after"],
+        weights=[ours["trained"], lora["trained"]],
+    )
+
+
+def accuracy(measure: Measure, steps: int, examples: int) -> Figure:
+    """The figure of SST-2. The rise has the standard error of paired differences."""
+    result = measure(predictions, [f"max_steps={steps}", f"max_eval_samples={examples}"])
+    before, _ = _percent(result["before"])
+    after, _ = _percent(result["after"])
+    _, error = _percent([new - old for old, new in zip(result["before"], result["after"], strict=True)])
+    return Figure("sst2", steps=steps, examples=result["examples"], before=before, after=after, rise_error=error)
+
+
+def _percent(values: list[int]) -> tuple[float, float]:
+    return 100 * statistics.mean(values), 100 * statistics.stdev(values) / math.sqrt(len(values))
+
+
+def memory(measure: Measure, steps: int) -> Figure:
+    """The figure of SPSA's memory."""
+    training, inference = (measure(peak, [f"max_steps={steps}"]) for peak in (training_peak, inference_peak))
+    return Figure("memory", **compared(training, inference))
+
+
+def main() -> None:
+    """Measure, and record the figures."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--adamw-steps", type=int, default=100)
+    parser.add_argument("--spsa-steps", type=int, default=50)
+    parser.add_argument("--memory-steps", type=int, default=MEMORY_STEPS)
+    parser.add_argument("--e2e-examples", type=int, default=200, help="held-out ones")
+    parser.add_argument("--sst2-examples", type=int, default=872, help="held-out ones")
+    args = parser.parse_args()
+    args.folder.mkdir(parents=True, exist_ok=True)
+    os.environ["OMP_NUM_THREADS"] = "1"
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for both sides
+    measure = remembering(args.data, args.folder)
+    figures = [
+        beside_lora(measure, args.adamw_steps, args.e2e_examples),
+        accuracy(measure, args.spsa_steps, args.sst2_examples),
+        memory(measure, args.memory_steps),
+    ]
+    record(__file__, figures)
+
+
+if __name__ == "__main__":
+    main()

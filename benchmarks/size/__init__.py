@@ -1,0 +1,1 @@
+"""Large models, data, runs and clusters."""

@@ -1,0 +1,1 @@
+"""Time, memory and traffic, beside TRL and DDP."""

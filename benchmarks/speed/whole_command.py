@@ -1,0 +1,175 @@
+"""A whole `zoray train` beside TRL's `SFTTrainer`, on all cores.
+
+    python -m benchmarks.speed.whole_command DATA
+
+DATA is the folder of data sets. Both sides train the same LoRA adapter for 20 steps of 8 rows of E2E, and evaluate
+96 rows before and after. Both tokenize the data, and have the model on disk. Zoray has its default replicas and
+threads. TRL runs without checkpointing, and its fastest setting counts. Zoray evaluates both adapters for the table.
+
+The sides shuffle differently: grouping gives TRL the longest 160 of 400 rows. Zoray's memory is that of all its
+processes, with two copies of the model, and Ray.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import psutil
+import torch
+
+from benchmarks.support.commands import evaluate, load_adapter, rows, start
+from benchmarks.support.common import MODEL, ROOT
+from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.stepper import ProductTime
+from tests.support.local_run import LocalRun
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.system.cpus import physical_cores
+
+HELD_OUT = 96
+RUN_FILE = {"optimizer": "adamw", "max_steps": 20, "batch_size": 8, "learning_rate": 3e-3}
+
+TRL_SETTINGS = {
+    "padded": {},
+    "grouped by length": {"train_sampling_strategy": "group_by_length"},
+}
+
+
+class Spent(NamedTuple):
+    """The seconds of a command, and the peak of its processes' bytes. Pages that they share count once."""
+
+    seconds: float
+    peak: int
+
+
+def watch(process: subprocess.Popen[bytes], log: Path) -> Spent:
+    """Wait for a command that has just been started."""
+    started = time.perf_counter()
+    root = psutil.Process(process.pid)
+    peak = 0
+    while process.poll() is None:
+        with suppress(psutil.Error):  # one has ended meanwhile
+            peak = max(peak, sum(member.memory_full_info().pss for member in (root, *root.children(recursive=True))))
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(3)
+    if process.returncode:
+        raise ChildProcessError(f"{process.args} failed:\n{log.read_text()}")
+    return Spent(time.perf_counter() - started, peak)
+
+
+def write_data(folder: Path, train: Sequence[dict[str, str]], held_out: Sequence[dict[str, str]]) -> None:
+    """Write rows with a prompt and a completion."""
+    for name, data in (("train", train), ("eval", held_out[:HELD_OUT])):
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in data))
+
+
+def read_e2e(path: Path) -> list[dict[str, str]]:
+    """Return rows of E2E as prompts and completions."""
+    data = map(json.loads, path.read_text().splitlines())
+    return [{"prompt": f"{row['facts']}\nText:", "completion": f" {row['text']}"} for row in data]
+
+
+def train_zoray(folder: Path, model: str, keys: Sequence[str], name: str = "timed") -> tuple[Spent, RunFolder]:
+    """Run the command on the data in a folder."""
+    task = {"train": "train.jsonl", "eval": "eval.jsonl"}
+    (folder / "run.yaml").write_text(json.dumps({"model": model, "task": task, **RUN_FILE}))
+    os.environ["ZORAY_CACHE"] = str(folder / f"cache-{name}")
+    spent = watch(start(folder, "train", "run.yaml", f"run_name={name}", *keys), folder / "output.txt")
+    return spent, RunFolder(folder / "runs" / name)
+
+
+def train_trl(run: RunFolder, folder: Path) -> Spent:
+    """Let TRL evaluate, train and evaluate as a run of Zoray has, with the setting that the folder is named for."""
+    config = run.config()
+    lora = config.trainable.lora
+    settings = {
+        "max_steps": config.max_steps,
+        "per_device_train_batch_size": config.batch_size,
+        "learning_rate": config.peak_rate,
+        "bf16": config.dtype == "bfloat16",
+        "model_init_kwargs": {"dtype": config.dtype},
+        "use_cpu": not config.gpus_per_replica,
+        **TRL_SETTINGS[folder.name],
+    }
+    adapter = {"r": lora.r, "lora_alpha": lora.lora_alpha, "target_modules": lora.target_modules}
+    arguments = [config.model, config.task.train, config.task.eval, folder, json.dumps(settings), json.dumps(adapter)]
+    # The allocator has the settings that a replica gives it.
+    allocator = (
+        "glibc.malloc.tcache_count=0:glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=99999999999"
+    )
+    variables = {"OMP_NUM_THREADS": str(physical_cores()), "HF_HUB_DISABLE_TELEMETRY": "1", "GLIBC_TUNABLES": allocator}
+    command = [sys.executable, "-m", "benchmarks.support.trl_sft", *arguments]
+    log = folder.with_suffix(".txt")
+    with log.open("wb") as output:
+        return watch(subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stdout=output, stderr=output), log)
+
+
+def loss_of(config: RunConfig, adapter: Path) -> float:
+    """Return the held-out loss of TRL's adapter, as a run reports it."""
+    run = LocalRun(config, device=config.device)
+    load_adapter(run.model, adapter)
+    return evaluate(run).loss
+
+
+def product_seconds(config: RunConfig) -> float:
+    """Return the time of the matrix products of a run's steps and of its two evaluations, in one process."""
+    run = LocalRun(config, device=config.device)
+    steps = run.steps()
+    with ProductTime() as of_steps:
+        list(steps)
+    with ProductTime() as of_evaluation:
+        evaluate(run)
+    return of_steps.seconds + 2 * of_evaluation.seconds
+
+
+def compare(folder: Path, model: str, keys: Sequence[str], settings: Sequence[str]) -> tuple[list[Figure], RunFolder]:
+    """Return the figures of the command on the data in a folder, and Zoray's run."""
+    ours, run = train_zoray(folder, model, keys)
+    theirs, setting = min((train_trl(run, folder / setting), setting) for setting in settings)
+    config = run.config()
+    torch.set_num_threads(physical_cores())
+    our_loss = run.last("evaluations")["loss"]
+    their_loss = loss_of(config, folder / setting)
+    in_steps = sum(row["seconds"] for row in rows(run.path))
+    measured = [
+        Figure(
+            "time",
+            **compared(ours.seconds, theirs.seconds),
+            in_steps=in_steps,
+            products=product_seconds(config),
+            setting=setting,
+        ),
+        Figure("loss", ours=our_loss, baseline=their_loss),
+    ]
+    if not config.gpus_per_replica:  # the host's memory is not what limits a GPU's run
+        measured.append(Figure("memory", **compared(ours.peak / 2**20, theirs.peak / 2**20)))
+    return measured, run
+
+
+def main() -> None:
+    """Measure, and record the figures."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--dtype", default="float32")
+    parser.add_argument("--settings", nargs="+", choices=TRL_SETTINGS, default=list(TRL_SETTINGS))
+    args = parser.parse_args()
+    os.environ.pop("OMP_NUM_THREADS", None)
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        write_data(folder, *(read_e2e(args.data / "e2e" / f"{split}.jsonl") for split in ("train", "validation")))
+        measured, _ = compare(folder, MODEL, [f"dtype={args.dtype}"], args.settings)
+    record(__file__, measured, is_trial=args.dtype != "float32")
+
+
+if __name__ == "__main__":
+    main()

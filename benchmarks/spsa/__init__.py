@@ -1,0 +1,1 @@
+"""What SPSA learns, and what its steps cost."""

@@ -1,0 +1,1 @@
+"""What the benchmarks share: baselines, clusters, timing, and the record of figures."""

@@ -1,0 +1,85 @@
+"""What all benchmarks share: timing, memory, and the names of the machine and the commit."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import re
+import subprocess
+import time
+from collections.abc import Callable
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+SUPPORT = ROOT / "benchmarks" / "support"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LARGER_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+
+_OUTPUTS = ("benchmarks/*.md", "benchmarks/*.json", "benchmarks/*.jsonl", "docs/*.svg", "docs/*.png")
+"""What benchmarks write. A change of these does not make a commit dirty."""
+
+
+def seconds(work: Callable[[], Any]) -> float:
+    """Wall time of one call."""
+    started = time.perf_counter()
+    work()
+    return time.perf_counter() - started
+
+
+def cpu_seconds(work: Callable[[], Any]) -> float:
+    """CPU time of one call. Other work on the machine changes it less than wall time."""
+    started = time.process_time()
+    work()
+    return time.process_time() - started
+
+
+def reset_peak_memory() -> None:
+    """Start the peak of this process's resident memory anew: loading a model also maps its file."""
+    Path("/proc/self/clear_refs").write_text("5")
+
+
+def peak_memory() -> float:
+    """The peak of this process's resident memory, in MiB."""
+    match = re.search(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())
+    assert match is not None
+    return int(match[1]) / 1024
+
+
+def small_run(folder: Path) -> list[str]:
+    """Arguments of `zoray train` for a run with short steps. Its data are written into the folder."""
+    from pydoc_data.topics import topics
+
+    data = folder / "small.jsonl"
+    data.write_text("".join(json.dumps({"text": text}) + "\n" for text in topics.values()))
+    return [str(Path(__file__).with_name("small.yaml")), f"task.train={data}"]
+
+
+def cpu_name() -> str:
+    """The model of this machine's CPU."""
+    names = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    return names[0] if names else platform.machine()
+
+
+def versions() -> str:
+    """The versions of Python and of the main libraries."""
+    packages = ", ".join(f"{name} {version(name)}" for name in ("torch", "transformers", "numpy", "ray"))
+    return f"Python {platform.python_version()}, {packages}"
+
+
+def machine() -> str:
+    """CPU, cores and versions."""
+    return f"{cpu_name()}, {os.cpu_count()} cores; {versions()}"
+
+
+def commit() -> str:
+    """The commit that is measured, with `-dirty` if tracked files other than results have changed."""
+    name = _git("rev-parse", "--short", "HEAD") or "unknown"
+    changes = _git("status", "--porcelain", "--untracked-files=no", "--", ".", *(f":!{path}" for path in _OUTPUTS))
+    return f"{name}-dirty" if changes else name
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], capture_output=True, text=True, cwd=ROOT).stdout.strip()
