@@ -1,4 +1,4 @@
-"""Tiny checkpoints in 4 or 8 bits, each written by its format's own library."""
+"""Tiny checkpoints in 4 or 8 bits, written by the format's own library if that runs here."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
+from tests.support.families import make_family
+from tests.support.integer_checkpoints import SCHEMES, set_keys, write_integers
 from tests.support.tiny_models import build_once, make_model
 
 SIZES = {"hidden_size": 64, "intermediate_size": 320, "num_attention_heads": 2, "head_dim": 32}
@@ -25,11 +27,14 @@ COMPRESSED_TENSORS = {
     "groups": {"strategy": "group", "group_size": 32, "symmetric": True},
     "rows with zeros": {"strategy": "channel", "symmetric": False},
     "fp8 dynamic": {"strategy": "channel", "num_bits": 8, "type": "float"},
+    "w8a8": {"strategy": "channel", "num_bits": 8, "type": "int"},
 }
 
 
 def model_keys(form: str, folder: Path, kind: str = "llama", **sizes: Any) -> dict[str, Any]:
     """Return the arguments of `write_config` for a bfloat16 model that is stored in a form, or quantized `at load`."""
+    if form == "old names":
+        return {"base": str(build_once(folder / "stored", form, lambda target: _with_old_names(folder, target)))}
     name = f"{kind} {sizes}"
     plain = build_once(folder / "plain", f"bfloat16 {name}", lambda target: _in_bfloat16(kind, target, sizes))
     if form == "at load":
@@ -43,6 +48,13 @@ def _in_bfloat16(kind: str, target: Path, sizes: dict[str, Any]) -> None:
 
 
 def _quantize(plain: Path, form: str, target: Path) -> None:
+    if form.startswith("frozen "):
+        _quantize(plain, form.removeprefix("frozen "), target)
+        _change_scheme(target, quantization_status="frozen")
+        return
+    if form in SCHEMES:
+        write_integers(plain, form, target)
+        return
     if form == "fp8":
         _in_fp8_blocks(plain, target)
         return
@@ -57,8 +69,10 @@ def _quantize(plain: Path, form: str, target: Path) -> None:
 
     model = transformers.AutoModelForCausalLM.from_pretrained(plain)
     group = {"targets": ["Linear"], "weights": {"num_bits": 4, "type": "int", **COMPRESSED_TENSORS[form]}}
-    if form == "fp8 dynamic":
-        group["input_activations"] = {"num_bits": 8, "type": "float", "strategy": "token", "dynamic": True}
+    number = group["weights"]["type"]
+    has_8_bits = group["weights"]["num_bits"] == 8
+    if has_8_bits:
+        group["input_activations"] = {"num_bits": 8, "type": number, "strategy": "token", "dynamic": True}
     ignored = [] if form == "rows with zeros" else ["lm_head"]
     apply_quantization_config(model, QuantizationConfig(config_groups={"group_0": group}, ignore=ignored))
     for layer in model.modules():
@@ -67,11 +81,24 @@ def _quantize(plain: Path, form: str, target: Path) -> None:
             scales, zeros = calculate_qparams(blocks.amin(-1), blocks.amax(-1), layer.quantization_scheme.weights)
             layer.weight_scale.data.copy_(scales)
             layer.weight_zero_point.data.copy_(zeros)
-    storage = "float-quantized" if form == "fp8 dynamic" else "pack-quantized"
+    storage = f"{number}-quantized" if has_8_bits else "pack-quantized"
     compressor = ModelCompressor.from_pretrained_model(model, storage)
     compressor.compress_model(model)
     _save(model, plain, target)
     compressor.update_config(str(target))
+
+
+def _with_old_names(folder: Path, target: Path) -> None:
+    """Write Gemma 3 as unsloth has published it: it names the skipped modules as transformers 4.50 did."""
+    plain = Path(make_family("Gemma 3", folder))
+    skipped = ["lm_head", "model.vision_tower", "model.language_model.layers.1.mlp"]
+    settings = transformers.BitsAndBytesConfig(load_in_4bit=True, llm_int8_skip_modules=skipped)
+    _save(transformers.AutoModelForImageTextToText.from_pretrained(plain, quantization_config=settings), plain, target)
+    _change_scheme(target, llm_int8_skip_modules=["lm_head", "vision_tower", "language_model.model.layers.1.mlp"])
+
+
+def _change_scheme(model: Path, **keys: Any) -> None:
+    set_keys(model, quantization_config=json.loads((model / "config.json").read_text())["quantization_config"] | keys)
 
 
 def _in_fp8_blocks(plain: Path, target: Path) -> None:

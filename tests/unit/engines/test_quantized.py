@@ -169,7 +169,7 @@ def test_unknown_formats_and_damaged_files_get_advice(tmp_path: Path) -> None:
         (lambda: save_file({k: v for k, v in tensors.items() if "norm" not in k}, file), r"layernorm\.weight"),
         (lambda: save_file({k: v for k, v in tensors.items() if "qzeros" not in k}, file), "qzeros"),
         (lambda: file.write_bytes(b"short"), "header"),
-        (lambda: declare(model, {"quant_method": "gptq", "bits": 3}), "pip install"),
+        (lambda: declare(model, {"quant_method": "gptq", "bits": 5}), "5 bits"),
     ):
         damage()
         with pytest.raises(ModelError, match=message) as raised:

@@ -125,8 +125,8 @@ def test_gpt_oss_takes_its_dequantized_size_and_attends_in_blocks(write: Write) 
 @pytest.mark.parametrize(
     ("scheme", "bits"),
     [
-        ({"quant_method": "gptq", "bits": 4, "group_size": 128}, 4.16),
-        ({"quant_method": "awq", "bits": 4, "group_size": 32}, 4.63),
+        ({"quant_method": "gptq", "bits": 4, "group_size": 128}, 4.19),
+        ({"quant_method": "awq", "bits": 4, "group_size": 32}, 4.75),
         ({"quant_method": "bitsandbytes", "load_in_4bit": True}, 4.5),
         ({"quant_method": "bitsandbytes", "load_in_8bit": True}, 8),
         ({"quant_method": "fp8"}, 16),

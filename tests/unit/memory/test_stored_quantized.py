@@ -42,6 +42,11 @@ RUNS: dict[str, dict[str, Any]] = {
     "fp8 dynamic": {"form": "fp8 dynamic", "kind": "classification"},
     "fp8": {"form": "fp8"},
     "fp8 experts": {"form": "fp8", "family": "mixtral", "dtype": "bfloat16"},
+    "awq": {"form": "awq", "dtype": "bfloat16"},
+    "gptq experts": {"form": "gptq", "family": "mixtral"},
+    "actorder": {"form": "actorder", "kind": "classification"},
+    "frozen w8a8": {"form": "frozen w8a8"},
+    "old names": {"form": "old names"},
 }
 
 
@@ -77,7 +82,7 @@ def sharded(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
 
 @pytest.mark.parametrize("name", RUNS)
 def test_streamed_weights_give_the_resident_bits(resident: dict[str, Any], tmp_path: Path, name: str) -> None:
-    memory = STREAMED | ({"nvme_path": str(tmp_path / "disk")} if name in ("int8", "w4a16") else {})
+    memory = STREAMED | ({"nvme_path": str(tmp_path / "disk")} if name in ("int8", "w4a16", "awq") else {})
     assert train(load(write(tmp_path, memory=memory, **RUNS[name])))["bits"] == resident[name]["bits"]
 
 
@@ -87,6 +92,8 @@ def test_shards_give_the_resident_bits_and_never_hold_the_model(
 ) -> None:
     for shard in sharded[name]:
         assert shard.get("bits") == resident[name]["bits"], shard
+        if name == "old names":  # the layers that bitsandbytes skips are whole until the model has loaded
+            continue
         assert shard["peak"] < 0.8 * resident[name]["whole"]  # half, a matrix, the embeddings and the head
         assert not shard["whole matrices"]
 

@@ -19,7 +19,8 @@ from zoray._core.batches import Batches
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.forward import experts
-from zoray._core.forward.experts import Format, dequantize_experts, quantized_experts
+from zoray._core.forward.experts import Format
+from zoray._core.forward.packed_weights import packed_parameters, unpack_parameters
 from zoray._core.loading.check import Reference
 from zoray._core.loading.load import load_model, load_placed, make_replica
 from zoray._core.models.checkpoint import load_checkpoint, meta_model
@@ -68,7 +69,7 @@ def test_passes_are_those_of_the_rounded_weights_and_keep_one_block_of_them(
     placed = []  # what a weight store's hook sees
     with register_module_parameter_registration_hook(lambda _, __, parameter: placed.append(parameter)):
         model = load_checkpoint(config).model
-    formats = quantized_experts(model)
+    formats = packed_parameters(model)
     assert len(formats) == 4 and formats == experts_to_quantize(config, meta_model(config))
     assert not {tuple(p.shape) for p in placed if not p.is_meta} & {packing.shape for packing in formats.values()}
     original = load_plain(config.model)
@@ -93,7 +94,7 @@ def test_passes_are_those_of_the_rounded_weights_and_keep_one_block_of_them(
     monkeypatch.setattr(Format, "unpack", counted)
     gradients = [gradient(True), gradient(False)]
     assert max(alive) == 2
-    dequantize_experts(replica.model)
+    unpack_parameters(replica.model)
     expected = gradient(False)
     assert expected.any() and all(torch.equal(found, expected) for found in gradients)
 
@@ -108,14 +109,14 @@ def test_the_load_check_passes_and_the_digest_does_not_depend_on_the_rounding(tm
     replica.run_self_check(Batches(config, task).first())
     reference.check(replica)
     digest = base_digest(model)
-    model.get_parameter(next(iter(quantized_experts(model)))).data[0] ^= 1
+    model.get_parameter(next(iter(packed_parameters(model)))).data[0] ^= 1
     assert base_digest(model) == digest
 
 
 @pytest.mark.slow
 def test_older_runs_and_adapted_experts_stay_unquantized(tmp_path: Path) -> None:
     older = configured(tmp_path, model_rules=3)
-    assert not quantized_experts(load_model(older)) and not experts_to_quantize(older, meta_model(older))
+    assert not packed_parameters(load_model(older)) and not experts_to_quantize(older, meta_model(older))
     adapted = configured(tmp_path, trainable={"lora": {"target_modules": ["q_proj", "up_proj"]}})
     assert any("not quantized" in note for note in load_checkpoint(adapted).notes)
     assert any("experts" in name for name, p in load_model(adapted).named_parameters() if p.requires_grad)
@@ -151,7 +152,7 @@ def test_a_run_verifies_and_its_merged_export_has_the_experts_that_it_trained_wi
         in_mxfp4(Path(base))
     keys = keys | {"trainable": LORA, "quantization": {"bits": 4}, "learning_rate": 1e-2, "max_steps": 2}
     run = build_run(tmp_path, base=base, **keys)
-    assert quantized_experts(run.model) and len(set(run.digests.values())) == 3
+    assert packed_parameters(run.model) and len(set(run.digests.values())) == 3
     verify("tiny", run.output_dir)
     assert "verified" in capsys.readouterr().out
     torch.testing.assert_close(logits(load_plain(exported(run))), logits(run.model), atol=1e-4, rtol=0)

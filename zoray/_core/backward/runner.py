@@ -24,11 +24,11 @@ from zoray._core.backward.store_check import check_store
 from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
 from zoray._core.directions import SketchLayout, shape_of
 from zoray._core.forward.batch import Batch, batch_device
-from zoray._core.forward.experts import formats_of
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
+from zoray._core.forward.packed_weights import formats_of
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
 from zoray._core.forward.prefix_tree import TreeLoss
 from zoray._core.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
@@ -338,6 +338,7 @@ def _features(module: Any) -> int:
     shapes = [shape_of(parameter) for parameter in module.parameters(recurse=False)]
     if shapes and hasattr(module, "in_features"):  # a quantized weight has another shape
         shapes = [(module.out_features, module.in_features)]
-    shapes += [packing.shape for packing in formats_of(module).values()]
+    else:
+        shapes += [packing.shape for packing in formats_of(module).values()]
     matrices = [shape for shape in shapes if len(shape) > 1 and 64 * min(shape[-2:]) >= max(shape[-2:])]
     return sum(sum(shape[-2:]) * (shape[0] if len(shape) > 2 else 1) for shape in matrices)

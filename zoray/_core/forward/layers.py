@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 
 from zoray._core.directions import ParamSpec, shape_of
 from zoray._core.forward.modules import is_conv1d
+from zoray._core.forward.packed_weights import formats_of
 from zoray._core.forward.rows import RowsInFront, RowsUnclear
 from zoray._core.forward.scaled import CHANGE, ScaledForward, scaled_forward
 from zoray._core.forward.slots import Slots
@@ -165,7 +166,7 @@ class CopiedModule(Layer):
         self._forward = module.forward
         # In half precision a norm's weight of 1 would swallow epsilon, so norms compute in float32.
         others = [*module.children(), *module.buffers(), *(p for p in module.parameters() if p.dim() > 1)]
-        self._in_float32 = not others
+        self._in_float32 = not (others or formats_of(module))
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         specs = self.to_perturb()

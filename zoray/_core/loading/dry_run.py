@@ -85,10 +85,12 @@ def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
     from zoray._core.models.checkpoint import meta_model
     from zoray._core.models.checks import check_lengths
     from zoray._core.models.hub_kernels import own_layers
+    from zoray._core.models.schemes import require_readable
 
     model = meta_model(keys)
     check_lengths(keys, model)
     if is_loaded:
+        require_readable(keys)
         own_layers(model.config, keys.model_rules)
     return model
 

@@ -29,8 +29,10 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.models.bnb_layers import freeze_scales, is_quantized_part, scales_as_parameters
 from zoray._core.models.checkpoint import Checkpoint, align
 from zoray._core.models.hub_kernels import DEQUANTIZED
-from zoray._core.models.prequantized import BITSANDBYTES, COMPRESSED_TENSORS, is_dequantized, loaded_format
+from zoray._core.models.prequantized import is_finished_matrix
 from zoray._core.models.quiet import quiet
+from zoray._core.models.scales import require_scales
+from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS, loaded_format
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
@@ -168,8 +170,8 @@ def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContext
         offload = memory.offload == "cpu"
         if is_quantized:
             yield partitioning_on_arrival(is_quantized_part, dtype, offload)
-        elif kind in (*DEQUANTIZED, COMPRESSED_TENSORS):
-            yield partitioning_on_arrival(is_dequantized, dtype, offload)
+        elif kind in (*DEQUANTIZED, COMPRESSED_TENSORS, INTEGERS):
+            yield partitioning_on_arrival(is_finished_matrix, dtype, offload)
         else:
             if kind:
                 _log.warning("each shard loads a checkpoint in %s whole; name the original, and set quantization", kind)
@@ -247,6 +249,7 @@ def _with_own_dtype(config: RunConfig) -> RunConfig:
 
 def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Checkpoint], None]) -> nn.Module:
     """Load as `load_model` does. `on_loaded` sees the model before anything is done to it."""
+    require_scales(config.model_keys)
     engine = make_engine(config)
     with torch.random.fork_rng(devices=[]), quiet():
         torch.manual_seed(config.seed)

@@ -30,7 +30,7 @@ _BNB_BITS = {4: 4 + 32 / _BNB_BLOCK, 8: 8.0}
 """Bits of a weight in bitsandbytes. In 4 bits, each block has a float32 scale."""
 
 _DEQUANTIZED = ("fp8", "mxfp4", "compressed-tensors")
-"""Formats that torch computes with in `dtype`. The last stays packed if its scales are trained."""
+"""Formats that torch computes with in `dtype`. The last stays packed with trained scales or reordered groups."""
 
 
 class Packing(NamedTuple):
@@ -102,9 +102,11 @@ def shapes_of(config: ModelKeys) -> ModelShapes:
 
 def described(config: ModelKeys, model: Any) -> ModelShapes:
     """Return the shapes of the `meta_model` of a run."""
+    from zoray._core.forward.modules import is_conv1d
     from zoray._core.forward.query_blocks import QUERY_BLOCK, WHOLE_ROW, attends_in_blocks
-    from zoray._core.models.experts import experts_to_quantize, has_only_experts_quantized
+    from zoray._core.models.experts import adapts_experts, experts_to_quantize, has_only_experts_quantized
     from zoray._core.models.scales import stays_packed
+    from zoray._core.models.schemes import integer_scheme
 
     config = replace(ModelKeys.of(config), dtype="float32")  # it may be `auto`
     text = model.config.get_text_config()
@@ -115,6 +117,9 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
     stored = _stored_packing(scheme)
     is_dequantized = scheme.get("quant_method") in _DEQUANTIZED and not stays_packed(config)
     packing = None if is_dequantized else stored
+    if stored and integer_scheme(config):
+        conv1d = [name for name, module in model.named_modules() if is_conv1d(module)]
+        packing = stored._replace(skipped=(*stored.skipped, *conv1d), has_experts=not adapts_experts(config, model))
     if config.quantization and not packing:
         has_linear = not (has_experts and has_only_experts_quantized(model))
         packing = Packing(_BNB_BITS[config.quantization.bits], (), has_experts, has_linear)
@@ -153,10 +158,10 @@ def _stored_packing(scheme: Mapping[str, Any]) -> Packing | None:
         skipped = tuple(scheme.get("llm_int8_skip_modules") or ())
         return Packing(bits if scheme.get("load_in_4bit") else _BNB_BITS[8], skipped)
     if kind in ("gptq", "awq"):
-        bits = scheme.get("bits", 4)
+        bits = 4 if scheme.get("bits") == 3 else scheme.get("bits", 4)  # no code spans two bytes in memory
         group = scheme.get("group_size", 128)  # it has a 16-bit scale and a zero point; -1 is a whole row
         skipped = tuple(scheme.get("modules_to_not_convert") or ())
-        return Packing(bits + ((16 + bits) / group if group > 0 else 0), skipped, has_experts=True)
+        return Packing(bits + ((16 + 8) / group if group > 0 else 0), skipped, has_experts=True)
     return None
 
 

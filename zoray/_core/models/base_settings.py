@@ -22,6 +22,7 @@ from safetensors.torch import load_file, save_file
 from zoray._core.models.quiet import quiet
 from zoray._core.models.shards import save_in_shards
 from zoray._core.models.source import find, model_file, read_config, weight_files
+from zoray._core.models.stored_tensors import Places
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import shorten
 
@@ -217,21 +218,11 @@ def unloaded_names(config: ModelKeys, model: Any) -> list[str]:
 
     The report of `from_pretrained` would not do: it has other names, and lacks those that the class expects to skip.
     """
-    from transformers.conversion_mapping import get_model_conversion_mapping
-    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
     from transformers.modeling_utils import load_state_dict
 
-    conversions = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
-    renamings = [entry for entry in conversions if isinstance(entry, WeightRenaming)]
-    converters = [entry for entry in conversions if isinstance(entry, WeightConverter)]
-    places = model.state_dict() | dict(model.named_buffers())
-
-    def is_loaded(name: str) -> bool:
-        renamed, _ = rename_source_key(name, renamings, converters, model.base_model_prefix, places)
-        return name in places or renamed in places
-
+    places = Places(model, getattr(model, "_weight_conversions", None))
     stored = (name for file in weight_files(config) for name in load_state_dict(str(file), map_location="meta"))
-    return [name for name in stored if not is_loaded(name)]
+    return [name for name in stored if places.find(name)[0] is None]
 
 
 def copy_tensors(config: ModelKeys, names: Collection[str], folder: Path) -> None:

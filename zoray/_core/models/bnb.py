@@ -11,10 +11,10 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray._core.forward.experts import quantized_experts
 from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.lookup.versions import versioned
-from zoray._core.models.prequantized import BITSANDBYTES, loaded_format
+from zoray._core.models.schemes import BITSANDBYTES, loaded_format
 from zoray._core.models.source import digest_of, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
 
@@ -113,7 +113,7 @@ def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
         return state
     quantized = tuple(f"{layer}.{part}" for layer in quantized_layers(model) for part in ("weight", "SCB"))
     unquantized = {name: tensor for name, tensor in state.items() if not name.startswith(quantized)}
-    for name in quantized_experts(model):
+    for name in packed_parameters(model):
         del unquantized[name]
     return {**unquantized, _CHECKPOINT_DIGEST: torch.tensor(digests[0])}
 

@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from zoray._core.directions import shape_of
-from zoray._core.forward.experts import quantized_experts
+from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.forward.scaled import scaled_forwards
 from zoray._core.lookup.versions import versioned
 from zoray._core.models import bnb_cpu
@@ -74,7 +74,7 @@ def count_weights(model: nn.Module) -> int:
         first, *others = (value for name, value in forward.layer.named_parameters() if name != "bias")
         sizes |= dict.fromkeys(others, 0)
         sizes[first] = math.prod(forward.shape)
-    for name, packing in quantized_experts(model).items():
+    for name, packing in packed_parameters(model).items():
         sizes[model.get_parameter(name)] = math.prod(packing.shape)
     return sum(sizes.values())
 

@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
@@ -29,6 +30,7 @@ from zoray._core.models.masked import is_masked
 from zoray._core.models.prequantized import fit_scheme, reading_format, unpack
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import keep_packed, stays_packed
+from zoray._core.models.schemes import require_readable
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
@@ -64,6 +66,7 @@ def load_checkpoint(
     config: ModelKeys, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> Checkpoint:
     """Load the plain model, with a head for the task. See `zoray._core.loading.load.load_model`."""
+    require_readable(config)
     source = find(config)
     head = _head(config, num_labels, id2label)
     replaces_head = head is not None and not head.keep
@@ -77,7 +80,10 @@ def load_checkpoint(
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
         scheme = fit_scheme(config, settings, lambda: meta_model(config), replaces_head)
-        with reading_format(config), quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
+        with (
+            reading_format(config, settings),
+            quantizing(config, lambda: meta_model(config)) as (quantization, of_experts),
+        ):
             model, report = from_pretrained(
                 auto,
                 **source,
@@ -103,8 +109,8 @@ def load_checkpoint(
     _avoid_faulty_4_bit_kernels(model)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
-    if config.trainable == "full" and quantized_layers(model):
-        notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; lora and scales train them")
+    if config.trainable == "full" and (quantized_layers(model) or packed_parameters(model)):
+        notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; lora adapts them")
     return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, report["unexpected_keys"]))
 
 

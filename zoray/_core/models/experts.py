@@ -31,7 +31,7 @@ def _may_quantize(config: ModelKeys) -> bool:
 
 def experts_to_quantize(config: ModelKeys, model: nn.Module) -> dict[str, Format]:
     """Return the format of each tensor of experts that the run quantizes, by name. `model` is its `meta_model`."""
-    return _formats(config, model) if _may_quantize(config) and not _adapts_experts(config, model) else {}
+    return _formats(config, model) if _may_quantize(config) and not adapts_experts(config, model) else {}
 
 
 @contextmanager
@@ -41,7 +41,7 @@ def quantizing(config: ModelKeys, make_meta_model: Callable[[], Any]) -> Iterato
     model = make_meta_model() if _may_quantize(config) else None
     if model is None or not _formats(config, model):
         yield arguments, []
-    elif _adapts_experts(config, model):
+    elif adapts_experts(config, model):
         yield arguments, [_ADAPTED]
     else:
         if has_only_experts_quantized(model):
@@ -65,7 +65,7 @@ def _formats(config: ModelKeys, model: nn.Module) -> dict[str, Format]:
     }
 
 
-def _adapts_experts(config: ModelKeys, model: nn.Module) -> bool:
+def adapts_experts(config: ModelKeys, model: nn.Module) -> bool:
     """Return whether experts get adapters. `peft` adds those to the tensor itself, so it cannot be packed."""
     if not isinstance(config.trainable, TrainableLora):
         return False

@@ -10,14 +10,15 @@ from typing import Any
 import torch
 from torch import nn
 
+from zoray._core.forward.packed_weights import formats_of
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.arrival import announce, on_arrival, was_read
 from zoray._core.models.heads import output_layer
-from zoray._core.models.source import read_config, weight_files
+from zoray._core.models.integer_loading import reading_integers
+from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS, corrects_library, loaded_format
+from zoray._core.models.source import weight_files
+from zoray._core.models.stored_tensors import Places, rewriting
 from zoray._core.schema.replica_keys import ModelKeys
-
-BITSANDBYTES = "bitsandbytes"
-COMPRESSED_TENSORS = "compressed-tensors"
 
 _SKIPPED = {BITSANDBYTES: "llm_int8_skip_modules", COMPRESSED_TENSORS: "ignore"}
 """By format: the key of a scheme that lists the unquantized modules."""
@@ -26,22 +27,8 @@ _SCALES = (".weight.absmax", ".SCB", ".weight_scale")
 """Endings of the tensors that only a quantized layer has."""
 
 
-def stored_scheme(config: ModelKeys) -> dict[str, Any]:
-    """Return the checkpoint's `quantization_config`, or empty if it is not quantized."""
-    return dict(read_config(config).get("quantization_config") or {})
-
-
-def loaded_format(config: ModelKeys) -> str | None:
-    """Return the quantized format in which transformers loads the model: the run's, or else the checkpoint's."""
-    if config.quantization:
-        return BITSANDBYTES
-    scheme = stored_scheme(config) or (read_config(config).get("text_config") or {}).get("quantization_config") or {}
-    # Early checkpoints of bitsandbytes name no method.
-    return BITSANDBYTES if scheme.get("load_in_4bit") or scheme.get("load_in_8bit") else scheme.get("quant_method")
-
-
 @contextmanager
-def reading_format(config: ModelKeys) -> Iterator[None]:
+def reading_format(config: ModelKeys, settings: Any) -> Iterator[None]:
     """Give `from_pretrained` what it needs for the checkpoint's format during the block."""
     kind = loaded_format(config)
     if kind == COMPRESSED_TENSORS and torch.distributed.is_available() and torch.distributed.is_initialized():
@@ -50,11 +37,23 @@ def reading_format(config: ModelKeys) -> Iterator[None]:
         # It would divide the layers among the shards, and broadcast tensors that have no values yet.
         with as_single_threaded():
             yield
+    elif kind == INTEGERS:
+        with reading_integers(config, settings):
+            yield
     elif kind == "fp8":
-        with on_arrival(partial(_convert, getattr(torch, config.dtype)), is_first=True):
+        with rewriting(_rename_fp8_scales), on_arrival(partial(_convert, getattr(torch, config.dtype)), is_first=True):
             yield
     else:
         yield
+
+
+def _rename_fp8_scales(places: Places, tensors: dict[str, Any]) -> None:
+    """Give AutoFP8's scales the name under which transformers applies them. Activations are not rounded."""
+    for name in [name for name in tensors if places.find(name)[0] is None]:
+        if name.endswith(".weight_scale"):
+            tensors[f"{name}_inv"] = tensors.pop(name)
+        elif name.endswith(".input_scale"):
+            del tensors[name]
 
 
 def _convert(dtype: torch.dtype, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
@@ -63,10 +62,10 @@ def _convert(dtype: torch.dtype, module: nn.Module, name: str, parameter: nn.Par
         parameter.data = parameter.data.to(dtype)
 
 
-def is_dequantized(layer: nn.Module, name: str, parameter: nn.Parameter) -> bool:
+def is_finished_matrix(layer: nn.Module, name: str, parameter: nn.Parameter) -> bool:
     """Return whether a parameter that has just been read is a matrix that loading will not touch again."""
-    is_packed = getattr(layer, "quantization_status", None) == "compressed"
-    return was_read(parameter) and parameter.dim() > 1 and not is_packed
+    awaits_unpacking = getattr(layer, "quantization_status", None) == "compressed"
+    return was_read(parameter) and (parameter.dim() > 1 or name in formats_of(layer)) and not awaits_unpacking
 
 
 def stored_dtypes(config: ModelKeys) -> dict[str, torch.dtype]:
@@ -80,14 +79,42 @@ def stored_dtypes(config: ModelKeys) -> dict[str, torch.dtype]:
 def fit_scheme(
     config: ModelKeys, settings: Any, make_meta_model: Callable[[], Any], replaces_head: bool
 ) -> dict[str, Any]:
-    """Return a checkpoint's scheme. It is changed, also in `settings`, so that a new head stays unquantized."""
+    """Return a checkpoint's scheme. It is changed, also in `settings`, to fit the stored tensors and a new head."""
     scheme = dict(getattr(settings, "quantization_config", None) or {})
     skipped = _SKIPPED.get(scheme.get("quant_method", ""))
-    if skipped and config.task.architecture == "classifier":
-        heads = _plain_heads(config, make_meta_model(), replaces_head)
-        scheme[skipped] = list(dict.fromkeys([*(scheme.get(skipped) or ()), *heads]))
-        settings.quantization_config = dict(scheme)
+    if not skipped:
+        return scheme
+    plain: list[str] = []
+    if corrects_library(config):
+        # Early versions of compressed-tensors did not update the status when they compressed.
+        if scheme.get("quantization_status") == "frozen" and _has_codes(config):
+            scheme["quantization_status"] = "compressed"
+        if scheme.get(skipped):
+            plain += _plain_layers(config, make_meta_model())
+    if config.task.architecture == "classifier":
+        plain += _plain_heads(config, make_meta_model(), replaces_head)
+    if plain or config.task.architecture == "classifier":
+        scheme[skipped] = list(dict.fromkeys([*(scheme.get(skipped) or ()), *plain]))
+    settings.quantization_config = dict(scheme)
     return scheme
+
+
+def _has_codes(config: ModelKeys) -> bool:
+    """Return whether a checkpoint of compressed-tensors has quantized weights, and not only scales for them."""
+    stored = stored_dtypes(config).items()
+    return any(name.endswith("_packed") or (name.endswith(".weight") and dtype.itemsize == 1) for name, dtype in stored)
+
+
+def _plain_layers(config: ModelKeys, model: Any) -> list[str]:
+    """Return the linear layers that are stored unquantized. A scheme may have names that transformers has changed."""
+    stored = stored_dtypes(config)
+    places = Places(model)
+    scaled = [name.removesuffix(ending) for name in stored for ending in _SCALES if name.endswith(ending)]
+    quantized = {places.find(f"{layer}.weight")[0] for layer in scaled}
+    weights = {places.find(name)[0] for name, dtype in stored.items() if dtype.itemsize > 1} - quantized
+    weights |= {name for name, source in model.all_tied_weights_keys.items() if source in weights} - quantized
+    layers = [name for name, layer in model.named_modules() if isinstance(layer, nn.Linear)]
+    return [name for name in layers if f"{name}.weight" in weights]
 
 
 def _plain_heads(config: ModelKeys, model: Any, replaces_head: bool) -> list[str]:

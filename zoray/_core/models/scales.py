@@ -12,10 +12,16 @@ from torch import nn
 from zoray._core.forward.scaled import CHANGE, CODES_PER_ENTRY, ScaledForward, changed, scaled_forwards
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.bnb_cpu import BLOCK
-from zoray._core.models.prequantized import COMPRESSED_TENSORS, stored_dtypes, stored_scheme
+from zoray._core.models.prequantized import stored_dtypes
 from zoray._core.models.scale_formats import Bitsandbytes, CompressedTensors, DoubleQuantized
+from zoray._core.models.schemes import COMPRESSED_TENSORS, config_groups, integer_scheme, is_reordered, stored_scheme
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import ModelError, shorten
+
+FORMATS_WITH_SCALES = (
+    "Name an unquantized model and add `quantization: {bits: 4}`, or name one in 4 bits of bitsandbytes or "
+    "compressed-tensors (W4A16)."
+)
 
 _SCHEME = "zoray_quantization_config"
 """Name of the model's attribute with the scheme that it was loaded with. The libraries' classes drop some keys."""
@@ -24,6 +30,14 @@ _SCHEME = "zoray_quantization_config"
 def stays_packed(config: ModelKeys) -> bool:
     """Return whether the run trains scales, and this model has such. A teacher may have none."""
     return config.trainable_rule.trains_scales and not why_no_scales(config)
+
+
+def require_scales(config: ModelKeys) -> None:
+    """Raise ModelError if the run trains scales, and config.json shows that its model has none to train."""
+    if config.trainable_rule.trains_scales and (fault := why_no_scales(config)):
+        what = f"`trainable: scales` trains the scales of 4-bit weights, and {config.model} {fault}."
+        advice = f"{FORMATS_WITH_SCALES} Or set trainable to lora." if integer_scheme(config) else FORMATS_WITH_SCALES
+        raise ModelError(what, where="trainable", advice=advice)
 
 
 def why_no_scales(config: ModelKeys) -> str | None:
@@ -37,16 +51,12 @@ def why_no_scales(config: ModelKeys) -> str | None:
         return "has 8 bits"
     if scheme.get("quant_method") != COMPRESSED_TENSORS:
         return f"is in {scheme.get('quant_method')}"
-    if scheme.get("quantization_status") != "compressed":
+    if scheme.get("quantization_status") not in ("compressed", "frozen"):
         return "is not stored compressed"
     sparse = (scheme.get("sparsity_config") or {}).get("format", "dense") != "dense"
     if sparse or scheme.get("transform_config") or scheme.get("kv_cache_scheme"):
         return "has sparse storage, transforms or a quantized KV cache"
-    return next(filter(None, (_fault_of_group(group, scheme) for group in _groups(scheme))), None)
-
-
-def _groups(scheme: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    return [group if isinstance(group, dict) else {} for group in (scheme.get("config_groups") or {}).values()]
+    return next(filter(None, (_fault_of_group(group, scheme) for group in config_groups(scheme))), None)
 
 
 def _fault_of_group(group: Mapping[str, Any], scheme: Mapping[str, Any]) -> str | None:
@@ -58,14 +68,14 @@ def _fault_of_group(group: Mapping[str, Any], scheme: Mapping[str, Any]) -> str 
         return "has quantized activations"
     if weights.get("strategy") not in ("group", "channel"):
         return f"has scales by {weights.get('strategy')}"
-    if weights.get("actorder") in (True, "group", "dynamic"):
+    if is_reordered(group):
         return "has reordered groups (actorder)"
     return None
 
 
 def block_size(config: ModelKeys) -> int | None:
     """Return the least number of weights that share a scale, or None if a whole row does."""
-    groups = _groups(stored_scheme(config))
+    groups = config_groups(stored_scheme(config))
     sizes: list[int] = [(group.get("weights") or {}).get("group_size") or 0 for group in groups]
     return min((size for size in sizes if size > 0), default=None) if groups else BLOCK
 

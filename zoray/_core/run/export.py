@@ -14,7 +14,7 @@ import xxhash
 from safetensors.torch import load_file
 from torch import nn
 
-from zoray._core.forward.experts import dequantize_experts
+from zoray._core.forward.packed_weights import unpack_parameters
 from zoray._core.loading.adapter import move_trained
 from zoray._core.loading.load import without_store
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
@@ -31,9 +31,10 @@ from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
 from zoray._core.models.placeholders import load_placeholders
-from zoray._core.models.prequantized import COMPRESSED_TENSORS, drop_format
+from zoray._core.models.prequantized import drop_format
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import use_checkpoint_dtype
+from zoray._core.models.schemes import COMPRESSED_TENSORS
 from zoray._core.models.source import find, read_config
 from zoray._core.models.target_names import fused_experts
 from zoray._core.run.model_card import quantization_code, write_adapter_card, write_model_card
@@ -52,7 +53,7 @@ _LARGE_MODEL_BYTES = 1 << 26
 _SHARD_SIZE = "2GB"
 """Size of a weight file, unless one block is larger. Converting its tensors may take as much memory."""
 
-_OF_A_FORMAT = re.compile(r"\.(weight[._]|SCB$|input_(scale|zero_point)$)")
+_OF_A_FORMAT = re.compile(r"\.(weight[._]|(SCB|input_scale|input_zero_point|qweight|qzeros|scales|g_idx)$)")
 """Matches the tensors that a quantized layer has in place of its weight, or beside it."""
 
 
@@ -128,7 +129,7 @@ class Export:
                 self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
                 self._write_adapter_card(base, folder)
             else:
-                dequantize_experts(model)
+                unpack_parameters(model)
                 model = self._merged(model)
                 drop_format(model)
                 _restore_settings(model, self._keys)

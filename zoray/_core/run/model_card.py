@@ -11,7 +11,7 @@ from typing import Any
 from zoray._core.config.uploads import as_submitted
 from zoray._core.models.bnb import four_bit_type, quantization_arguments
 from zoray._core.models.checkpoint import AUTO, model_kind
-from zoray._core.models.prequantized import COMPRESSED_TENSORS, stored_scheme
+from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.files import shown
@@ -44,6 +44,12 @@ base = {model_class}.from_pretrained(
     {arguments},
 )
 model = PeftModel.from_pretrained(base, folder)"""
+
+_READERS = {
+    "gptq": "the packages gptqmodel and optimum",
+    "awq": "the package gptqmodel",
+    COMPRESSED_TENSORS: "an older compressed-tensors, which still reads `actorder: group`",
+}
 
 
 def quantization_code(config: ModelKeys) -> str | None:
@@ -99,6 +105,8 @@ def write_adapter_card(
         arguments.append(f"quantization_config={quantization}")
         imports += f", {quantization.partition('(')[0]}"
         notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
+    if scheme := integer_scheme(config):
+        notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
     code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
     _write(config, folder, "peft", "A LoRA adapter", code, notes)
 

@@ -26,11 +26,6 @@ _EPSILON_IN_16_BITS = 3e-2
 _EVOLUTION_RATE = 6e-2
 """The best of three rates in a linearized simulation of 50 steps on SST-2. `curvature` does as well at its own."""
 
-_FORMATS = (
-    "Name an unquantized model and add `quantization: {bits: 4}`, or name one in 4 bits of bitsandbytes or "
-    "compressed-tensors (W4A16)."
-)
-
 
 class Scales(Trainable):
     """A relative change of each scale in the language model, and a new classification head."""
@@ -69,11 +64,10 @@ class Scales(Trainable):
         """Return the shape of the scales in each layer that text reaches."""
         from zoray._core.forward.scaled import scaled_forward
         from zoray._core.memory.blocks import text_modules
-        from zoray._core.models.scales import why_no_scales
+        from zoray._core.models.scales import FORMATS_WITH_SCALES, require_scales
         from zoray._core.models.target_names import fused_experts
 
-        if fault := why_no_scales(self._keys):
-            raise self._refusal(fault, _FORMATS)
+        require_scales(self._keys)
         if fused_experts(model):
             raise self._refusal("has experts, which transformers cannot load in 4 bits", "Set trainable to lora.")
         if all(parameter.is_meta for parameter in model.parameters()):
@@ -81,7 +75,7 @@ class Scales(Trainable):
         forwards = filter(None, map(scaled_forward, text_modules(model).values()))
         if shapes := {forward.layer: forward.scale_shape for forward in forwards}:
             return shapes
-        raise self._refusal("has no quantized layer in its language model", _FORMATS)
+        raise self._refusal("has no quantized layer in its language model", FORMATS_WITH_SCALES)
 
     def _expected_shapes(self, model: Any) -> dict[nn.Module, tuple[int, ...]]:
         """Return those of a dry run, whose model is not quantized. All linear layers of the blocks count."""

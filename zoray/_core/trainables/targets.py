@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 from zoray._core.forward.modules import linear_shape
+from zoray._core.forward.packed_weights import formats_of
 from zoray._core.memory.blocks import routers, text_blocks, text_modules
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.peft import misread_names
@@ -56,7 +57,8 @@ def adaptable_layers(model: Any) -> dict[str, nn.Module]:
             excluded |= {child for name, child in module.named_children() if name in ("conv1d", "dt_proj", "out_proj")}
     # `peft` reaches a misread layer only through its weight, which it cannot change if that is quantized.
     misread = misread_names(model)
-    excluded |= {layer for name, layer in quantized_layers(model).items() if name.rpartition(".")[2] in misread}
+    quantized = quantized_layers(model) | {name: layer for name, layer in modules.items() if formats_of(layer)}
+    excluded |= {layer for name, layer in quantized.items() if name.rpartition(".")[2] in misread}
     return {name: module for name, module in modules.items() if _is_layer(module) and module not in excluded}
 
 

@@ -1,0 +1,57 @@
+"""Where transformers puts the tensors of a checkpoint, and a way to change them before it does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+
+class Places:
+    """The names that a model has for the tensors of its checkpoint.
+
+    Args:
+        conversions: transformers' renamings and converters. By default those of the architecture.
+    """
+
+    def __init__(self, model: Any, conversions: Sequence[Any] | None = None) -> None:
+        from transformers.conversion_mapping import get_model_conversion_mapping
+        from transformers.core_model_loading import WeightConverter, WeightRenaming
+
+        conversions = conversions or get_model_conversion_mapping(model)
+        self.model = model
+        self.converters = [entry for entry in conversions if isinstance(entry, WeightConverter)]
+        self._renamings = [entry for entry in conversions if isinstance(entry, WeightRenaming)]
+        self._tensors = model.state_dict() | dict(model.named_buffers())
+
+    def find(self, stored: str) -> tuple[str | None, str | None]:
+        """Return a stored tensor's name in the model if it has a place, and its converter's pattern if it has one."""
+        from transformers.core_model_loading import rename_source_key
+
+        prefix = self.model.base_model_prefix
+        name, pattern = rename_source_key(stored, self._renamings, self.converters, prefix, self._tensors)
+        if name in self._tensors:
+            return name, pattern
+        return stored if stored in self._tensors else None, None
+
+
+@contextmanager
+def rewriting(rewrite: Callable[[Places, dict[str, Any]], None]) -> Iterator[None]:
+    """Let a function change the meta-device model and the stored tensors, when `from_pretrained` has both.
+
+    A stored tensor is anything that gives its values when it is indexed with `...`.
+    """
+    from transformers import modeling_utils
+
+    library: Any = modeling_utils
+    load = library.convert_and_load_state_dict_in_model
+
+    def load_rewritten(model: Any, state_dict: dict[str, Any], load_config: Any, **others: Any) -> Any:
+        rewrite(Places(model, load_config.weight_mapping), state_dict)
+        return load(model=model, state_dict=state_dict, load_config=load_config, **others)
+
+    library.convert_and_load_state_dict_in_model = load_rewritten
+    try:
+        yield
+    finally:
+        library.convert_and_load_state_dict_in_model = load
