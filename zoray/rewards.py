@@ -6,8 +6,8 @@ A reward function of your own looks the same::
         return [float(str(value) in answer) for answer, value in zip(answers, target)]
 
 It gets lists with an element per completion: `prompts`, `answers` (the generated texts), and any columns of the data,
-by name. It returns a number per completion; higher is better, and None means no reward. An `async` function is called
-once per completion, and all calls run concurrently.
+by name. It returns a number per completion; higher is better, and None means no reward. One call gets all completions
+of a pass, so an `async` function should await them concurrently.
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from zoray._llm_judge import llm_judge as llm_judge
 from zoray._words import split_words
+
+# Stored runs know this module by `_REWARDS_DIGEST` in `zoray._core.user_code.functions`. So a function that scores
+# differently needs new `data_rules`.
 
 _FENCED = re.compile(r"(?<![^\s:])```[ \t]*(\w*)[^`\n]*\n(.*?)(?:```|\Z)", re.DOTALL)
 
@@ -35,6 +39,10 @@ TEST_SECONDS = 5
 
 TEST_BYTES = 1 << 30
 """Address space of that program."""
+
+if sys.platform == "darwin":
+    # macOS refuses a limit below what a process has mapped, and on Apple silicon each starts with hundreds of GiB.
+    TEST_BYTES = resource.getrlimit(resource.RLIMIT_AS)[1]
 
 _WALL_TIMEOUT = 3 * TEST_SECONDS
 """Seconds after which it is killed in any case. On a busy machine, a correct program may take long."""
@@ -192,11 +200,3 @@ async def _pass_rate(completion: str, tests: list[str]) -> float:
                     os.killpg(process.pid, signal.SIGKILL)  # and all that it has started
     passed = re.fullmatch(rb"passed (\d+)", output)
     return int(passed[1]) / len(tests) if passed and tests else 0.0
-
-
-# Stored runs know the functions above by the digest of the text before this comment, so that must not change.
-from zoray._llm_judge import llm_judge as llm_judge  # noqa: E402
-
-if sys.platform == "darwin":
-    # macOS refuses a limit below what a process has mapped, and on Apple silicon each starts with hundreds of GiB.
-    TEST_BYTES = resource.getrlimit(resource.RLIMIT_AS)[1]
