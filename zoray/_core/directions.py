@@ -1,4 +1,4 @@
-"""Random directions, which are made from their address wherever they are needed, and never sent or stored.
+"""Random directions, which are generated from their *address*, (step, index), and never sent or stored.
 
 A direction is one string of bits, and each parameter owns a fixed range of it. So every machine, and every shard of a
 parameter, reads the same signs for the same weights. This layout depends only on names, shapes and dtypes. The
@@ -8,8 +8,8 @@ E[z z^T] = I (Spall 1992; Sarkar et al. 2025, EGGROLL).
 The bits are the raw stream of NumPy's Philox 4x64 counter generator (Salmon et al. 2011), which NumPy guarantees not to
 change. The run seed is the key and (step, index) is the counter, so no two directions of a run share a block of bits.
 
-A backward pass measures the slopes of all a_i b_j^T of a few vectors a_i and b_j, the bases. Their address is (step,
-parameter). It sets the second word of the counter, which is 0 for all other directions.
+SPSA needs no more. Backprop may send a gradient G as a *sketch* A^T G B, whose *bases* A and B are a few columns of
+random signs. Their address is (step, parameter). It sets the second word of the counter, which is 0 for directions.
 """
 
 from __future__ import annotations

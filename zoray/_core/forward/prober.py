@@ -1,4 +1,10 @@
-"""Losses at perturbed weights: pure functions of weights and batches."""
+"""Losses at perturbed weights: pure functions of weights and batches.
+
+A *point* is the weights theta + sign * epsilon * z for one direction z. Usually `Prober.losses` concatenates the
+batches of all points of a pass, and runs one forward in which each row is at its own point (`_joined_costs`). The other
+paths serve models that cannot do that, and batches that exceed the memory. A *cost* is what the objective minimizes for
+a row: its loss, or its negative reward.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +39,14 @@ Losses = Callable[[Batch], RowLosses]
 
 
 class Prober:
-    """Runs the forwards of a model.
+    """Runs a model's forwards at points near its weights.
 
     Attributes:
         by_row: Whether to run all points in one forward.
-        can_pad: Whether rows can be padded to one width. That would change a user's loss, and inputs without a mask.
+        can_pad: Whether rows can be padded to one width. Not with a user's own loss, or without an attention mask.
         shared_blocks: Blocks before any trained layer, which run once for all points that share a batch.
         before_passes: Function that is called once, before the first pass, with its number of points.
-        memory: What runs the forwards of the self-check's trials.
+        memory: The weight store, in whose sweeps the self-check runs its trials.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
@@ -57,10 +63,10 @@ class Prober:
         self._longest = getattr(settings, "max_position_embeddings", None)
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """Return what is minimized, at each point on its own batch.
+        """Return the mean cost at each point, on that point's batch.
 
-        Batches that do not fit into one forward, unlike the first one, take one each. Nothing of that is remembered: a
-        loss must not depend on the passes before it.
+        If the batches cannot share a forward, each gets its own. The next pass tries again to share one: a loss must
+        not depend on the passes before it.
         """
         prepare = self.before_passes
         if prepare is not None:
@@ -69,10 +75,11 @@ class Prober:
         return mean_losses(self.objective.compared(self._costs(points, batches, epsilon), batches))
 
     def _costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
-        """Generation that runs out of memory halves its directions first: a token costs little less for few rows."""
+        """Return the costs at each point. If memory runs out, split the work."""
         costs = if_it_fits(batches, lambda: self._whole_costs(points, batches, epsilon))
         if costs is not None:
             return costs
+        # Generation halves the points first: decoding is hardly faster with fewer rows, so it needs large batches.
         half = 2 * (len(points) // 4)
         if not (half and self.objective.generates) or getattr(batches[0], "max_tokens", None):
             return self._split_costs(points, batches, epsilon)
@@ -81,7 +88,7 @@ class Prober:
         return first + self._costs(points[half:], batches[half:], epsilon)
 
     def _split_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
-        """Give each point forwards of its own. Those of one batch split it alike: slopes are their differences."""
+        """Run each point alone, on parts of its batch. Points that share a batch split it alike, to round alike."""
 
         def costs(places: list[int], part: Batch) -> list[RowLosses]:
             return [self._cost(points[place], part, epsilon) for place in places]

@@ -128,6 +128,8 @@ def _backward_bytes(config: RunConfig, shapes: Shapes) -> int:
     number_bytes = BYTES_PER_NUMBER[config.dtype]
     blocks = len(by_block(weight_counts(shapes)))
     blocks = min(blocks, config.backprop_blocks or blocks)
+    # 8 tensors of the hidden size: the inputs and outputs of two norms, and attention's query, key, value and output.
+    # 3 of the MLP's width: its gate, its up projection and their product.
     whole_block = (8 * widths.hidden + 3 * widths.widest + widths.routed) * number_bytes
     whole_block += 2 * _scores(config, shapes) * number_bytes
     kept = widths.hidden * number_bytes if config.gradient_checkpointing else whole_block

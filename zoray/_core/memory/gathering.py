@@ -1,6 +1,6 @@
 """Gathers partitioned parameters in large pieces: one transfer for a whole block, which can begin ahead of its use.
 
-    own parts of a block, in one run of bytes  ->  inbox, with a row for each process  ->  whole parameters
+    this process's shard of a block, contiguous  ->  inbox, a buffer with a row for each process  ->  whole parameters
 
 The inbox is free again once a block is unpacked, so the next block arrives there while this one computes.
 
@@ -23,15 +23,15 @@ from torch import distributed
 from zoray._core.memory.base import HOLDER
 
 _ALIGNMENT = 512
-"""Alignment of a GPU's allocations, in bytes. A product's kernel, and so its rounding, can depend on it."""
+"""Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
 
 
 class Bundle:
-    """Parameters that travel together. DeepSpeed's parts of them become views of one tensor.
+    """Parameters that are gathered in one transfer. Their shards (DeepSpeed's `ds_tensor`) become views of `parts`.
 
     Attributes:
-        parts: This process's parts of all parameters, as bytes.
-        buffer: The bytes of the whole parameters, or None while they are empty.
+        parts: This process's shards of all parameters, as bytes.
+        buffer: The bytes of the whole parameters, or None while they are not gathered.
     """
 
     def __init__(self, parameters: Sequence[Any], pinned: bool) -> None:
@@ -82,14 +82,14 @@ class Bundle:
 
 
 class Gatherer:
-    """Makes bundles whole. All processes must ask for the same ones in the same order.
+    """Gathers bundles. All processes must ask for the same ones in the same order.
 
     Args:
         blocks: The bundles that go through the inbox.
 
     Attributes:
         received: Number of bytes from other processes so far.
-        by_broadcasts: Whether each process broadcasts its row. gloo's all-gather copies, and takes thrice as long.
+        by_broadcasts: Whether each process broadcasts its row. gloo's all-gather copies, and is 3 times slower.
     """
 
     def __init__(self, blocks: Iterable[Bundle], device: torch.device) -> None:
@@ -112,7 +112,7 @@ class Gatherer:
             self._begin(block, self._inbox)
 
     def gather(self, block: Bundle) -> None:
-        """Give the parameters of a block their values."""
+        """Wait for a block's transfer, and unpack it into its parameters."""
         self.prefetch(block)
         rows = self.finish()
         buffer = self._buffer(self._size * len(block.parts))
@@ -120,7 +120,7 @@ class Gatherer:
         block.show(buffer, self._size)
 
     def gather_single(self, single: Bundle) -> None:
-        """Give one parameter of any size its values. The rows of all processes are that parameter, without a copy."""
+        """Gather a bundle of one parameter, such as an embedding, straight into its buffer: it needs no unpacking."""
         buffer = self._new(self._size * len(single.parts))
         self._begin(single, buffer)
         buffer.view(self._size, len(single.parts))[self._rank].copy_(self.finish()[self._rank])
@@ -159,7 +159,7 @@ class Gatherer:
         self.received += (self._size - 1) * width
 
     def _buffer(self, size: int) -> torch.Tensor:
-        """Return memory for a block. It is used again only when no view is left of it, such as a backward pass's."""
+        """Return memory for a block. It is reused only after its last view is gone: autograd may hold one."""
         if self._device.type != "cpu":  # the caching allocator does that
             return self._new(size)
         memory = self._spare.pop() if self._spare else torch.empty_like(self._inbox)

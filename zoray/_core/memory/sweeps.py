@@ -1,7 +1,7 @@
 """How the processes of a replica run many forwards.
 
-With streamed or sharded weights, a block must be brought before it computes. A *sweep* brings each block once, for all
-the work that is at hand: passes of a step, or batches of an evaluation or a calibration.
+With streamed or sharded weights, a transformer block must be copied to the device, or gathered, before it can run. A
+*sweep* transfers each block once for many forwards: the passes of a step, or the batches of an evaluation.
 """
 
 from __future__ import annotations
@@ -28,24 +28,25 @@ class Sweeps:
     takes_turns: bool | None = False
 
     def forwards(self, first: bool = False) -> AbstractContextManager[None]:
-        """Return the context for the model's forwards. From the `first` ones a store may learn what modules use."""
+        """Return the context for the model's forwards. In the `first` ones, a store records the blocks' order."""
         return nullcontext()
 
     def sweep(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
-        """Return the results of functions that run forwards, with one transfer of each block for as many as fit.
+        """Call functions that run forwards, and return their results. All that fit in memory share one sweep.
 
         All of the replica's processes must call it, each with one or more functions of its own. On shards, all
         functions must take the same number of forwards. `zoray._core.memory.turns` says what they may do.
         """
         results: list[_T] = []
         with self.forwards():
-            while self.total(len(left := works[len(results) :])):
-                group = left or works[-1:]  # the others still need this process's weights
+            while self.total(len(remaining := works[len(results) :])):  # until every process is done
+                # A process that is done repeats its last function, because the others gather weights from it.
+                group = remaining or works[-1:]
                 results += take_turns(group, self.room()) if self.takes_turns else [group[0]()]
         return results[: len(works)]
 
     def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
-        """Do what `sweep` does with functions that all processes have. Each runs its share, and gets all results.
+        """Split one list of functions among the processes, `sweep` the shares, and give all results to everyone.
 
         Tensors in the results must be on the CPU.
         """

@@ -1,9 +1,11 @@
-"""Lets several forwards take turns at each block, so that a block's weights are brought once for all of them.
+"""Lets several forwards take turns at each block, so that a block's weights are transferred once for all of them.
 
 Each piece of work runs in a greenlet, a coroutine that can pause inside the model's own `forward`. It pauses before
-each block, until all others have got that far. So it computes with the shapes, and the bits, that it has alone.
+each block, until all others have reached it. Batches are never concatenated, so each result has the same bits as if
+its forward ran alone.
 
-All work shares one model. What a piece changes in it, such as a layer's `forward`, goes through `own_state`.
+All work shares one model. A change to it, such as a layer's perturbed `forward`, must go through `own_state`, which
+undoes the change while other work runs.
 """
 
 from __future__ import annotations
@@ -30,10 +32,11 @@ class _Work(greenlet):  # type: ignore[misc]
     """A function that can pause.
 
     Attributes:
-        block: What it waits for.
+        block: The block before which it has paused.
         input_bytes: Size of that block's inputs.
         is_last: Whether no other work comes after it at its present block.
-        swaps: Functions of the `own_state` blocks that it is in, the outermost first.
+        is_alone: Whether it is inside `alone`, and so does not pause.
+        swaps: Functions of the `own_state` contexts that it is in, the outermost first.
     """
 
     def __init__(self, function: Callable[[], Any]) -> None:
@@ -63,7 +66,7 @@ class _Work(greenlet):  # type: ignore[misc]
 
 @torch.no_grad()
 def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
-    """Run as many of the first functions as fit into `room` bytes, at least one, and return their results.
+    """Run the first functions, as many as fit into `room` bytes and at least one, and return their results.
 
     They get no gradients, since autograd's state belongs to the thread. If one raises an error, all end.
     """
@@ -71,7 +74,7 @@ def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
     try:
         for function in functions:
             begun.append(_Work(function))
-            begun[-1].switch()
+            begun[-1].switch()  # runs up to the first block
             largest = max(work.input_bytes for work in begun)
             if largest * (_COPIES_WHILE_PAUSED * (len(begun) + 1) + _COPIES_WHILE_RUNNING) >= room:
                 break
@@ -79,7 +82,7 @@ def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
             at_block = [work for work in paused if work.block is paused[0].block]
             for work in at_block:
                 work.is_last = work is at_block[-1]
-                work.switch()
+                work.switch()  # runs this block, and pauses before the next
     finally:
         for work in begun:
             work.throw()  # unwinds paused work, and does nothing to work that has ended
@@ -108,7 +111,7 @@ def is_last_turn() -> bool:
 
 @contextmanager
 def alone() -> Iterator[None]:
-    """Let all other work finish its block, and then run without pausing: for a result that the others will reuse."""
+    """Pause once, and then run without further pauses, to compute a result that the other work will reuse."""
     if not is_taking_turns():
         yield
         return

@@ -1,4 +1,4 @@
-"""The parts of a sum that several replicas compute. They have no noise yet, so they meet only in the key's place.
+"""Partial sums that several replicas compute. They have no noise yet, so they stay in the privacy key's folder.
 
 A part is deleted as soon as its sum is recorded. Any replica can compute it again, so deleting one too early costs only
 time. A part also leaves an empty receipt, whose name does not depend on the weights. That tells a part that was deleted

@@ -54,6 +54,6 @@ def has_stand_in(members: Mapping[str, Member], name: str, owner: str) -> bool:
     return any(owner in ("", member.owner) and not replica_guest(other) for other, member in members.items())
 
 
-def has_unfit_figures(name: str, result: PassResult) -> bool:
-    """Return whether a guest has sent figures that are not finite. They would spoil the run's reports."""
+def guest_sent_nonfinite_metrics(name: str, result: PassResult) -> bool:
+    """Return whether a guest has sent metrics that are not finite. They would spoil the run's reports."""
     return bool(replica_guest(name)) and not all(map(math.isfinite, (*result.statistics, result.epsilon or 0.0)))

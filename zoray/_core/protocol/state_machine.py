@@ -18,7 +18,7 @@ from zoray._core.protocol.ahead import put_off
 from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
-from zoray._core.protocol.guests import has_stand_in, has_unfit_figures, may_end_run, round_trip_of, trusted
+from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, may_end_run, round_trip_of, trusted
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
@@ -190,7 +190,7 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
                 return "a pass that no step has"
             if not (0 <= result.apply_seconds < math.inf and 0 <= result.probe_seconds < math.inf):
                 return "a time that is negative or not finite"
-            if has_unfit_figures(reply.replica, result):
+            if guest_sent_nonfinite_metrics(reply.replica, result):
                 return "a figure that is not finite"
             return committer.defect(reply.item.part, result)
         case Kind.EVAL, Evaluation(square_sum=squares):

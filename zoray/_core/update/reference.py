@@ -1,6 +1,7 @@
 """The exact update in torch's operations: for CPUs, and the reference for the GPU kernel.
 
-S = sum_k c_k a_k b_k^T is a product of small integers. Coefficients are at most 127 and signs are +-1, so while
+A commit has a step size eta, and an integer coefficient c_k for each direction a_k b_k^T. Their sum
+S = sum_k c_k a_k b_k^T is a matmul of small integers. Coefficients are at most 127 and signs are +-1, so while
 127 * directions < 2^24, every partial sum is a float32 integer, and the float32 product is exact in any order. A CPU's
 int8 product is exact too if it does not saturate, and often faster. The faster one is used; the choice changes no bit.
 
@@ -47,8 +48,8 @@ class Terms:
     """The terms c_k z_k of consecutive commits, in host memory.
 
     Attributes:
-        commits: Those that change weights; null commits are left out.
-        ranges: Terms of each commit.
+        commits: The commits that change weights.
+        ranges: For each commit, its slice of the terms.
         coefficients: The c_k, int8 (terms,); none is 0.
         packed: Bits of the terms' directions, uint8 (terms, layout.total_bytes).
         one_each: Whether every commit has exactly one term.
@@ -70,7 +71,7 @@ class Terms:
         self.one_each = all(span.stop - span.start == 1 for span in self.ranges)
 
     def rounding_keys(self, spec: ParamSpec) -> list[int]:
-        """Return the key of each commit for the random bits of a parameter."""
+        """Return for each commit the seed of a parameter's stochastic rounding."""
         return [rounding_key(self.directions.run_seed, commit.step, spec.name) for commit in self.commits]
 
     def signs(self, offset: int, first: int, count: int) -> torch.Tensor:

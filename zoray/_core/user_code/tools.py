@@ -37,6 +37,14 @@ class Call(NamedTuple):
     arguments: dict[str, Any]
 
 
+class ToolResult(NamedTuple):
+    """The text that the model reads after a call. If the tool has returned a list, reward functions get its pickle."""
+
+    text: str
+    is_error: bool = False
+    pickled_list: bytes | None = None
+
+
 def error_reply(text: str) -> str:
     """Return what the model is told of an error, in TRL's form."""
     return str({"error": text})
@@ -178,13 +186,13 @@ class Service:
         """Return what reward functions get of the environment."""
         return pickled_attributes(self._environment, self._variables.changed_in(type(self._environment)))
 
-    def call(self, calls: Sequence[Call]) -> list[tuple[str, bool, bytes | None]]:
-        """Return each call's reply, whether it is an error, and `_pickled_list`. Async tools run together."""
+    def call(self, calls: Sequence[Call]) -> list[ToolResult]:
+        """Return the result of each call. Async tools run concurrently."""
         results = call_all(partial(self._call_tool, call) for call in calls)
         return [
-            (_text(error_reply(str(result))), True, None)
+            ToolResult(_text(error_reply(str(result))), is_error=True)
             if isinstance(result, BaseException)
-            else (_text(result), False, _pickled_list(result))
+            else ToolResult(_text(result), pickled_list=_pickled_list(result))
             for result in results
         ]
 
@@ -216,7 +224,7 @@ def _message(result: Any) -> str | None:
 
 
 def _pickled_list(result: Any) -> bytes | None:
-    """Return the pickle of a result that is a list, which is empty if it has none."""
+    """Return the pickle of a list, or no bytes if it cannot be pickled. Any other result gives None."""
     if not isinstance(result, list):
         return None
     try:
