@@ -29,7 +29,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from actors._internal.worker.stand_in import OOM_SCORE, Worker, connect, is_own
+from actors._internal.worker.stand_in import OOM_SCORE, WorkerSetup, connect, is_own
 
 ADDRESS_VARIABLE = "ZORAY_FORK_SERVER"
 """Environment variable with the address of a server that was started before Ray."""
@@ -187,7 +187,7 @@ class _Request(NamedTuple):
 
     connection: socket.socket
     outputs: list[int]
-    worker: Worker
+    worker: WorkerSetup
 
 
 def _fork_for_each_request(listener: socket.socket, with_worker: list[str]) -> _Request:

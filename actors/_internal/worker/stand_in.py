@@ -24,7 +24,7 @@ OOM_SCORE = Path("/proc/self/oom_score_adj")
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 
 
-class Worker(TypedDict):
+class WorkerSetup(TypedDict):
     """What a fork takes over from its stand-in, beside standard output and standard error."""
 
     argv: list[str]
@@ -60,7 +60,7 @@ def connect(address: str) -> socket.socket:
 
 def main(address: str, *argv: str) -> None:
     """Run a script as a fork. If the server has ended, run it in this process."""
-    worker = Worker(
+    worker = WorkerSetup(
         argv=list(argv),
         cwd=os.getcwd(),
         environment=dict(os.environ),

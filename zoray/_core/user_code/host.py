@@ -56,7 +56,7 @@ class Outcome(NamedTuple):
     is_lost: bool = False
 
 
-class Worker(NamedTuple):
+class ServiceProcess(NamedTuple):
     """A process that answers requests. It leads a process group, with all that the user's code starts."""
 
     pid: int
@@ -83,20 +83,20 @@ class OpenRequests:
     def __init__(self, seconds: float, grace: float = 0.0) -> None:
         self._limit = seconds + grace
         self._late = Outcome(None, f"takes longer than {seconds:g} s", seconds, is_lost=True)
-        self._sent: dict[Worker, float] = {}  # the oldest first
+        self._sent: dict[ServiceProcess, float] = {}  # the oldest first
         self._pipes = selectors.PollSelector()
 
     def __len__(self) -> int:
         return len(self._sent)
 
-    def send(self, worker: Worker, request: Request) -> None:
+    def send(self, worker: ServiceProcess, request: Request) -> None:
         message = pickle.dumps(request)
         self._pipes.register(worker.pipe, selectors.EVENT_READ, worker)
         self._sent[worker] = time.monotonic()
         with suppress(OSError):  # its end of the pipe is closed, which `collect` finds
             worker.pipe.send_bytes(message)
 
-    def collect(self, wait: bool) -> dict[Worker, Outcome]:
+    def collect(self, wait: bool) -> dict[ServiceProcess, Outcome]:
         """Return the outcomes that there are. With `wait`, return once there is one, or the next timeout is due."""
         if not self._sent:
             return {}
@@ -112,7 +112,7 @@ class OpenRequests:
                 worker.kill()
         return outcomes
 
-    def _receive(self, worker: Worker) -> Outcome:
+    def _receive(self, worker: ServiceProcess) -> Outcome:
         try:
             outcome = Outcome(*worker.pipe.recv())
         except (EOFError, OSError):
@@ -120,7 +120,7 @@ class OpenRequests:
         return self._late if outcome.seconds > self._limit else outcome
 
 
-class Host:
+class ServiceHost:
     """The process of a service, with its forks. All end with this object, or with the program.
 
     Args:
@@ -168,7 +168,7 @@ class Host:
                 self.close()
         return outcome
 
-    def _fork(self) -> Worker:
+    def _fork(self) -> ServiceProcess:
         """Return a new fork of the process, or raise an `OSError`."""
         ended = [fork for fork in self._forks if fork.pipe.closed]
         self._forks.difference_update(ended)
@@ -182,7 +182,7 @@ class Host:
                 reply = None
             if reply is None or reply.failure:
                 raise OSError(reply.failure if reply else "the process to fork does not reply")
-            fork = Worker(reply.result, Connection(ours.detach()))
+            fork = ServiceProcess(reply.result, Connection(ours.detach()))
         self._forks.add(fork)
         return fork
 
@@ -201,7 +201,7 @@ class Host:
         except OSError as refusal:
             what = f"No process can be started for {self.name}: {refusal}."
             return RunError(what, where=self._where, advice=LIMITS_ADVICE)
-        self._forks: set[Worker] = set()
+        self._forks: set[ServiceProcess] = set()
         # Unlike `__del__`, this runs before the interpreter takes its modules apart.
         self._finalizer = weakref.finalize(self, _end, process, self._root, self._forks)
         outcome = self._ask((LOAD, (self._load,)), IMPORT_TIMEOUT)
@@ -233,7 +233,7 @@ def empty_output(descriptor: int) -> None:
     os.ftruncate(descriptor, 0)
 
 
-def _launch(output: int) -> tuple[subprocess.Popen[bytes], Worker]:
+def _launch(output: int) -> tuple[subprocess.Popen[bytes], ServiceProcess]:
     """Run `server` in a session of its own. It prints into the file with the descriptor `output`."""
     search_path = os.pathsep.join(path or os.getcwd() for path in sys.path)
     # With a random hash seed, a set of texts has another order in each replica, and one seed draws different tasks.
@@ -250,10 +250,10 @@ def _launch(output: int) -> tuple[subprocess.Popen[bytes], Worker]:
             stdout=output,
             stderr=output,
         )
-        return process, Worker(process.pid, Connection(ours.detach()))
+        return process, ServiceProcess(process.pid, Connection(ours.detach()))
 
 
-def _end(process: subprocess.Popen[bytes], root: Worker, forks: set[Worker]) -> None:
+def _end(process: subprocess.Popen[bytes], root: ServiceProcess, forks: set[ServiceProcess]) -> None:
     for worker in (*forks, root):
         worker.kill()
     process.wait()

@@ -13,7 +13,7 @@ from typing import Any
 from zoray._core.user_code.calls import accepted, begin_call, call_all, describe, ended_calls, is_async
 from zoray._core.user_code.early_calls import EarlyCall, EarlyCalls
 from zoray._core.user_code.functions import import_function, import_name
-from zoray._core.user_code.host import Host
+from zoray._core.user_code.host import ServiceHost
 from zoray._core.user_code.serial_awaits import SerialAwaits
 from zoray.errors import ConfigError
 
@@ -38,7 +38,7 @@ NO_REWARD = "it returned None"
 """The result for a completion to which a function does not apply."""
 
 
-class FunctionProcess(Host):
+class FunctionProcess(ServiceHost):
     """The process of a reward function or of a judge.
 
     Args:

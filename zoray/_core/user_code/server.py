@@ -1,6 +1,6 @@
 """The main module of the process that runs the user's code: `python -m zoray._core.user_code.server PIPE`.
 
-It answers the requests of a `host.Host`. The process leads a session, which has all its forks.
+It answers the requests of a `host.ServiceHost`. The process leads a session, which has all its forks.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from zoray._core.lookup.versions import versioned
 from zoray._core.user_code.calls import accepted, awaited, call_all
 from zoray._core.user_code.generators import seed_argument, seed_generators
-from zoray._core.user_code.host import LIMITS_ADVICE, Host, OpenRequests, Outcome, Request, Worker
+from zoray._core.user_code.host import LIMITS_ADVICE, OpenRequests, Outcome, Request, ServiceHost, ServiceProcess
 from zoray._core.user_code.toolbox import Toolbox, pickled_attributes
 from zoray._core.user_code.values import dumps
 from zoray._core.user_code.variables import Variables, forget_own_modules
@@ -50,7 +50,7 @@ def error_reply(text: str) -> str:
     return str({"error": text})
 
 
-class ToolProcesses(Host):
+class ToolProcesses(ServiceHost):
     """A worker for each row of a batch. It is forked on first use, and serves that row of later batches too.
 
     Args:
@@ -59,7 +59,7 @@ class ToolProcesses(Host):
     """
 
     def __init__(self, toolbox: Toolbox, seconds: float, rules: int | None = None) -> None:
-        self._workers: dict[int, Worker] = {}
+        self._workers: dict[int, ServiceProcess] = {}
         self._open = OpenRequests(seconds)
         self._last_output = ""
         super().__init__(partial(_service, toolbox, rules), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
