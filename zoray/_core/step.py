@@ -126,7 +126,7 @@ class Committer:
         step = step.scaled(pace, factor)
         update = optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
         commit = update.commit.with_pace(step.pace) if step.pace else update.commit
-        return replace(update, commit=commit, signal_share=signal_share, rate_factor=factor)
+        return replace(update, commit=commit, signal_share=signal_share, rate_factor=factor * update.rate_factor)
 
 
 def train_steps(

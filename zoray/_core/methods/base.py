@@ -8,6 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+TARGET_SLOPE = 100.0
+"""RMS slope of a token's loss for which default learning rates are made. A small model's own weights are near it."""
+
 State = tuple[float, ...]
 """What a method keeps from step to step: float32 values, stored in the commit. Empty before the first step."""
 
@@ -24,6 +27,7 @@ class Slopes:
         curvature: z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
         gain: Number of steps of the first size that this one stands for.
         ahead: The run's progress, in such steps, less its number of steps.
+        mean_curvature: Mean of the curvatures that the step's passes report, or 0 if they report none.
     """
 
     values: tuple[float, ...]
@@ -33,6 +37,7 @@ class Slopes:
     curvature: float | None = None
     gain: float = 1.0
     ahead: float = 0.0
+    mean_curvature: float = 0.0
 
 
 class Method(ABC):
@@ -44,12 +49,14 @@ class Method(ABC):
         estimator: Name of the variant of SPSA that measures its slopes, in `registry.ESTIMATOR_VARIANTS`.
         repeats_batches: Whether it compares the losses of steps, which must then all have the same examples.
         default_learning_rate: None if the user must choose one.
+        rate_range: Lowest and highest learning rate that can suit a run on all weights, or None if unknown.
     """
 
     estimator: ClassVar[str] = "two_sided"
     repeats_batches: ClassVar[bool] = False
     min_directions: ClassVar[int] = 1
     default_learning_rate: ClassVar[float | None] = None
+    rate_range: ClassVar[tuple[float, float] | None] = None
 
     @abstractmethod
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
@@ -61,6 +68,10 @@ class Method(ABC):
 
     def step_factor(self, state: State) -> float:
         """Return the factor by which the method shortens its steps because the loss has risen, or 1 if it has not."""
+        return 1.0
+
+    def found_factor(self, state: State) -> float:
+        """Return the factor of the learning rate that the method has found for this model, or 1 if it seeks none."""
         return 1.0
 
     def check(self, step: int, slopes: Slopes) -> None:  # noqa: B027 (most methods take any slopes)

@@ -1,4 +1,4 @@
-"""SGD with a learning rate that has no unit: 0.1 suits any model. The default method.
+"""SGD with a learning rate that has no unit: 0.1 suits any model.
 
 A step of eta along sum_k g_k z_k changes the loss by about -eta sum g_k^2 + eta^2/2 sum g_k^2 z'Hz, so the best eta
 is 1/z'Hz. One more forward pass per step measures z'Hz along the first direction; on average it is tr(H) (Hutchinson
@@ -91,6 +91,7 @@ class Curvature(Method):
     estimator = "two_sided_with_curvature"
     # In units of 1 / curvature, the best rates of two tasks are 0.12 and 0.16, though for SGD they differ threefold.
     default_learning_rate: ClassVar[float] = 0.1
+    rate_range = (2e-3, 3.0)
 
     def check(self, step: int, slopes: Slopes) -> None:
         if slopes.curvature is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from zoray._core.ledger.commits import float32
-from zoray._core.methods.base import Method, Slopes, State, mean, mean_square, total
+from zoray._core.methods.base import TARGET_SLOPE, Method, Slopes, State, mean, mean_square, total
 from zoray._core.methods.curvature import LossHistory, add_loss
 
 _FASTER = 1.1
@@ -13,9 +13,17 @@ _FASTER = 1.1
 
 _SLOWER = 0.5
 
+_FINDING_STEPS = 10
+"""Steps whose slopes decide a found rate. Later ones flatten as the model learns, and must not lengthen the steps."""
+
+_LARGEST_FOUND_FACTOR = 4.0
+"""Limit of a found rate's factor. The loss is flat where a model is sure of its answers, and long steps wreck that."""
+
 
 class Mezo(Method):
     """c_k = g_k: plain SGD (Malladi et al. 2023, arXiv 2305.17333). The paper's rates are 1e-7 to 1e-6, by model."""
+
+    rate_range = (1e-9, 5e-3)
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         return list(slopes.values), ()
@@ -30,6 +38,7 @@ class Fzoo(Method):
 
     estimator = "one_sided"
     min_directions = 2
+    rate_range = (5e-6, 0.09)
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Divide the slopes by their standard deviation. The result is zeros if all are equal."""
@@ -46,6 +55,7 @@ class Evolution(Method):
     """
 
     default_learning_rate = 2e-3
+    rate_range = (2e-5, 0.09)
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Divide the slopes by their root mean square. The result is zeros if no direction makes a difference."""
@@ -70,6 +80,30 @@ class Grouped(Evolution):
         return LossHistory(*state).factor
 
 
+class GroupedAtFoundRate(Grouped):
+    """`Grouped` with `find_rate`: steps are shorter where the loss is steeper, so that one rate suits any model.
+
+    The state is the mean squared slope of a token's loss, the number of steps in that mean, and the state of `Grouped`.
+    """
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        square, steps = state[:2] or (0.0, 0.0)
+        sample = float32(max(slopes.mean_curvature, mean_square(slopes.values)))
+        if steps < _FINDING_STEPS and 0 < sample < math.inf:
+            steps += 1
+            square = float32(square + (sample - square) / steps)
+        coefficients, history = super().coefficients(slopes, state[2:])
+        state = (square, steps, *history)
+        factor = self.found_factor(state)
+        return [factor * coefficient for coefficient in coefficients], state
+
+    def step_factor(self, state: State) -> float:
+        return super().step_factor(state[2:])
+
+    def found_factor(self, state: State) -> float:
+        return TARGET_SLOPE / max(math.sqrt(state[0]), TARGET_SLOPE / _LARGEST_FOUND_FACTOR)
+
+
 class BoldDriver(Method):
     """c_k = factor * g_k. The factor grows from 1, and halves when the loss rises (Vogl et al. 1988, Battiti 1989).
 
@@ -79,6 +113,7 @@ class BoldDriver(Method):
 
     repeats_batches = True
     default_learning_rate = 1.0
+    rate_range = (2e-3, 100.0)
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         loss = float32(slopes.loss)  # as the state keeps it, so that an equal loss has not risen

@@ -89,7 +89,7 @@ class StepUpdate:
         outliers: Number of backward passes that lie far from a robust mean.
         directions: Their number, if there are too many to list. `slopes` then has only their RMS.
         signal_share: Share of signal in the squared norm of a pass's gradient, or NaN if it was not measured.
-        rate_factor: Factor by which a changed batch has multiplied the learning rate.
+        rate_factor: Factor by which a changed batch and `find_rate` have multiplied the learning rate.
     """
 
     commit: Commit
@@ -137,7 +137,8 @@ def decide_commit(
     loss = mean([probe.loss for probe in finite])
     noise = noise_share(finite)
     values = tuple(probe.slope for probe in finite)
-    measured = Slopes(values, directions, loss, noise, probes[0].curvature, gain, ahead)
+    curvatures = [probe.curvature for probe in finite if probe.curvature and math.isfinite(probe.curvature)]
+    measured = Slopes(values, directions, loss, noise, probes[0].curvature, gain, ahead, mean(curvatures or [0.0]))
     method.check(step, measured)
     finite_coefficients, new_state = method.coefficients(measured, state)
     remaining = iter(finite_coefficients)
@@ -148,7 +149,8 @@ def decide_commit(
         what = f"step {step} would scale its update by {eta} and the weights by {decay}"
         raise NumericsError(what, where="learning_rate", advice="lower it")
     commit = make_commit(step, eta, decay, float32(loss), coefficients, previous, new_state)
-    return StepUpdate(commit, tuple(slopes), noise, method.step_factor(new_state))
+    found = method.found_factor(new_state)
+    return StepUpdate(commit, tuple(slopes), noise, method.step_factor(new_state), rate_factor=found)
 
 
 def commit(

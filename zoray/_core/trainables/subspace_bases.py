@@ -29,6 +29,7 @@ from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import linear_shape, replaced_forwards
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.memory.blocks import text_blocks
+from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig
 from zoray._core.trainables.subspace_layers import Bases, add_subspaces, remove_subspaces, subspaces_of
@@ -52,8 +53,6 @@ _MAX_EXTRA_ROUNDS = 7
 _EPSILON = 0.1
 """Size of the perturbations that measure the scale."""
 
-TARGET_SLOPE = 100.0
-"""What `typical_slope` gives after scaling. With it, epsilon and learning rates are like those of full fine-tuning."""
 
 _RIDGE = 1e-4
 """Share of the inputs' variance above which whitening shrinks a direction."""
