@@ -3,7 +3,7 @@
 The gradient of a linear layer's weight lies in the span of its inputs, so the rows of A do too (EVA, arXiv 2410.07170).
 
 1. It records each layer's inputs at the positions whose prediction is trained, with their labels.
-2. It finds the directions in which those inputs differ most between labels.
+2. It finds the directions in which those inputs differ most between labels (`discriminants`).
 3. It sizes each layer's A so that all change the hidden state by a like share.
 4. It scales all of them by the measured slope of the loss, so that one learning rate suits any model.
 """
@@ -32,14 +32,18 @@ from zoray._core.forward.rows import Forward
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.memory.sweeps import Sweeps
+from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
-from zoray._core.trainables.subspace_bases import TARGET_SLOPE
+from zoray._core.trainables.discriminants import class_directions, input_directions
 from zoray.errors import DataError
 
 Factors = dict[str, torch.Tensor]
 """The factor A (r, in) of each layer, by the layer's name."""
 
 _BATCH_SIZE = 4
+
+_OTHERS_PER_BATCH = 5
+"""One more than a batch has rows, so that they lie at different places of the prompt."""
 
 _TRIAL_TOKENS = 256
 
@@ -53,21 +57,6 @@ _MOST_SCALE_EXAMPLES = 32
 
 _DISTANCE = 0.1
 """Distance along a direction at which the losses for its slope are taken."""
-
-_RIDGE = 1.0
-"""Whitening shrinks the directions whose sum of squares exceeds this many squared norms of a typical input."""
-
-_UNLABELED = 0.2
-"""Size of the inputs' leading direction if it says nothing about the labels, where one that decides them has 1."""
-
-_SHIFT = 0.4
-"""Size of the row that moves all examples alike, relative to the others together. It has the most curvature."""
-
-_NEGLIGIBLE = 1e-3
-"""Share of the inputs' size below which a difference between them may be rounding."""
-
-_EIGH_ERROR = 1e-4
-"""Share of the largest eigenvalue below which others may be rounding."""
 
 _HEAD_SIZE = 3.0
 """Change of a classifier's logits that stands beside a change of the hidden state by its own size."""
@@ -91,11 +80,13 @@ class _Recording:
     """What the examples have shown of a layer: inputs (tokens, in), their labels (tokens, n), and typical sizes.
 
     Attributes:
+        others: A few of its inputs at positions without a label.
         gains: Sizes of its block's input, relative to what the block adds to it.
     """
 
     inputs: list[torch.Tensor] = field(default_factory=list)
     labels: list[torch.Tensor] = field(default_factory=list)
+    others: list[torch.Tensor] = field(default_factory=list)
     sizes: list[float] = field(default_factory=list)
     gains: list[float] = field(default_factory=list)
 
@@ -105,6 +96,7 @@ class _Recording:
         for part in parts:
             whole.inputs += part.inputs
             whole.labels += part.labels
+            whole.others += part.others
             whole.sizes += part.sizes
             whole.gains += part.gains
         return whole
@@ -121,6 +113,7 @@ def find_factors(
     seed: int,
     for_spsa: bool,
     memory: Sweeps | None = None,
+    for_classes: bool = False,
 ) -> Factors:
     """Return the factors for a model whose adapters are still 0.
 
@@ -128,6 +121,7 @@ def find_factors(
         examples: Most examples that the factors come from.
         for_spsa: Whether to scale them for SPSA. Otherwise their outputs are as large as those of `peft`'s random A.
         memory: The model's weight store, whose processes divide the examples.
+        for_classes: Whether their rows are `class_directions`.
 
     Raises:
         DataError: The examples give no factors.
@@ -141,7 +135,7 @@ def find_factors(
         loss = find_loss(model, _trial_row(first, task))
         try_turns(memory, loss, _trial_row(first, task))
         recordings, read = _record(memory, loss, targets, chain([first], batches))
-        factors = {name: _factor(targets[name], recording, rank, for_spsa) for name, recording in recordings.items()}
+        factors = {name: _factor(targets[name], recordings[name], rank, for_spsa, for_classes) for name in targets}
         if not any(factor.any() for name, factor in factors.items() if targets[name].block is not None):
             raise _no_factors("the layers' inputs are 0, not finite, or not one for each token")
         if not for_spsa:
@@ -208,6 +202,7 @@ def _record(
 
 def _record_batch(loss: ModelLoss, targets: Mapping[str, Target], batch: Batch) -> dict[str, _Recording]:
     positions, labels = _trained_positions(loss, batch)
+    others = _other_positions(positions, batch)
     gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
     recordings = {name: _Recording(gains=gains[target.block]) for name, target in targets.items()}
 
@@ -215,6 +210,7 @@ def _record_batch(loss: ModelLoss, targets: Mapping[str, Target], batch: Batch) 
         output = forward(*args, **kwargs)
         inputs = args[0].flatten(0, -2)
         if len(inputs) == positions.numel():
+            recordings[name].others.append(inputs[others].to("cpu", torch.bfloat16))
             inputs = inputs[positions.flatten()]
         elif targets[name].block is not None or len(inputs) != len(labels):
             return output  # it gets only some of the tokens
@@ -264,16 +260,28 @@ def _trained_positions(loss: ModelLoss, batch: Batch) -> tuple[torch.Tensor, tor
     return positions, labels[positions][:, None]
 
 
+def _other_positions(trained: torch.Tensor, batch: Batch) -> torch.Tensor:
+    """Return the flat indices of the first token that is not `trained`, and of a few others, evenly spaced."""
+    mask = batch.get("attention_mask")
+    is_other = ~trained & (mask != 0) if mask is not None and mask.shape == trained.shape else ~trained
+    places = is_other.flatten().nonzero().squeeze(1)
+    return places[:: len(places) // _OTHERS_PER_BATCH + 1]
+
+
 # 2. Directions, and 3. sizes
 
 
-def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool) -> torch.Tensor:
+def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool, for_classes: bool) -> torch.Tensor:
     """Return a layer's A. Rows are 0 beyond the number of directions that its inputs have."""
     factor = torch.zeros(rank, _shape(target)[1])
     inputs = torch.cat([factor[:0], *recording.inputs]).float()
     if not (inputs.any() and inputs.isfinite().all()):
         return factor
-    rows, sizes = input_directions(inputs, torch.cat(recording.labels), rank)
+    labels = torch.cat(recording.labels)
+    if for_classes:
+        rows, sizes = class_directions(inputs, labels, torch.cat([inputs[:0], *recording.others]), rank)
+    else:
+        rows, sizes = input_directions(inputs, labels, rank)
     # The entries of a random A have the variance 1 / (3 in).
     sizes = sizes * recording.sizes[0] if for_spsa else torch.full_like(sizes, _typical_size(inputs) / math.sqrt(3))
     factor[: len(rows)] = rows * sizes[:, None]
@@ -284,47 +292,6 @@ def _with_random_rows(factor: torch.Tensor) -> torch.Tensor:
     """Replace rows of 0 by those of a random A. With B at 0 too, neither factor would ever get a gradient there."""
     bound = 1 / math.sqrt(factor.shape[1])
     return factor.where(factor.any(1, keepdim=True), torch.empty_like(factor).uniform_(-bound, bound))
-
-
-def input_directions(inputs: torch.Tensor, labels: torch.Tensor, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return up to `rank` rows whose products with the inputs have an RMS of 1, and the size that each deserves.
-
-    The last row is the mean input, which shifts all outputs alike. The others are at a right angle to it. They are
-    those of a regularized linear discriminant analysis, whose classes are the labels, and then principal components.
-    It works on a tokens x tokens matrix, however wide the layer.
-
-    Args:
-        inputs: Inputs of a layer, (tokens, in).
-        labels: Their labels, (tokens, n). Equal rows are a class.
-    """
-    mean = inputs.mean(0)
-    shift = functional.normalize(mean, dim=0)
-    centered = inputs - mean
-    centered -= torch.outer(centered @ shift, shift)
-
-    squares, axes = torch.linalg.eigh(centered @ centered.t())
-    kept = squares > _NEGLIGIBLE**2 * inputs.square().sum() + _EIGH_ERROR * squares[-1]
-    squares = squares[kept]
-    axes = axes[:, kept]
-    if rank == 1 or not len(squares):
-        return _with_unit_outputs(shift[None], inputs), torch.ones(1)
-    damped = squares + _RIDGE * squares.sum() / len(inputs)
-
-    classes = functional.one_hot(torch.unique(labels, dim=0, return_inverse=True)[1]).float()
-    class_means = (classes / classes.sum(0).sqrt()).t() @ axes * (squares / damped).sqrt()
-    scatter = class_means.t() @ class_means + torch.diag(_UNLABELED**2 * squares / squares[-1])
-    worth, mixtures = torch.linalg.eigh(scatter)
-    worth = worth.flip(0)[: rank - 1].clamp(min=0)
-    mixtures = mixtures.flip(1)[:, : rank - 1]
-
-    rows = (mixtures.t() / (squares * damped).sqrt()) @ axes.t() @ centered
-    sizes = functional.pad((worth / worth.sum()).sqrt(), (0, 1), value=_SHIFT)
-    return _with_unit_outputs(torch.cat([rows, shift[None]]), inputs), sizes
-
-
-def _with_unit_outputs(rows: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
-    sizes = (rows @ inputs.t()).square().mean(1, keepdim=True).sqrt()
-    return rows / sizes.where(sizes > 0, 1.0)
 
 
 def _shape(target: Target) -> tuple[int, int]:
