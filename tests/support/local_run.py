@@ -70,11 +70,16 @@ class LocalRun:
     One replica stands in for all sites, and evaluates the first one's held-out data.
 
     Args:
-        task, model: The run's own, if they are loaded already.
+        task, model, trainable_file: The run's own, if they are loaded already.
     """
 
     def __init__(
-        self, config: RunConfig, task: Task | None = None, model: nn.Module | None = None, device: str = "cpu"
+        self,
+        config: RunConfig,
+        task: Task | None = None,
+        model: nn.Module | None = None,
+        device: str = "cpu",
+        trainable_file: bytes | None = None,
     ) -> None:
         from zoray._core.data.load import load_task
         from zoray._core.loading.load import load_model, make_batches, make_replica, make_trainable_file
@@ -87,7 +92,7 @@ class LocalRun:
         model = model or load_model(own, num_labels=self.task.num_labels, id2label=self.task.id2label)
         if device != "cpu":
             model.to(device)
-        self.trainable_file = make_trainable_file(own, model, self.task)
+        self.trainable_file = trainable_file or make_trainable_file(own, model, self.task)
         self.replica = make_replica(own, model, self.trainable_file, self.task.objective)
         self.model = self.replica.model
         tasks = [self.task, *(load_task(other, self.task.tokenizer) for other in self._configs[1:])]

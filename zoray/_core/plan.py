@@ -140,6 +140,7 @@ class DirectionPlan(Plan):
 
     more_passes = "raise directions or lower directions_per_pass"
     size_key = "directions"
+    measures_noise = False
     largest_size = MAX_DIRECTIONS
 
     def resized(self, size: int) -> Self:
@@ -170,10 +171,6 @@ class DirectionPlan(Plan):
     def perturbed_forwards(self) -> int:
         """Return two for each direction of a pass, and one for the curvature."""
         return 2 * len(self.passes[0]) + self.curvature
-
-    def least_noise_scale(self, weights: int) -> float:
-        """Return the passes that have one direction for each weight. A random one has that much more noise."""
-        return weights / self.pass_width
 
     def runs_alone(self, part: int) -> bool:
         """Return whether a pass measures the curvature, or is a last one with fewer directions."""

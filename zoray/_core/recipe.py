@@ -28,7 +28,6 @@ from zoray._core.ledger.header import Prepared
 from zoray._core.lookup.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
 from zoray._core.lookup.versions import frozen_part
 from zoray._core.methods.descent import Mezo
-from zoray._core.methods.probes import ProbeResult
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
 from zoray._core.rollouts.source import Examples, Source
@@ -37,8 +36,8 @@ from zoray._core.schema.names import find_part
 from zoray._core.schema.privacy import private_probe_defaults, with_private_backprop_defaults
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
+from zoray._core.schema.spsa import CRITICAL_DIRECTIONS, found_rate_defaults, is_new_run, rate_warnings
 from zoray._core.schema.tasks import section_of
-from zoray._core.schema.trainables import trainable_name
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -254,6 +253,7 @@ class SpsaRecipes(Recipes):
 
     keys: ClassVar[Mapping[str, str | None]] = {
         "method": None,
+        "find_rate": None,
         "epsilon": None,
         "directions": "bytes_per_step",
         "per_direction_batch_size": "batch_size",
@@ -269,17 +269,35 @@ class SpsaRecipes(Recipes):
         return _variant(config).recipe(config)
 
     @classmethod
+    def with_early_defaults(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Add the recipe of a run that finds its learning rate. A null in one of SPSA's keys stands for its default."""
+        given = {key: value for key, value in given.items() if value is not None or key not in SpsaRecipes.keys}
+        return given | {key: value for key, value in found_rate_defaults(given).items() if given.get(key) is None}
+
+    @classmethod
     def compiles(cls, config: RunConfig) -> bool:
         """Return True, except for a subclass that is registered under another name."""
         return config.estimator == "spsa"
 
     @classmethod
     def warnings(cls, config: RunConfig) -> list[str]:
-        """Name the better choice in a run on all weights, unless the run could not take it."""
-        is_known = trainable_name("calibrated", classifies=False, model_rules=config.model_rules) == "calibrated"
-        if config.trainable != "full" or config.hides_data or not is_known:
-            return []
-        return ["SPSA learns slowly on all weights: `trainable: calibrated` is made for it (docs/learning.md)"]
+        """Warn of a learning rate that was probably chosen for another method, and of a poor choice of keys."""
+        if config.find_rate and config.method != "grouped":
+            return [f"find_rate has no effect with method {config.method}: it is for method grouped"]
+        trains_all = config.trainable == "full"
+        warnings = rate_warnings(config.method, config.peak_rate, trains_all=trains_all)
+        if not warnings and trains_all and config.method == "curvature":
+            better = "`find_rate: true` without method and learning_rate learns faster (docs/learning.md)"
+            return [f"method curvature learns slowly on all weights: in a new run, {better}"]
+        return warnings
+
+    @classmethod
+    def assumed_noise_scale(cls, config: RunConfig) -> float:
+        if config.privacy:
+            return math.inf  # the added noise outweighs that of the directions
+        if config.trainable_rule.is_linear_probe:
+            return 0.0  # curvature limits its steps, so one of any size counts as one
+        return CRITICAL_DIRECTIONS if is_new_run(vars(config)) else math.inf
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
@@ -297,19 +315,6 @@ class SpsaRecipes(Recipes):
                 raise invalid(f"directions.{step}", what, f"Use at least {method.min_directions} directions.")
 
 
-class _LinearProbePlan(DirectionPlan):
-    """The passes of a linear probe. `CachedFeatures` has their examples."""
-
-    def least_noise_scale(self, weights: int) -> float:
-        return 0.0
-
-
-class _LinearProbeCodec(ScalarCodec):
-    def signal_share(self, combined: list[ProbeResult]) -> float:
-        """Return 1, so that a step of any size counts as one. Curvature limits a probe's steps, and noise hardly."""
-        return 1.0
-
-
 class TwoSidedRecipes(SpsaRecipes):
     """Two losses for each direction, on a batch of its own."""
 
@@ -319,16 +324,20 @@ class TwoSidedRecipes(SpsaRecipes):
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
         sizes = config.directions, config.directions_per_pass, config.per_direction_batch_size
-        kind = _LinearProbePlan if config.trainable_rule.is_linear_probe else cls.plan_class
-        plan = kind(*sizes, config.seed, cls.spsa.curvature)
+        plan = cls.plan_class(*sizes, config.seed, cls.spsa.curvature)
         return private.private_plan(plan, config) if config.privacy else plan
+
+    @classmethod
+    def estimator(cls, config: RunConfig) -> Spsa:
+        """Return the stage that measures the slopes."""
+        return replace(cls.spsa, epsilon=config.epsilon, compiled=config.compiled)
 
     @classmethod
     def recipe(cls, config: RunConfig) -> Recipe:
         """Return the stages of the run's method, or their private form."""
         plan = cls.plan(config)
-        estimator = replace(cls.spsa, epsilon=config.epsilon, compiled=config.compiled)
-        codec = (_LinearProbeCodec if config.trainable_rule.is_linear_probe else ScalarCodec)(config.directions)
+        estimator = cls.estimator(config)
+        codec = ScalarCodec(config.directions, cls.assumed_noise_scale(config) / plan.pass_width)
         optimizer = MethodOptimizer(config.method_rule)
         text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"
         if config.privacy:
@@ -354,7 +363,10 @@ class GroupedRecipes(TwoSidedRecipes):
     """One loss for each direction, on the batch of its pass."""
 
     plan_class = GroupPlan
-    spsa = GroupedSpsa()
+
+    @classmethod
+    def estimator(cls, config: RunConfig) -> Spsa:
+        return GroupedSpsa(config.epsilon, compiled=config.compiled, fisher=config.find_rate)
 
 
 def _per_step(config: RunConfig) -> str:

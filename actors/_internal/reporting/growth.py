@@ -44,7 +44,8 @@ _MUCH_OF_THE_RUN = 0.25
 """Share of a run that must still be ahead for few steps to matter."""
 
 _COUNTLESS = 2000
-"""Number of useful replicas from which on no number is given. With SPSA it is often near a million."""
+"""Number of useful replicas from which on no number is given."""
+
 _LEAST_STEPS = 5
 _LEAST_WEIGHT = 10
 """An estimate needs 5 steps, and 10 if they have only two passes."""
@@ -96,10 +97,10 @@ class Growth:
         row["passes"] = sum(record.passes.values())
         row["examples"] = recorded.examples if recorded else (record.step + 1) * first.distinct_examples
         row["sites"] = sum(map(bool, record.passes))  # owners with a name
-        if self._measures_noise:
+        if self._measures_noise and first.measures_noise:
             row["signal_share"] = record.update.signal_share
             self._noise.add(row)
-            row |= self._noise.columns(first, progress.trainable, len(record.passes), _shards(record))
+            row |= self._noise.columns(first, len(record.passes), _shards(record))
         return with_batch_of(progress, row)
 
     def remarks(self, record: StepRecord, progress: Progress) -> tuple[list[str], list[str]]:
@@ -210,21 +211,17 @@ class NoiseWindow:
         if math.isfinite(share) and weight > 0:
             self._samples.append(Sample(min(1.0, max(share, -1 / weight)), weight))
 
-    def columns(self, first: StepShape, trainable: int, data_sets: int, shards: float) -> dict[str, float]:
+    def columns(self, first: StepShape, data_sets: int, shards: float) -> dict[str, float]:
         """Return the noise scale of one data set, in examples and in replicas, or nothing while it is not known.
 
         Args:
             first: Shape of the run's first step.
-            trainable: Number of the trained weights.
             shards: Number of passes that a replica runs at a time.
         """
-        least = first.least_noise_scale(trainable)
-        if least and self._samples:  # a plan that knows a least noise scale measures none
-            scale = NoiseScale(least, is_lower_bound=True)
-        elif measured := estimate(self._samples):
-            scale = measured._replace(passes=measured.passes / max(1, data_sets))
-        else:
+        measured = estimate(self._samples)
+        if measured is None:
             return {}
+        scale = measured._replace(passes=measured.passes / max(1, data_sets))
         if scale.is_lower_bound and scale.passes / shards < 2:  # "at least 1" says nothing
             return {}
         replicas = _two_digits(scale.passes / shards)
@@ -267,6 +264,8 @@ def steps_ahead(pacing: Pacing, step: int, last: Pace | None, progress: Progress
             return 1.0
         if pacing.counts_examples:
             return first.resized(size).distinct_examples / first.distinct_examples
+        if not first.measures_noise:
+            return _expected_gain(first.size, size, pacing.assumed_noise_scale) if pacing.assumed_noise_scale else 1.0
         return _expected_gain(first.examples, size / first.size * first.examples, _known_noise(progress))
 
     later = [(start, size) for start, size in pacing.later_sizes if start > step]

@@ -70,6 +70,8 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
             state = "damaged"
             text = "it ended before its first step; remove its folder, and start it anew"
     last = folder.last("steps") or {}
+    if last.get("signal_share") == 0 and last.get("gradient_rms"):  # release 0.5.0 stored a guess for SPSA
+        last = {name: value for name, value in last.items() if name not in ("noise_scale", "useful_replicas")}
     step = last.get("step", -1) + 1
     done = None if last.get("progress", step) == step else last["progress"]
     progress = Progress(

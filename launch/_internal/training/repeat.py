@@ -84,7 +84,8 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
     # The rules decide the keys that the file leaves to its data, and what the name of a trainable means.
     if (begun.data_rules, begun.model_rules) != (config.data_rules, config.model_rules):
         rules = [f"data_rules={begun.data_rules}", f"model_rules={begun.model_rules}"]
-        config = RunFile(path, [*overrides, *rules]).complete()
+        unset = _written_defaults(begun, config, path, overrides)
+        config = RunFile(path, [*overrides, *unset, *rules]).complete()
     config = config.model_copy(update=pass_size)
     config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
     for key, old, new in changed(begun, config):
@@ -95,6 +96,20 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
             advice=advice + length_advice(folder, key),
         )
     return config
+
+
+def _written_defaults(begun: RunConfig, config: RunConfig, path: str, overrides: list[str]) -> list[str]:
+    """Return overrides that remove SPSA's keys, if all have today's defaults and an older run has other values.
+
+    `zoray render` and `zoray submit` write the defaults out, and the run must get those of its own rules.
+    """
+    keys = [*config.recipe_rules.keys, "learning_rate"]
+    if config.estimator != "spsa" or all(getattr(begun, key) == getattr(config, key) for key in keys):
+        return []
+    unset = [f"{key}=null" for key in [*keys, *(["max_steps"] if config.expected_examples else [])]]
+    with suppress(ConfigError):  # the file needs one of them
+        return [] if changed(config, RunFile(path, [*overrides, *unset]).complete()) else unset
+    return []
 
 
 def _begun_pass_size(begun: RunConfig, config: RunConfig) -> dict[str, int]:

@@ -86,6 +86,8 @@ def tune(
         what = "No trial has a lower held-out loss than the base model."
         raise ZorayError(what, where=str(folder), advice="try more --steps, or other --learning-rates")
     best_values = {"learning_rate": best.trial.learning_rate}
+    if config.find_rate:  # a file with a learning rate does not get it by default
+        best_values["find_rate"] = True
     if epsilon_values:
         best_values["epsilon"] = best.trial.epsilon
     console.print(f"best: {search.words(best.trial)}, {gain:.4f} ± {error:.4f} below the base model's held-out loss")
@@ -96,7 +98,7 @@ def tune(
             console.print(f"  {sure} than {search.words(other.trial)}, by {lead:.4f} ± {lead_error:.4f}")
     if best.trial.learning_rate in (min(rates), max(rates)) and len(rates) > 1:
         console.print("  it is at the edge of what was tried: look further with --learning-rates")
-    best_keys = (f"{name}={value}" for name, value in best_values.items())
+    best_keys = (f"{name}={json.dumps(value)}" for name, value in best_values.items())
     console.print(f"  {shlex.join(['zoray', 'train', path, *overrides, *best_keys])}", markup=False)
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]

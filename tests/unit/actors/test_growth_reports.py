@@ -198,11 +198,12 @@ def test_the_noise_scale_is_told_in_replicas_once_it_is_known(tmp_path, keys, te
     assert run.metric("useful_replicas", bound=bound) == run.progress.useful_replicas
 
 
-@pytest.mark.parametrize(("per_pass", "text"), [(1, "at least 1,000 replicas"), (4, "at least 250"), (8, "")])
-def test_spsa_can_use_a_direction_for_each_weight_unless_it_has_one_pass(tmp_path, per_pass, text):
-    run = Run(tmp_path, first=DirectionPlan(8, per_pass, batch_size=2))
-    run.step(12, share=0.0)
-    assert text in describe_noise(run.progress) and bool(text) == bool(describe_noise(run.progress))
+@pytest.mark.parametrize("share", [0.0, 0.03])
+def test_spsa_measures_no_noise_scale_and_so_advises_no_replicas(tmp_path, share):
+    run = Run(tmp_path, first=DirectionPlan(8, 2, batch_size=2))
+    run.step(12, share=share)
+    assert describe_noise(run.progress) == ""
+    assert not run.folder.last("steps").keys() & {"signal_share", "noise_scale", "useful_replicas"}
 
 
 @pytest.mark.parametrize(("share", "spread"), [(0.0, 0.35), (0.05, 0.35), (0.3, 0.35), (0.04, 0.05)])

@@ -32,7 +32,7 @@ task:
 
 def config(**keys: Any) -> RunConfig:
     base: dict[str, Any] = {"model": "m", "max_steps": 10, "task": {"kind": "causal_lm", "train": "t", "eval": "e"}}
-    return RunConfig.model_validate({**base, **keys})
+    return RunConfig.model_validate({**base, "method": "curvature", **keys})
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def refused(path: Path, *overrides: str) -> str:
 def test_model_data_and_steps_are_enough(file: Path) -> None:
     run = load(file)
     assert isinstance(run.task, CausalLMTask)
-    assert (run.method, run.rate_at(0), run.rate_at(5), run.directions, run.replicas) == ("curvature", 0.1, 0.05, 16, 2)
+    assert (run.method, run.rate_at(5) / run.rate_at(0), run.directions, run.replicas) == ("grouped", 0.5, 32, 2)
 
 
 @pytest.mark.parametrize("text", ["1e-6", "1E-6", "1.0e-6", "0.000001", ".1e-5"])
@@ -340,7 +340,7 @@ def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
 
 def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):
     path = tmp_path / "config.yaml"
-    path.write_text("model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: data.jsonl}\n")
+    path.write_text("model: m\nmax_steps: 1\nmethod: curvature\ntask: {kind: causal_lm, train: data.jsonl}\n")
     new, stored = load(path), load(path, stored=True)
     assert (new.data_rules, stored.data_rules) == (6, 1)
     assert ("data_rules", 1, 6) in changed(stored, new)

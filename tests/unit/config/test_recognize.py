@@ -88,8 +88,8 @@ def test_texts_with_labels_are_a_classification_of_one_epoch(
         {"text": "a \x1b[2J [bold] name" * (i + 1), "label": "odd" if i % 3 else "round", "id": i} for i in range(130)
     ]
     path = run_file(tmp_path, model, rows)
-    assert (load(path).task.architecture, load(path).max_steps) == ("classifier", 3)
-    assert "3 is one epoch" in caplog.text and "'classification'" in caplog.text
+    assert (load(path).task.architecture, load(path).max_steps) == ("classifier", 17)
+    assert "17 is one epoch" in caplog.text and "'classification'" in caplog.text
     assert load(path, ["estimator=backprop"]).max_steps == 9 and load(path, ["trainable=head"]).max_steps == 100
     preview(path, ["task.max_length=8"])
     text = capsys.readouterr().out

@@ -70,6 +70,7 @@ VALUES = {
     "objective": ["accuracy"],
     "optimizer": ["adamw", "muon"],
     "loss": ["dpo"],
+    "find_rate": [False, True],
     "method": ["curvature", "evolution"],
     "privacy": [PRIVACY],
     "gradient_checkpointing": [False],

@@ -199,7 +199,7 @@ def test_a_schedule_may_not_change_when_a_run_is_resumed() -> None:
         (ADAMW + "batch_size: {0: 16, 200: 8, 599: 16}", [], None),
         (ADAMW + "batch_size: {0: 16, 200: 8, 600: 16}", [], 600),
         (ADAMW + "batch_size: {0: 8, 2: 24, 4: 8}", ["max_steps=null"], 4),
-        ("directions: {0: 4, 200: 16, 250: 4}", [], 250),
+        ("directions: {0: 4, 200: 16, 253: 4}", [], 253),
     ],
 )
 def test_an_entry_behind_the_end_gets_a_warning(text, overrides, most, caplog) -> None:
@@ -272,7 +272,7 @@ def test_trials_have_the_first_batch() -> None:
     [
         (ADAMW, [400, 400], "4 passes, whatever the machines. With grow=replicas"),
         (SCHEDULE, [250, 400], "64 from step 200 (16 passes)"),
-        ("directions: {0: 4, 200: 16}", [250, 250], "has 250 steps"),
+        ("directions: {0: 4, 200: 16}", [253, 253], "has 253 steps"),
         (ADAMW + "grow: replicas\nmax_batch_size: 66", [None, 400], "replicas at work; max_batch_size allows 16"),
     ],
 )

@@ -29,7 +29,7 @@ from zoray._core.models.generator import Completion
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.trainables.calibrated_layers import output_projections
-from zoray._core.trainables.calibration import input_directions
+from zoray._core.trainables.discriminants import class_directions, input_directions
 from zoray.errors import DataError, RunError
 
 DEFAULTS = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size"])
@@ -64,6 +64,20 @@ def test_the_first_row_tells_the_labels_apart_and_only_the_last_shifts_all_examp
     assert torch.cosine_similarity(rows[1], torch.eye(40)[1], dim=0).abs() > 0.95
     assert outputs.mean(0).abs()[:3].max() < 0.25 and outputs[:, 3].mean() == pytest.approx(1, abs=0.01)
     assert sizes[0] > 2 * sizes[3] > 0
+
+
+def test_the_rows_of_a_classification_ignore_a_huge_first_token() -> None:
+    generator = torch.Generator().manual_seed(0)
+    labels = torch.arange(200)[:, None] % 2
+    inputs = 1 + 0.3 * torch.randn(200, 40, generator=generator)
+    inputs[:, 2] += 3 * labels[:, 0]
+    others = torch.randn(9, 40, generator=generator)
+    others[0] *= 1000
+    assert (input_directions(inputs, labels, 4)[0] @ others[0]).abs().max() > 100
+    rows, _ = class_directions(inputs, labels, others, 4)
+    assert (rows @ others[0]).abs().max() < 1
+    assert torch.corrcoef(torch.stack([inputs @ rows[0], labels[:, 0]]))[0, 1].abs() > 0.9
+    assert class_directions(inputs, labels, others[:0], 4)[0].isfinite().all()
 
 
 @pytest.mark.parametrize(("tokens", "rank", "rows"), [(1, 8, 1), (3, 8, 3), (50, 1, 1)])
@@ -283,12 +297,6 @@ def test_longer_runs_have_a_lower_rate_and_more_directions_a_higher_one() -> Non
 def test_hidden_data_are_not_calibrated_on(keys: dict[str, Any]) -> None:
     with pytest.raises(ValidationError, match="features of rows"):
         configured(max_steps=1, **keys)
-
-
-def test_spsa_on_all_weights_names_the_better_choice() -> None:
-    for trainable in ("full", "lora", "calibrated"):
-        config = configured(max_steps=1, trainable=trainable)
-        assert any("calibrated" in text for text in config.recipe_rules.warnings(config)) == (trainable == "full")
 
 
 @pytest.mark.parametrize("rules", [1, 2, 3])

@@ -22,9 +22,14 @@ _RECORD_BYTES = 109
 
 @dataclass(frozen=True)
 class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
-    """Sends the slopes of a step with `directions` directions."""
+    """Sends the slopes of a step with `directions` directions.
+
+    Attributes:
+        noise_scale: Number of passes whose mean is assumed to have as much noise as signal.
+    """
 
     directions: int
+    noise_scale: float = math.inf
 
     def encode(self, replica: Replica, step: int, measured: list[ProbeResult]) -> PassResult:
         return PassResult.of(measured)
@@ -46,8 +51,8 @@ class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
         return probes
 
     def signal_share(self, combined: list[ProbeResult]) -> float:
-        """Return 0. A random direction has one part of signal for each trained weight, so more pay nearly in full."""
-        return 0.0
+        """Return the assumed share. The passes have other directions, so their slopes cannot be compared."""
+        return 1 / (1 + self.noise_scale)
 
     def commit_bytes(self, weights: int) -> int:
         """Return the size of a commit, which has one byte for each direction."""

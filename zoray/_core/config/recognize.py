@@ -50,6 +50,9 @@ _NAMING_KEYS = {
 KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 """The values of `task.kind`, for messages."""
 
+_REPEATED_FROM = 1.5
+"""Epochs from which on a run counts as one that repeats its examples."""
+
 Where = Callable[[Keys], str]
 
 
@@ -291,3 +294,20 @@ def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
         if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
             data["learning_rate"] = rate
             _log.warning("learning_rate is not given: %g is the default for this model", rate)
+        elif config.method == "grouped" and config.trainable_rule.overfits_by_repeating:
+            _lower_rate_for_repeats(data, config)
+
+
+def _lower_rate_for_repeats(data: dict[str, Any], config: RunConfig) -> None:
+    """Divide the default learning rate by the root of the run's epochs. Remote data are not fetched to count them."""
+    from zoray._core.config.data_size import count_examples
+    from zoray._core.data.source import find_files
+
+    read = config.max_steps * config.plan.distinct_examples
+    examples: float | None = config.expected_examples
+    if examples is None and _is_local(config.task.train):
+        examples, _ = count_examples(config, find_files(config.task.train, rules=config.data_rules), read)
+    if examples and read >= _REPEATED_FROM * examples:
+        data["learning_rate"] = float(f"{config.peak_rate * math.sqrt(examples / read):.2g}")
+        text = "learning_rate is not given: %g is the default for a run that reads its %d examples %.0f times"
+        _log.warning(text, data["learning_rate"], examples, read / examples)

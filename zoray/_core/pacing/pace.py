@@ -124,6 +124,7 @@ class Pacing:
         later_sizes: The schedule after step 0, as ascending pairs of a step and the size from there on.
         grow, max_batch_size: As in the configuration. A step is never smaller than the schedule says.
         counts_examples: Whether the run ends after a number of examples, whatever larger steps gain.
+        assumed_noise_scale: Size with as much noise as signal, in a run that does not measure it.
     """
 
     first: StepShape
@@ -132,6 +133,7 @@ class Pacing:
     grow: Grow | None = None
     max_batch_size: int | None = None
     counts_examples: bool = False
+    assumed_noise_scale: float = math.inf
 
     @classmethod
     def of(cls, config: RunConfig) -> Pacing:
@@ -143,6 +145,7 @@ class Pacing:
             grow=config.grow,
             max_batch_size=config.max_batch_size,
             counts_examples=config.counts_examples,
+            assumed_noise_scale=config.recipe_rules.assumed_noise_scale(config),
         )
 
     def stride(self, step: int, last: Pace | None, workers: int = 1, reached: int = 0) -> Stride:
@@ -222,6 +225,8 @@ class Pacing:
             return 0
         passes = math.ceil(last.size / self.first.pass_width)
         is_noisy = Signal(last.signal_share).noise_scale >= 2 * passes
+        if self.assumed_noise_scale < math.inf:  # exactly, without the rounding of the running mean
+            is_noisy = self.assumed_noise_scale >= 2 * last.size
         has_room = self.max_steps - last.progress >= _STEPS_AFTER_DOUBLING * 2 * last.worth
         doubles = last.samples >= _SAMPLES_BEFORE_DOUBLING and is_noisy and has_room
         return 2 * passes * self.first.pass_width if doubles else last.size

@@ -17,6 +17,7 @@ from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EstimatorName, Grow
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
 from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
+from zoray._core.schema.spsa import RATE
 from zoray._core.schema.tasks import TaskConfig
 from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.trainables import TrainableConfig
@@ -40,6 +41,7 @@ ONLY_IF_SET = (
     "grow",
     "max_batch_size",
     "delay",
+    "find_rate",
     "teacher",
     "teacher_revision",
 )
@@ -177,21 +179,29 @@ class TopLevelKeys(Section):
     )
     method: str = key(
         "curvature",
-        "For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning. "
-        "`mezo`: plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `bold_driver` "
-        "and `evolution`: the defaults of `head`, and of `subspace` and rewards. `grouped`, the default of "
-        "`calibrated`: `evolution` with one loss for each direction, and one batch for each pass.",
+        "For `spsa`: how losses become an update (docs/learning.md). `grouped`: steps of one length, from one loss for "
+        "each direction; the default of `calibrated`, and with `find_rate`. `curvature`: SGD scaled by the measured "
+        "curvature; the default of other runs on a loss. `mezo`: plain SGD. `fzoo`: one-sided losses on one batch per "
+        "step, divided by their deviation. `bold_driver` and `evolution`: the defaults of `head`, and of `subspace` "
+        "and rewards.",
         fixed=True,
     )
     learning_rate: float | None = key(
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
-        "`calibrated` has 0.01, or 0.02 with rewards, and less in a run with more steps than a step has directions. "
+        f"`calibrated` and `find_rate` have {RATE}, and less in a run with more steps than a step has directions "
+        "(docs/trainable.md). "
         "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
         "is the size of a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is "
         "torch's, and the default follows from the model's hidden size (docs/adamw.md).",
         fixed=True,
         ge=0,
+    )
+    find_rate: bool = key(
+        False,
+        "For `grouped`, which it implies: the first steps measure how steep the loss is, and scale `learning_rate` to "
+        "the model. Default: true in a run on all weights that sets no key of `spsa` and no `learning_rate`.",
+        fixed=True,
     )
     lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
     warmup_steps: float = key(

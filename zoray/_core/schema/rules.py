@@ -7,6 +7,7 @@ run file before validation.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self
@@ -37,12 +38,14 @@ class StepShape(ABC):
         more_passes: Advice on how to give a step more passes.
         size_key: The key whose value is the step's `size`, or None if that cannot change during a run.
         largest_size: Limit of that size.
+        measures_noise: Whether the passes of a step can be compared, which gives the gradient's noise scale.
         first_width: Number of tokens at which the batch of `first_rows` is cut for a causal model, or None.
     """
 
     more_passes: ClassVar[str]
     size_key: ClassVar[str | None] = None
     largest_size: ClassVar[int] = 2**24
+    measures_noise: ClassVar[bool] = True
     first_width: ClassVar[int | None] = None
 
     @property
@@ -78,10 +81,6 @@ class StepShape(ABC):
     def resized(self, size: int) -> Self:
         """Return a step of another `size`, whose passes are as large as this one's. It needs a `size_key`."""
         raise NotImplementedError
-
-    def least_noise_scale(self, weights: int) -> float:
-        """Return the number of passes that the noise scale has at least, whatever the data, with this many weights."""
-        return 0.0
 
     @property
     def distinct_examples(self) -> int:
@@ -158,6 +157,11 @@ class RecipeRules(Generic[_Config]):
         return False
 
     @classmethod
+    def assumed_noise_scale(cls, config: _Config) -> float:
+        """Return the size of a step with as much noise as signal, as far as it is known before the run."""
+        return math.inf
+
+    @classmethod
     def rate_for_model(cls, config: _Config, hidden_size: Callable[[], int]) -> float | None:
         """Return the learning rate of a run that has none yet, if it follows from the model's width."""
         return None
@@ -212,6 +216,11 @@ class TrainableRules(Generic[_Config]):
 
     def check(self) -> None:
         """Raise `invalid` if the run's other keys do not fit."""
+
+    @property
+    def overfits_by_repeating(self) -> bool:
+        """Return whether the default learning rate must fall in a run that reads its examples several times."""
+        return False
 
     @property
     def lora_rank(self) -> int | None:

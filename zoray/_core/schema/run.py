@@ -16,6 +16,7 @@ from pydantic.functional_validators import ModelWrapValidatorHandler
 from zoray._core.lookup.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
+from zoray._core.methods.descent import GroupedAtFoundRate
 from zoray._core.schema import replica_keys
 from zoray._core.schema.batch_schedule import (
     BatchSchedule,
@@ -81,7 +82,7 @@ class RunConfig(TopLevelKeys):
     @property
     def method_rule(self) -> Method:
         method: Method = METHODS[self.method]
-        return method
+        return GroupedAtFoundRate() if self.find_rate and self.method == "grouped" else method
 
     @property
     def update_rule(self) -> str:
@@ -283,13 +284,17 @@ class RunConfig(TopLevelKeys):
         """
         plan = self.plan
         is_measured = self.recipe_rules.backpropagates
+        noise_scale = self.recipe_rules.assumed_noise_scale(self)
 
         def worth(size: int) -> Fraction:
             if size != plan.size and self.counts_examples:
                 return Fraction(plan.resized(size).distinct_examples, plan.distinct_examples)
             if self.trainable_rule.is_linear_probe:
                 return Fraction(1)
-            gains = [Fraction(size, plan.size), *([Fraction(1)] if is_measured else [])]
+            gain = Fraction(size, plan.size)
+            if noise_scale < math.inf:
+                gain *= Fraction(noise_scale + plan.size) / Fraction(noise_scale + size)
+            gains = [gain, *([Fraction(1)] if is_measured else [])]
             return min(gains) if longest else max(gains)
 
         return spans({0: plan.size, **dict(self.later_sizes)}, self.max_steps, worth)

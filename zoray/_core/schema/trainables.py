@@ -64,8 +64,8 @@ class CalibratedConfig(Section):
     r: int = key(8, "Rank of the adapters. Raise it if there are more classes than that.", fixed=True, ge=1, le=512)
     examples: int | None = key(
         None,
-        "Most training examples that A comes from; fewer are read once they have 512 labeled tokens. Default: 128; "
-        "with rewards, 32 sampled completions.",
+        "Most training examples that A comes from; fewer are read once they have 512 labeled tokens. Default: 128, "
+        "in a classification for each class but one; with rewards, 32 sampled completions.",
         fixed=True,
         ge=1,
     )

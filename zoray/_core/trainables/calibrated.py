@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.schema.defaults import noise_factor, rules_for
-from zoray._core.schema.tasks import section_of
+from zoray._core.schema.defaults import rules_for
+from zoray._core.schema.spsa import GROUPED, RATE, directions_of, is_new_run, rate_for_length
+from zoray._core.schema.tasks import section_of, with_template
 from zoray._core.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
 from zoray._core.trainables.base import Trainable
 from zoray._core.trainables.lora import add_adapters
@@ -23,24 +24,17 @@ _LORA_ALPHA = 16
 """As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
 
 _FLOAT16_SCALING = 64
-"""Part of that scale which is in `lora_alpha` with float16. A x is some hundred times a hidden state, and overflows."""
+"""In float16, A is divided by this and `lora_alpha` multiplied. Otherwise A x would overflow."""
 
-_DEFAULTS: dict[str, Any] = {
-    "method": "grouped",
-    "directions": 32,
-    "directions_per_pass": 8,
-    "per_direction_batch_size": 2,
-}
-"""SPSA's defaults. Those of a task win over them."""
-
-_RATE = 1.4e-2
-"""The rate for any model, in a run with no more steps than a step has directions. The noise of more steps adds up."""
+_WITH_MANY_CLASSES: dict[str, Any] = {"directions": 64}
+_RATE_WITH_MANY_CLASSES = 1.8e-2
+"""Defaults with more than two label words, whose logits have more contrasts to learn."""
 
 _RATE_WITH_REWARDS = 2e-2
 
 _EXAMPLES = 128
 _COMPLETIONS = 32
-"""Defaults of `examples`, with labels and with rewards."""
+"""Defaults of `examples`, with labels and with rewards. A classification reads the first for each class but one."""
 
 
 class Calibrated(Trainable):
@@ -57,11 +51,18 @@ class Calibrated(Trainable):
         if rules_for(given).backpropagates:
             return {}
         task = section_of(given.get("task"))
-        directions = given.get("directions")
-        if type(directions) is not int or directions < 1:  # the key's own check reports it
-            directions = (_DEFAULTS | task.defaults("calibrated"))["directions"]
-        rate = (_RATE if task.has_targets else _RATE_WITH_REWARDS) * noise_factor(given.get("max_steps"), directions)
-        return {**_DEFAULTS, "learning_rate": float(f"{rate:.2g}")}
+        defaults = GROUPED | task.defaults("calibrated")
+        rate = RATE if task.has_targets else _RATE_WITH_REWARDS
+        has_own_size = any(given.get(key) is not None for key in ("per_direction_batch_size", "max_batch_size"))
+        if is_new_run(given) and not has_own_size and _count_label_words(given.get("task")) > 2:
+            defaults |= _WITH_MANY_CLASSES
+            rate = _RATE_WITH_MANY_CLASSES
+        rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
+        return {**defaults, "learning_rate": rate}
+
+    @property
+    def overfits_by_repeating(self) -> bool:
+        return self._discriminates
 
     @property
     def settings(self) -> CalibratedConfig:
@@ -118,10 +119,11 @@ class Calibrated(Trainable):
             targets,
             task,
             rank=self.settings.r,
-            examples=self.settings.examples or (_EXAMPLES if task.settings.has_targets else _COMPLETIONS),
+            examples=self.settings.examples or self._default_examples(task),
             seed=self._keys.seed,
             for_spsa=self._is_for_spsa,
             memory=self.store,
+            for_classes=self._discriminates,
         )
         factors |= {name: factors[name] / self._scaling for name, (_, block) in targets.items() if block is not None}
         return save({name: factor.bfloat16() for name, factor in factors.items()})
@@ -157,6 +159,17 @@ class Calibrated(Trainable):
         merge_head_adapter(model)
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
 
+    def _default_examples(self, task: Task) -> int:
+        if not self._discriminates:
+            return _EXAMPLES if task.settings.has_targets else _COMPLETIONS
+        classes = task.num_labels or _count_label_words(task.settings)
+        return _EXAMPLES * max(1, classes - 1)
+
+    @property
+    def _discriminates(self) -> bool:
+        """Return whether A is made for SPSA on classes."""
+        return self._is_for_spsa and self._keys.task.classifies and is_new_run(vars(self.config))
+
     @property
     def _scaling(self) -> int:
         """Return the part of A's scale that LoRA's scaling takes over."""
@@ -165,3 +178,10 @@ class Calibrated(Trainable):
     @property
     def _is_for_spsa(self) -> bool:
         return not self.config.recipe_rules.backpropagates
+
+
+def _count_label_words(task: Any) -> int:
+    """Return the number of label words of a task, whose keys need not be checked yet."""
+    task = with_template(task)
+    words = task.get("label_words") if isinstance(task, dict) else getattr(task, "label_words", None)
+    return len(words) if isinstance(words, dict | list) else 0

@@ -1,0 +1,131 @@
+"""What a run file gets that chooses little: the method, the learning rate, and the gain of more directions."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from launch._internal.training.repeat import _as_begun
+from tests.support.local_run import LocalRun
+from tests.support.paths import ROOT
+from tests.support.run_builder import write_config
+from zoray._core.config.load import dump, load
+from zoray._core.methods.base import Slopes
+from zoray._core.pacing.pace import Pacing
+from zoray._core.recipe import make_recipe
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
+from zoray._core.schema.spsa import CRITICAL_DIRECTIONS
+
+NOTHING = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size", "directions_per_pass"])
+WORDS = {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}, "max_length": 32}
+
+
+def configured(**keys):
+    return RunConfig.model_validate({"model": "m", "task": {"template": "trec", "train": "t"}, "max_steps": 30, **keys})
+
+
+def warnings(**keys):
+    config = configured(**keys)
+    return " ".join(config.recipe_rules.warnings(config))
+
+
+@pytest.mark.parametrize("keys", [{}, {"estimator": "spsa"}, {"trainable": "full"}, {"find_rate": True, "epsilon": 1}])
+def test_a_file_that_chooses_nothing_finds_its_rate_on_all_weights(keys, tmp_path):
+    config = configured(**keys)
+    assert (config.trainable, config.method, config.find_rate) == ("full", "grouped", True)
+    assert not warnings(**keys)
+    (tmp_path / "config.yaml").write_text(dump(config))
+    assert not changed(config, load(tmp_path / "config.yaml", stored=True))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"learning_rate": 0.1}, {"epsilon": 0.01}, {"directions": 16}, {"trainable": "lora"}, {"data_rules": 5}],
+)
+def test_other_files_keep_their_meaning(keys):
+    config = configured(**keys)
+    assert (config.method, config.peak_rate, config.directions) == ("curvature", 0.1, 16)
+    assert "find_rate" not in config.model_dump()
+
+
+@pytest.mark.parametrize("trainable", ["full", "calibrated"])
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_the_same_command_continues_a_run_with_the_former_defaults(trainable, is_rendered, tmp_path):
+    path = write_config(tmp_path, kind="classification", task=WORDS, trainable=trainable, **NOTHING | {"max_steps": 30})
+    begun = load(path, ["data_rules=5"])
+    if is_rendered:
+        path.write_text(dump(load(path)))
+    assert changed(begun.model_copy(update={"data_rules": 6}), load(path))
+    assert not changed(begun, _as_begun(RunFolder.create(begun, "old"), load(path), str(path), [], is_rendered))
+
+
+def test_steps_are_shorter_in_a_steeper_model_and_do_not_grow_as_it_learns():
+    method = configured().method_rule
+
+    def lengths(sizes):
+        state = ()
+        for size in sizes:
+            coefficients, state = method.coefficients(Slopes((size, -size), 2, 1.0, mean_curvature=4 * size**2), state)
+            yield coefficients[0]
+
+    assert list(lengths([50.0, 50.0])) == [1, 1]
+    assert list(lengths([0.0, 5000.0])) == pytest.approx([0, 0.01])
+    assert list(lengths([50.0] * 10 + [1.0] * 20))[-1] == 1
+    assert list(lengths([1e-6])) == [4]
+
+
+@pytest.mark.slow
+def test_the_default_learns(tmp_path):
+    run = LocalRun(load(write_config(tmp_path, base=str(ROOT / "tests" / "model"), **NOTHING | {"max_steps": 12})))
+    before = run.evaluate().loss
+    factors = [update.rate_factor for update in run.updates()]
+    assert run.evaluate().loss < before - 0.1
+    assert factors[0] != factors[9] == factors[11]
+
+
+def test_a_rate_of_another_method_is_warned_of():
+    assert "method: mezo" in warnings(learning_rate=1e-6) and "0.1" in warnings(learning_rate=1e-6)
+    assert "method: mezo" in warnings(learning_rate=1e-6, trainable="calibrated")
+    assert "too high" in warnings(learning_rate=0.1, method="mezo")
+    assert "find_rate" in warnings(directions_per_pass=2)
+    assert "find_rate" in warnings(method="evolution", find_rate=True)
+    assert not warnings(learning_rate=1e-6, method="mezo") + warnings(learning_rate=1e-5, method="fzoo")
+    assert not any(warnings(trainable=name, max_steps=20_000) for name in ("full", "calibrated", "head", "subspace"))
+
+
+def test_calibrated_takes_more_directions_for_more_classes():
+    assert configured(trainable="calibrated").directions == 64
+    assert configured(trainable="calibrated", data_rules=5).directions == 32
+    assert configured(trainable="calibrated", task={"template": "sst2", "train": "t"}).directions == 32
+
+
+def test_the_default_rate_of_calibrated_falls_with_the_root_of_the_epochs(tmp_path):
+    path = write_config(tmp_path, kind="classification", task=WORDS, trainable="calibrated", **NOTHING)
+    assert load(path, ["max_steps=3"]).peak_rate == 2 * load(path, ["max_steps=12"]).peak_rate
+    assert load(path, ["max_steps=12", "learning_rate=0.03"]).peak_rate == 0.03
+
+
+def paces(config):
+    pacing = Pacing.of(config)
+    share = make_recipe(config).codec.signal_share([])
+    result = [None]
+    while (stride := pacing.stride(len(result) - 1, result[-1])).start < config.max_steps:
+        result.append(stride.recorded(stride.end(share, stride.extent.size // config.directions_per_pass)))
+    return result[1:]
+
+
+def test_more_directions_gain_no_more_than_was_measured_except_in_older_runs():
+    keys = {"directions": {0: 32, 1: 1024}, "max_steps": 100}
+    config = configured(**keys)
+    gain = (1 + CRITICAL_DIRECTIONS / 32) / (1 + CRITICAL_DIRECTIONS / 1024)
+    assert paces(config)[-1].gain == pytest.approx(gain)
+    assert len(paces(config)) == sum(span.steps for span in config.spans()) == 1 + math.ceil(99 / gain)
+    assert paces(configured(**keys, data_rules=5))[-1].gain == 32
+
+
+def test_growth_by_noise_ends_at_the_critical_size():
+    largest = max(pace.size for pace in paces(configured(grow="noise", max_steps=2000)))
+    assert CRITICAL_DIRECTIONS / 2 < largest <= CRITICAL_DIRECTIONS
