@@ -7,8 +7,7 @@ task:
   label_words: {account: account, billing: billing, shipping: shipping, technical: technical}
   train: train.jsonl
   eval: eval.jsonl         # held out
+  examples: 0              # few-shot examples before each prompt
   max_length: 64
 estimator: spsa            # zeroth-order: the memory of inference, also with `quantization: {bits: 4}`
-trainable: calibrated      # LoRA whose A comes from the first examples
-grow: replicas             # more replicas make a larger batch, and so a shorter run
-max_steps: 15
+trainable: head            # a linear probe, SPSA's best for labels. For text or rewards: calibrated

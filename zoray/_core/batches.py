@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import cast
 
 import numpy as np
@@ -16,6 +16,9 @@ from zoray._core.models.outputs import moved
 from zoray._core.pacing.pace import Extent
 from zoray._core.plan import Plan
 from zoray._core.schema.replica_keys import BatchKeys
+
+_BATCHES_PER_SWEEP = 16
+"""Held-out batches that a linear probe reads together if the weights are streamed or sharded."""
 
 
 class Batches:
@@ -44,12 +47,56 @@ class Batches:
         """Return one training example, for an estimator that samples by itself."""
         return moved(self.task.batch([index]), self.device)
 
+    def of_linear_probe(self) -> list[Batch]:
+        """Return all examples that a linear probe learns from, the longest first."""
+        ids = self.task.longest_first(self._probe_examples())
+        rows = self._config.rows_read
+        parts = (ids[first : first + rows] for first in range(0, len(ids), rows))
+        return [self._on_device(self.task.divisible_batch(part)) for part in parts]
+
+    def _probe_examples(self) -> npt.NDArray[np.int64]:
+        count = min(self.task.train_size, len(self._plan.passes) * self._config.per_direction_batch_size)
+        return sample_ids(self._config.seed, self.task.train_size, 0, count, self.task.encoder.rules)
+
     def _on_device(self, batch: Batch) -> Batch:
         memory = self._config.memory
         # The shards of a replica gather weights from each other, so one of them cannot begin a forward again.
         if isinstance(batch, Divisible) and memory.kind != "zero3":
             return batch.place(self.device, memory.max_tokens)
         return moved(batch, self.device)
+
+
+class StoredFeatures(Batches):
+    """The features of all training examples in every pass. Those of held-out ones come from `read_all`, once."""
+
+    def __init__(
+        self,
+        config: BatchKeys,
+        task: Task,
+        device: str,
+        examples: Batch,
+        read_all: Callable[[Sequence[Batch]], list[Batch]],
+    ) -> None:
+        super().__init__(config, task, device)
+        self._examples = examples
+        self._read_all = read_all
+        self._evaluations: dict[int, Batch] = {}
+
+    def first(self) -> Batch:
+        return self._examples
+
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
+        return [self._examples] * len(self._plan.at(extent).passes[number])
+
+    def of_evaluation(self, number: int) -> Batch:
+        """Return a batch's features. All shards must ask for the same one, as they do in a run that keeps batches."""
+        if number not in self._evaluations:
+            together = 1 if self._config.memory.kind == "resident" else _BATCHES_PER_SWEEP
+            first = number - number % together
+            numbers = range(first, min(first + together, self.task.eval_batches))
+            features = self._read_all(list(map(super().of_evaluation, numbers)))
+            self._evaluations.update(zip(numbers, features, strict=True))
+        return moved(self._evaluations[number], self.device)
 
 
 class _Features(Batches):
@@ -71,7 +118,7 @@ class _Features(Batches):
 
 
 class CachedFeatures(_Features):
-    """The same examples in every step, cached by pass."""
+    """The same examples in every step, cached by pass, for a probe whose file has none."""
 
     def first(self) -> Batch:
         """Return a few examples of the first pass."""
@@ -91,11 +138,9 @@ class CachedFeatures(_Features):
 
     def _examples(self, number: int) -> npt.NDArray[np.int64]:
         """Return the examples of a pass. If they do not divide evenly, the last pass wraps around to the first ones."""
-        passes = len(self._plan.passes)
-        count = min(self.task.train_size, passes * self._config.per_direction_batch_size)
-        size = math.ceil(count / passes)
-        ids = sample_ids(self._config.seed, self.task.train_size, 0, count, self.task.encoder.rules)
-        return ids[np.arange(number * size, (number + 1) * size) % count]
+        ids = self._probe_examples()
+        size = math.ceil(len(ids) / len(self._plan.passes))
+        return ids[np.arange(number * size, (number + 1) * size) % len(ids)]
 
 
 class PrivateFeatures(_Features):

@@ -15,6 +15,7 @@ from functools import partial
 import torch
 from torch import distributed
 
+from zoray._core.batches import StoredFeatures
 from zoray._core.directions import Directions, make_layout
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
@@ -152,7 +153,9 @@ def time_worker(worker: Worker, learning_rate: float) -> str:
         results[part] = worker.run_pass(0, part)
 
     def plain_pass(batches: Sequence[Batch]) -> None:
-        kinds.append(worker.recipe.estimator.plain_pass(replica, batches))
+        # Each direction of a linear probe has all its examples, and no pass holds a copy of them for each.
+        for part in [[batch] for batch in batches] if isinstance(worker.data, StoredFeatures) else [batches]:
+            kinds.append(worker.recipe.estimator.plain_pass(replica, part))
 
     def update() -> None:
         # The passes that were not run repeat the last one that was.

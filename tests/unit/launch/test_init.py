@@ -30,7 +30,7 @@ def test_an_example_is_a_run_with_training_and_held_out_data(example: str, tmp_p
     model = shutil.copytree(ROOT / "tests" / "model", tmp_path / "model")
     (model / "chat_template.jinja").write_text(TEMPLATE)
     config = load(tmp_path / "new" / "run.yaml", [f"model={model}"])
-    assert config.grow == "replicas"
+    assert config.grow == "replicas" or not config.can_grow
     check_inputs(config)
     task = load_task(config, load_tokenizer(config))
     assert task.eval_batches and not task.warnings

@@ -101,7 +101,7 @@ def test_a_replica_that_fits_on_no_machine_spreads_over_several():
 def test_nothing_is_offered_that_this_kind_of_run_cannot_have(tiny_model: Any, tmp_path: Path) -> None:
     task = {"kind": "classification", "prompt": "{text}", "label_words": {"a": "a", "b": "b"}, "train": "t"}
     task["max_length"] = 64
-    keys = {"model": str(tiny_model("llama", tmp_path)), "task": task, "trainable": "core"}
+    keys = {"model": str(tiny_model("llama", tmp_path)), "task": task, "trainable": "subspace"}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
     done = CliRunner().invoke(app, ["plan", str(tmp_path / "run.yaml"), "--host-memory", "1MiB"])
     assert isinstance(done.exception, ResourceError) and "memory=" not in str(done.exception.advice)

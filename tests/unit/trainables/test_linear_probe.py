@@ -46,8 +46,8 @@ def probe_run(folder: Path, kind: str = "llama", **keys: Any) -> BuiltRun:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_model_reads_each_example_once_and_learns(kind: str, tmp_path: Path) -> None:
-    run = probe_run(tmp_path, kind)
+def test_with_earlier_rules_each_pass_reads_its_examples_once(kind: str, tmp_path: Path) -> None:
+    run = probe_run(tmp_path, kind, data_rules=5)
     losses = [row["loss"] for row in run.folder.rows("steps")]
     assert losses[-1] < losses[0] / 2
     assert run.replica.layout.numel == 2 * run.model.core.in_features  # type: ignore[union-attr,operator]
@@ -123,8 +123,9 @@ def test_a_classification_head_learns_and_is_exported(kind: str, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "roberta"])
 def test_the_head_of_a_quantized_classifier_learns(kind: str, tmp_path: Path) -> None:
-    losses = [row["loss"] for row in probe_run(tmp_path, kind, task={}, quantization={"bits": 8}).folder.rows("steps")]
-    assert losses[-1] < losses[0] / 2
+    run = probe_run(tmp_path, kind, task={}, quantization={"bits": 8})
+    first, *_, last = run.folder.rows("steps")
+    assert last["loss"] < 0.6 * first["loss"]  # with the penalty
 
 
 @pytest.mark.slow
@@ -249,7 +250,7 @@ def test_what_it_cannot_do_is_refused() -> None:
     keys = {"model": "m", "max_steps": 1, "trainable": "head"}
     words = {**WORDS, "train": "t"}
     with pytest.raises(ValidationError, match="streaming"):
-        RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}})
+        RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}, "data_rules": 5})
     with pytest.raises(ValidationError, match="label words"):
         RunConfig.model_validate({**keys, "trainable": "subspace", "task": {"kind": "classification", "train": "t"}})
     with pytest.raises(ValidationError, match="objective"):

@@ -18,7 +18,7 @@ from torch import nn
 
 from zoray._core.batches import Batches
 from zoray._core.data.base import Task
-from zoray._core.directions import Directions, make_layout, trainable_parameters
+from zoray._core.directions import Directions, Layout, make_layout, trainable_parameters
 from zoray._core.engines import make_engine
 from zoray._core.forward.objective import Objective
 from zoray._core.loading.check import Reference
@@ -144,6 +144,8 @@ def _made_once(make: MakeMemory) -> MakeMemory:
     def store_of(model: nn.Module, directions: Directions) -> WeightStore:
         if not stores:
             stores.append(make(model, directions))
+        elif stores[0].directions.layout != directions.layout:
+            stores[0].adopt(model, directions)
         return stores[0]
 
     return store_of
@@ -209,7 +211,8 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
 @contextmanager
 def _in_store(model: nn.Module, memory: MakeMemory, seed: int) -> Iterator[WeightStore]:
     """Let a streamed or sharded model run during the block. Afterwards its weights can be written."""
-    store = memory(model, Directions(make_layout(trainable_parameters(model)), seed))
+    trained = trainable_parameters(model)  # a linear probe has none yet
+    store = memory(model, Directions(make_layout(trained) if trained else Layout((), 0), seed))
     with store.forwards(first=True):
         yield store
     store.free_copies()
@@ -223,18 +226,21 @@ def make_replica(
     memory: MakeMemory = Resident,
 ) -> Replica:
     """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
-    model = make_trainable(config).attach(model, file)
+    trainable = make_trainable(config)
+    model = trainable.attach(model, file)
     engine = make_engine(config)
     optimizer = make_recipe(config).optimizer.make_state
-    return Replica(
+    replica = Replica(
         model,
         config.seed,
         objective=objective,
         memory=memory,
-        engine=engine.make_prober,
+        engine=engine.make_prober or trainable.make_prober(model),
         optimizer=optimizer,
         delay=config.delay,
     )
+    trainable.use_store(model, replica.memory)
+    return replica
 
 
 def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:

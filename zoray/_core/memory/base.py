@@ -49,6 +49,11 @@ class WeightStore(Sweeps):
         self.directions = directions
         self.parameters = trainable_parameters(model)
 
+    def adopt(self, model: nn.Module, directions: Directions) -> None:
+        """Also hold the trained parameters that the model, or a wrapper of it, has got outside of its blocks."""
+        self.directions = directions
+        self.parameters = trainable_parameters(model)
+
     def free_copies(self) -> None:
         """Free all copies of weights, so that `shards` are all there is. Needed before weights are read or written."""
 

@@ -65,6 +65,10 @@ class Streamed(Resident):
             layer.module.register_forward_pre_hook(partial(self._before_call, layer), prepend=True, with_kwargs=True)
             layer.module.register_forward_hook(self._after_call, always_call=True)
 
+    def adopt(self, model: nn.Module, directions: Directions) -> None:
+        super().adopt(model, directions)
+        self._on_device = [spec for spec in directions.layout.specs if self.parameters[spec.name] not in self._layer_of]
+
     def free_copies(self) -> None:
         """Make all pending updates, and drop the prefetched layer."""
         self._release_running()

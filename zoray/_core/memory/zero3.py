@@ -24,7 +24,7 @@ from torch import distributed, nn
 
 from zoray._core.directions import Directions
 from zoray._core.memory import turns
-from zoray._core.memory.base import WeightStore
+from zoray._core.memory.base import WeightStore, is_partitioned
 from zoray._core.memory.blocks import parameters_by_block, transformer_blocks
 from zoray._core.memory.partitioning import deepspeed_settings, import_deepspeed, require_dimensions
 from zoray._core.system.devices import free_bytes, trim_heap
@@ -67,26 +67,19 @@ class Zero3(WeightStore):
         import_deepspeed()
         require_dimensions(model)
         from deepspeed.accelerator import get_accelerator
-        from deepspeed.runtime.zero import Init
 
-        from zoray._core.memory.gathering import Bundle, Gatherer
+        from zoray._core.memory.gathering import Gatherer
 
         self.rank = distributed.get_rank()
         self.size = distributed.get_world_size()
         self._device = torch.device(get_accelerator().current_device_name())
-        Init(module=model, config_dict_or_path=deepspeed_settings(next(model.parameters()).dtype, offload))
-        for buffer in model.buffers():
-            buffer.data = buffer.data.to(self._device)
+        self._offload = offload
+        self._partition(model)
         super().__init__(model, directions)
-
-        def bundle(parameters: list[nn.Parameter]) -> Bundle:
-            trim_heap()  # the parts that the last bundle has replaced
-            return Bundle(parameters, pinned=offload and self._device.type == "cuda")
-
         of_blocks, outer = parameters_by_block(model)
-        self._blocks = {module: bundle(parameters) for module, parameters in of_blocks.items() if parameters}
+        self._blocks = {module: self._bundle(parameters) for module, parameters in of_blocks.items() if parameters}
         self._block_of = {parameter: block for block in self._blocks.values() for parameter in block.parameters}
-        self._outer = [bundle([parameter]) for parameter in outer]
+        self._outer = [self._bundle([parameter]) for parameter in outer]
         self._trained_outer = [single for single in self._outer if single.parameters[0].requires_grad]
         self._used_outside: list[Bundle] = []
         self.gatherer = Gatherer(self._blocks.values(), self._device)
@@ -95,6 +88,28 @@ class Zero3(WeightStore):
         self._depth = 0
         self._has_warned = False
         self._add_hooks(model)
+
+    def adopt(self, model: nn.Module, directions: Directions) -> None:
+        super().adopt(model, directions)
+        added = [parameter for parameter in self.parameters.values() if not is_partitioned(parameter)]
+        self._partition(model)
+        singles = [self._bundle([parameter]) for parameter in added]
+        self._outer += singles
+        self._trained_outer += singles
+
+    def _partition(self, model: nn.Module) -> None:
+        """Partition the parameters that are still whole, and move the buffers to the device."""
+        from deepspeed.runtime.zero import Init
+
+        Init(module=model, config_dict_or_path=deepspeed_settings(next(model.parameters()).dtype, self._offload))
+        for buffer in model.buffers():
+            buffer.data = buffer.data.to(self._device)
+
+    def _bundle(self, parameters: list[nn.Parameter]) -> Bundle:
+        from zoray._core.memory.gathering import Bundle
+
+        trim_heap()  # the parts that the last bundle has replaced
+        return Bundle(parameters, pinned=self._offload and self._device.type == "cuda")
 
     @property
     def gathered_bytes(self) -> int:  # type: ignore[override]

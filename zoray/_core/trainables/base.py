@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from zoray._core.data.base import Task
     from zoray._core.forward.batch import Batch
     from zoray._core.memory.sweeps import Sweeps
+    from zoray._core.replica import MakeProber
 
 Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
 """A function that runs a model on a batch."""
@@ -32,7 +33,7 @@ class Trainable(TrainableRules[RunConfig]):
     `config` has all keys, for `check` and for a user's subclass. Zoray's own kinds read only `_keys` on a replica.
 
     Attributes:
-        needs_store: Whether `make_file` runs the model in any weight store. `attach` must then add no parameter.
+        needs_store: Whether `make_file` runs the model in any weight store. `attach` must then add nothing to a block.
         store: That store during `make_file`, unless the weights are resident.
     """
 
@@ -60,6 +61,13 @@ class Trainable(TrainableRules[RunConfig]):
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
         """Return the model with the parameters that the run's file describes."""
         return model
+
+    def make_prober(self, model: nn.Module) -> MakeProber | None:
+        """Return what computes the attached model's losses at perturbed weights, or None for its own forward."""
+        return None
+
+    def use_store(self, model: nn.Module, store: Sweeps) -> None:
+        """Tell the attached model of the replica's weight store, if it runs forwards outside of passes."""
 
     def batches(self, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
         """Return the batches of the run, for the model that `attach` has returned."""

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys
 from zoray._core.schema.section import invalid
@@ -19,19 +20,27 @@ if TYPE_CHECKING:
 
     from zoray._core.batches import Batches
     from zoray._core.data.base import Task
+    from zoray._core.memory.sweeps import Sweeps
+    from zoray._core.replica import MakeProber
 
 _DEFAULTS = {
     "method": "bold_driver",
     "directions": 256,
     "directions_per_pass": 32,
     "per_direction_batch_size": 256,
-    "epsilon": 1e-2,
+    "epsilon": 1e-3,
     "max_steps": 100,
 }
-"""Steps of the same 2,048 examples each time. Their features are cached, so a step takes milliseconds.
+"""A probe learns from passes x `per_direction_batch_size` examples: 2,048."""
 
-On TREC, passes of 256 examples learn more than passes of 64. Weight decay helps only with about 100 examples.
-"""
+_WIDE_PASSES = {"directions": 512, "directions_per_pass": 64}
+"""With these, TREC's loss ends within 0.1 % of its optimum, and with half of them within 1 %."""
+
+
+@versioned("rules", rules_5="_probe:defaults")
+def _defaults(given: Mapping[str, Any], rules: int | None) -> dict[str, Any]:
+    """Return wide passes, unless one of their keys is given: their ratio decides the number of examples."""
+    return _DEFAULTS | (_WIDE_PASSES if all(given.get(key) is None for key in _WIDE_PASSES) else {})
 
 
 class Head(Trainable):
@@ -40,6 +49,7 @@ class Head(Trainable):
     is_adapter = True
     has_file = True
     is_linear_probe = True
+    needs_store = True
     compiles = False
     takes_seq2seq = False
     # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
@@ -52,7 +62,7 @@ class Head(Trainable):
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
-        return dict(_DEFAULTS) if given.get("privacy") is None else {}
+        return _defaults(given, given.get("data_rules")) if given.get("privacy") is None else {}
 
     def check(self) -> None:
         """Refuse a schedule that lowers the number of directions."""
@@ -67,21 +77,41 @@ class Head(Trainable):
         return model.requires_grad_(False)
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """Return the scale of the features."""
-        from zoray._core.trainables.linear_probe import measure_scale
+        """Return the whitening, and the features of the training examples."""
+        return self._make_file(runnable_model, task, self._keys.data_rules)
 
-        return measure_scale(runnable_model(), task)
+    @versioned("rules", rules_5="_probe:make_file")
+    def _make_file(self, runnable_model: Callable[[], nn.Module], task: Task, rules: int) -> bytes:
+        from zoray._core.batches import Batches
+        from zoray._core.memory.sweeps import Sweeps
+        from zoray._core.trainables.linear_probe import head_of
+        from zoray._core.trainables.probe_whitening import make_probe_file
+
+        model = runnable_model()
+        batches = Batches(BatchKeys.of(self.config), task, str(head_of(model).weight.device))
+        return make_probe_file(model, task, batches.of_linear_probe(), self.store or Sweeps())
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
         from zoray._core.trainables.linear_probe import LinearProbe
 
         return LinearProbe(model, file)
 
+    def make_prober(self, model: Any) -> MakeProber | None:
+        from zoray._core.trainables.probe_losses import PenalizedProber
+
+        return PenalizedProber if model.is_whitened else None
+
+    def use_store(self, model: Any, store: Sweeps) -> None:
+        model.store = store
+
     def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
         """Return the same examples in every step, as features."""
-        from zoray._core.batches import CachedFeatures
+        from zoray._core.batches import CachedFeatures, StoredFeatures
 
-        return CachedFeatures(BatchKeys.of(self.config), task, device, model.read)
+        keys = BatchKeys.of(self.config)
+        if model.is_whitened:
+            return StoredFeatures(keys, task, device, model.examples, model.read_all)
+        return CachedFeatures(keys, task, device, model.read)
 
     def inner_model(self, model: Any) -> nn.Module:
         frozen: nn.Module = model.model

@@ -1,10 +1,11 @@
 """A linear probe for classification: a small trained matrix R beside the head of a frozen model.
 
 The logits of the label words become W h + B R V h. W is the head, and h is the hidden state that predicts the label.
-V scales h, and B holds contrasts between the words. Only R is trained: 576 parameters for SmolLM2-135M and two words.
+V scales and whitens h, and B holds contrasts between the words. Only R is trained: at most 576 parameters for
+SmolLM2-135M and two words.
 
-One replica measures V before the first step. The frozen model then runs once for each example. Its features are
-cached, so later steps compute only the formula above. The result is a LoRA adapter of the head, of rank words - 1.
+One replica reads the examples before the first step, and the run keeps V and their features (`probe_whitening`). Steps
+compute only the formula above (`probe_losses`). The result is a LoRA adapter of the head, of rank words - 1.
 
 With a classification head, classes replace label words, and h is the pooled state. Export merges R into the head.
 """
@@ -12,7 +13,8 @@ With a classification head, classes replace label words, and h is the pooled sta
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -23,20 +25,26 @@ from torch.nn import functional
 
 from zoray._core.data.base import Task
 from zoray._core.data.tasks.supervised import alike
-from zoray._core.forward.batch import IGNORED, MASKED, Batch, predicts_label
+from zoray._core.forward.batch import IGNORED, MASKED, Batch, in_parts, join_batches, predicts_label
+from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
 from zoray._core.forward.modules import ordered_product, replaced_forwards
+from zoray._core.forward.self_check.turns import try_turns
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.heads import output_layer
 from zoray._core.models.masked import peft_task
 from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
 from zoray.errors import ConfigError, DataError, ModelError
 
+EXAMPLES_PREFIX = "examples_"
+"""Start of the names under which a probe's file has the features of the training examples."""
+
 _EXAMPLES = 32
 _BATCHES = 4
 
 _VARIANCE_FLOOR = 0.1
-"""Share of the mean variance that is added to each feature's: 32 examples cannot tell which ones hardly vary."""
+"""Share of the mean variance that is added to each feature's: a few examples cannot tell which ones hardly vary."""
 
 _MIN_PREFIX_TOKENS = 8
 """Length of the shortest shared prefix that is worth a cache."""
@@ -47,7 +55,7 @@ class LinearProbe(nn.Module):
 
     Args:
         model: A language model or a classifier. It is frozen.
-        scale: The file from `measure_scale`.
+        scale: The file from `make_probe_file`; or from `measure_scale`, which has no whitening, penalty or examples.
 
     Attributes:
         core: R. The name is part of the parameter's name, and so of the run's identity.
@@ -56,6 +64,9 @@ class LinearProbe(nn.Module):
         along: Typical length of h along `mean`, a scalar.
         across: Typical size of each element of the rest of h, (width,).
         contrasts: B, (words, words - 1). In a multi-label task, where classes do not compete, the identity.
+        whitening: The last factor of V, (axes, width).
+        penalty: Passes add half of sum(penalty * R^2) to the loss; (axes,).
+        store: What runs the frozen model's forwards.
 
     Raises:
         ModelError: The model has no linear head.
@@ -66,23 +77,35 @@ class LinearProbe(nn.Module):
     along: torch.Tensor
     across: torch.Tensor
     contrasts: torch.Tensor
+    whitening: torch.Tensor
+    penalty: torch.Tensor
 
     def __init__(self, model: nn.Module, scale: bytes) -> None:
         super().__init__()
         self.model = model.requires_grad_(False)
-        weight = head_of(model).weight
-        device = weight.device
+        self.store = Sweeps()
+        device = head_of(model).weight.device
         buffers = load(scale)
-        prefix = buffers.pop("beginning", None)
+        self.is_whitened = "whitening" in buffers
         self.problem_type = getattr(model.config, "problem_type", None)
         count = len(buffers["words"])
         buffers["contrasts"] = torch.eye(count) if has_multiple_labels(model) else _helmert_contrasts(count)
         rank = buffers["contrasts"].shape[1]
         for name, tensor in buffers.items():
             self.register_buffer(name, tensor.to(device), persistent=False)
-        self._prefix = None if prefix is None else PrefixCache(self.model, prefix.to(device))
-        self.core = nn.Linear(weight.shape[1], rank, bias=False, device=device, dtype=torch.float32)
+        axes = len(self.whitening if self.is_whitened else self.mean)
+        self.core = nn.Linear(axes, rank, bias=False, device=device, dtype=torch.float32)
         nn.init.zeros_(self.core.weight)
+
+    @property
+    def examples(self) -> Batch:
+        """Return the features of all training examples, as `read` gave them when the run began."""
+        return {name: self.get_buffer(EXAMPLES_PREFIX + name) for name in ("hidden", "logits", "labels")}
+
+    @cached_property
+    def _prefix(self) -> PrefixCache | None:
+        """Return the prefix KV cache. It is made late, since a sharded model runs only once it is in its store."""
+        return PrefixCache(self.model, self.get_buffer("beginning")) if hasattr(self, "beginning") else None
 
     def forward(self, hidden: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
         """Return the logits of the words (rows, words), from the features that `read` returns."""
@@ -90,13 +113,16 @@ class LinearProbe(nn.Module):
 
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
         """Run the frozen model: V h as `hidden`, the words' `logits` without R, and the right class as `labels`."""
-        head = head_of(self.model)
-        hidden = head_inputs(self.model, batch, self._prefix).float()  # in bfloat16, two words would often tie
-        logits = functional.linear(hidden, head.weight[self.words].float())
-        if head._parameters.get("bias") is not None:
-            logits += head.bias[self.words]
-        # With label words, `labels` holds tokens and `right` holds the class.
-        return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch.get("right", batch["labels"])}
+        return self._read(self._prefix, batch)
+
+    def read_all(self, batches: Sequence[Batch]) -> list[Batch]:
+        """Return `read` of each batch, on the CPU. All processes of the store must call it, and divide the work."""
+        with self.store.forwards(first=self.store.takes_turns is None):
+            return read_in_store(self.store, partial(self._read, self._prefix), batches)
+
+    def _read(self, prefix: PrefixCache | None, batch: Batch) -> dict[str, torch.Tensor]:
+        features = raw_features(self.model, self.words, prefix, batch)
+        return features | {"hidden": self.scaled(features["hidden"])}
 
     def row_gradients(self, features: Batch) -> torch.Tensor:
         """Return the gradient of each row's loss with respect to R, (rows, weights)."""
@@ -110,15 +136,18 @@ class LinearProbe(nn.Module):
 
     def scaled(self, hidden: torch.Tensor) -> torch.Tensor:
         """Return V h, for rows of h."""
-        along = (hidden @ self.mean)[:, None] * self.mean
-        return (hidden - along) / self.across + along / self.along
+        features = standardized(hidden, self.mean, self.along, self.across)
+        return features @ self.whitening.t() if self.is_whitened else features
 
     def adapter(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the probe as a LoRA adapter of the head: lora_A = R V (rank, width), and lora_B (vocabulary, rank)."""
         vocabulary = head_of(self.model).weight.shape[0]
         rank = self.core.weight.shape[0]
-        v = self.scaled(torch.eye(len(self.mean), device=self.mean.device)).t()
-        lora_a = _portable_product(self.core.weight.detach(), v)
+        weights = self.core.weight.detach()
+        if self.is_whitened:
+            weights = _portable_product(weights, self.whitening)
+        identity = torch.eye(len(self.mean), device=self.mean.device)
+        lora_a = _portable_product(weights, standardized(identity, self.mean, self.along, self.across).t())
         lora_b = self.contrasts.new_zeros(vocabulary, rank).index_copy_(0, self.words, self.contrasts)
         return lora_a, lora_b
 
@@ -199,7 +228,7 @@ def _helmert_contrasts(count: int) -> torch.Tensor:
 
 
 def measure_scale(model: nn.Module, task: Task) -> bytes:
-    """Return the safetensors file from which every replica makes the same `LinearProbe`.
+    """Return the safetensors file of a `LinearProbe` without whitening, from a few examples.
 
     It has the buffers `words`, `mean`, `along` and `across`, and under `beginning` the tokens of a `PrefixCache`.
 
@@ -208,26 +237,41 @@ def measure_scale(model: nn.Module, task: Task) -> bytes:
         ConfigError: Label words cannot be told apart by their first tokens.
         DataError: The examples are all the same.
     """
-    ids = task.longest_first(task.first(0, _EXAMPLES))
-    head = head_of(model)
-    batches = [moved(task.batch(part), head.weight.device) for part in np.array_split(ids, min(_BATCHES, len(ids)))]
-    if is_classifier(model):
-        words = torch.arange(head.out_features)
-        prefix = None
-    elif "words" in batches[0]:
-        _require_plain_logits(model, batches[-1])
-        words = batches[0]["words"][0]
-        prefix = None if MASKED in batches[0] else common_prefix(model, batches)
-    else:
-        what = f"The label words {' and '.join(map(repr, alike(task)))} begin with the same token."
-        advice = "Choose words that the tokenizer splits differently; in most models, English ones."
-        raise ConfigError(what, where="task.label_words", advice=advice)
+    batches = first_batches(model, task)
+    words, prefix = words_and_prefix(model, task, batches)
     cache = None if prefix is None else PrefixCache(model, prefix)
     hidden = torch.cat([head_inputs(model, batch, cache) for batch in batches]).float()
     tensors = {"words": words, **feature_statistics(hidden)}
     if prefix is not None:
         tensors["beginning"] = prefix
     return save({name: tensor.cpu().contiguous() for name, tensor in tensors.items()})
+
+
+def first_batches(model: nn.Module, task: Task) -> list[Batch]:
+    """Return a few training examples on the model's device, the shortest in the last batch."""
+    ids = task.longest_first(task.first(0, _EXAMPLES))
+    device = head_of(model).weight.device
+    return [moved(task.batch(part), device) for part in np.array_split(ids, min(_BATCHES, len(ids)))]
+
+
+def words_and_prefix(
+    model: nn.Module, task: Task, batches: Sequence[Batch]
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Return the head's row for each class, and the `common_prefix` of a language model's prompts."""
+    if is_classifier(model):
+        return torch.arange(head_of(model).out_features), None
+    if "words" not in batches[0]:
+        what = f"The label words {' and '.join(map(repr, alike(task)))} begin with the same token."
+        advice = "Choose words that the tokenizer splits differently; in most models, English ones."
+        raise ConfigError(what, where="task.label_words", advice=advice)
+    _require_plain_logits(model, batches[-1])
+    return batches[0]["words"][0], None if MASKED in batches[0] else common_prefix(model, batches)
+
+
+def standardized(hidden: torch.Tensor, mean: torch.Tensor, along: torch.Tensor, across: torch.Tensor) -> torch.Tensor:
+    """Return rows of h in the units of their `feature_statistics`."""
+    shared = (hidden @ mean)[:, None] * mean
+    return (hidden - shared) / across + shared / along
 
 
 def feature_statistics(hidden: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -310,6 +354,33 @@ def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
         return False
     tolerance = 0.01 if expected.element_size() == 4 else 0.05
     return bool((cached - expected).norm() < tolerance * expected.norm())
+
+
+def read_in_store(store: Sweeps, read: Callable[[Batch], Batch], batches: Sequence[Batch]) -> list[Batch]:
+    """Return the features of each batch on the CPU. Shards divide the batches, which share transfers of the weights."""
+
+    def trial(batch: Batch) -> RowLosses:
+        hidden = read(batch)["hidden"]
+        return RowLosses(hidden.sum(1), torch.ones(len(hidden)))
+
+    def read_in_parts(batch: Batch) -> Batch:
+        return moved(join_batches(list(in_parts(batch, read))), "cpu")
+
+    try_turns(store, trial, batches[-1])
+    return store.divide([partial(read_in_parts, batch) for batch in batches])
+
+
+def raw_features(
+    model: nn.Module, words: torch.Tensor, prefix: PrefixCache | None, batch: Batch
+) -> dict[str, torch.Tensor]:
+    """Run the frozen model: h as `hidden`, the `logits` of the words, and the right class as `labels`."""
+    head = head_of(model)
+    hidden = head_inputs(model, batch, prefix).float()  # in bfloat16, two words would often tie
+    logits = functional.linear(hidden, head.weight[words].float())
+    if head._parameters.get("bias") is not None:
+        logits += head.bias[words]
+    # With label words, `labels` holds tokens and `right` holds the class.
+    return {"hidden": hidden, "logits": logits, "labels": batch.get("right", batch["labels"])}
 
 
 def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> torch.Tensor:

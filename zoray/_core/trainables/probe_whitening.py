@@ -1,0 +1,85 @@
+"""Makes the file of a linear probe: the whitened features of all its examples, and its L2 penalty.
+
+One replica does this before the first step. Afterwards no replica runs the frozen model on a training example.
+
+The penalty is a Gaussian prior on what the probe adds to the logits, so it weighs more where there are few examples. It
+alone decides where the optimum is. Whitening decides how soon SPSA gets there: it gives the loss with its penalty about
+the same curvature along all principal axes of the features.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+from safetensors.torch import save
+from torch import nn
+
+from zoray._core.data.base import Task
+from zoray._core.forward.batch import Batch, join_batches
+from zoray._core.forward.model_loss import has_multiple_labels
+from zoray._core.memory.sweeps import Sweeps
+from zoray._core.trainables.linear_probe import (
+    EXAMPLES_PREFIX,
+    PrefixCache,
+    feature_statistics,
+    first_batches,
+    raw_features,
+    read_in_store,
+    standardized,
+    words_and_prefix,
+)
+from zoray.errors import ModelError
+
+_MAX_AXES = 1024
+"""Most principal axes that are kept. It bounds the file and the time of a step, however wide the model."""
+
+_PRIOR_VARIANCE_PER_CLASS = 2.0
+_MAX_PRIOR_VARIANCE = 16.0
+"""Prior variance of a logit's change. From 24 to 1,440 examples, 3 is best on SST-2, and 10 to 30 on TREC."""
+
+_FINAL_CURVATURE = 0.02
+"""Typical second derivative of the loss by a logit near the optimum, where most examples are classified surely."""
+
+_DIRECTIONS = 1024
+"""Number of directions with which a learning rate of 1 is the best first step. `bold_driver` adapts it to others."""
+
+
+@torch.no_grad()
+def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> bytes:
+    """Return the safetensors file of a `LinearProbe` that learns from these batches. The store's processes divide them.
+
+    Raises:
+        ZorayError: As `measure_scale` does, or a feature is not finite.
+    """
+    words, prefix = words_and_prefix(model, task, first_batches(model, task))
+    cache = None if prefix is None else PrefixCache(model, prefix)
+    examples = dict(join_batches(read_in_store(store, partial(raw_features, model, words, cache), batches)))
+    if not examples["hidden"].isfinite().all():
+        what = "The model's hidden states are not finite on some training examples."
+        raise ModelError(what, where="dtype", advice="Set dtype to bfloat16 or float32, or check the model's weights.")
+    statistics = feature_statistics(examples["hidden"])
+    features = standardized(examples["hidden"], **statistics)
+    whitening, penalty = _whiten(features, len(words), has_multiple_labels(model))
+    examples["hidden"] = features @ whitening.t()
+    tensors = {"words": words, **statistics, "whitening": whitening, "penalty": penalty}
+    tensors |= {EXAMPLES_PREFIX + name: tensor for name, tensor in examples.items()}
+    if prefix is not None:
+        tensors["beginning"] = prefix
+    return save({name: tensor.cpu().contiguous() for name, tensor in tensors.items()})
+
+
+def _whiten(features: torch.Tensor, classes: int, is_multi_label: bool) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the `whitening` and the `penalty` of a `LinearProbe`, for standardized features (examples, width)."""
+    _, singular_values, axes = torch.linalg.svd(features, full_matrices=False)
+    variances = singular_values[:_MAX_AXES].square() / len(features)
+    prior_variance = min(_PRIOR_VARIANCE_PER_CLASS * classes, _MAX_PRIOR_VARIANCE)
+    ridge = variances.sum() / (prior_variance * len(features))
+    squared_scales = 1 / (_FINAL_CURVATURE * variances + ridge)
+    if is_multi_label:  # its loss is the mean over the classes
+        ridge /= classes
+    # The noise of K random directions adds the Hessian's trace / K to the curvature that limits a step.
+    first_curvatures = squared_scales * (variances / classes + ridge)
+    squared_scales /= first_curvatures.max() + (classes - 1) * first_curvatures.sum() / _DIRECTIONS
+    return squared_scales.sqrt()[:, None] * axes[:_MAX_AXES], ridge * squared_scales
