@@ -143,6 +143,7 @@ def with_inputs_at(config: RunConfig, place: Callable[[Input], str]) -> RunConfi
         task["functions_dir"] = moved(folder, partial(imported_files, modules=[*modules, STUB]), is_code=True)
     changes: dict[str, object] = {
         "model": moved(config.model, _model_files),
+        "from_adapter": config.from_adapter and moved(config.from_adapter, _model_files),
         "teacher": config.teacher and moved(config.teacher, _model_files),
         "task": config.task.model_copy(update=task),
     }
@@ -193,7 +194,8 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
         ((name, settings),) = vars(config.trainable).items()
         section = type(config.trainable)(**{name: settings.model_copy(update={"file": moved(settings.file)})})
         config = config.model_copy(update={"trainable": section})
-    return config.model_copy(update={"model": moved(config.model), "teacher": moved(config.teacher), "task": task})
+    models = {key: moved(getattr(config, key)) for key in ("model", "from_adapter", "teacher")}
+    return config.model_copy(update={**models, "task": task})
 
 
 def with_cluster_paths(config: RunConfig, config_path: str) -> RunConfig:

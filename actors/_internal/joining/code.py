@@ -26,7 +26,7 @@ _HARMLESS = frozenset(f"zoray.rewards:{name}" for name in ("exact", "overlap", "
 _TEXTS = re.compile(r"prompt|choice_text|labels|label_words|stop|trainable_tokens|chat_template_kwargs|\w+_column")
 """Keys whose values are never imported. Any other value of the form `module:name` counts as code."""
 
-REVISIONS = {"model": "revision", "teacher": "teacher_revision"}
+REVISIONS = {"model": "revision", "teacher": "teacher_revision", "from_adapter": "from_adapter_revision"}
 """The keys of the models, each with the key of its revision."""
 
 

@@ -27,7 +27,7 @@ class Role(Enum):
     """What a key's text is to a guest.
 
     Attributes:
-        MODEL: A model. A site takes one of the hub, or an upload of the run.
+        MODEL: A model or an adapter. A site takes one of the hub, or an upload of the run.
         REVISION: A model's revision, which is also a path in the hub's cache.
         FILE: A file that replicas read. A site takes only an upload of the run.
         CODE_FOLDER: The folder of the run's modules. As FILE, if the run names any code.
@@ -52,8 +52,8 @@ class Role(Enum):
 
 
 _NAMES = {
-    Role.MODEL: "model teacher",
-    Role.REVISION: "revision teacher_revision",
+    Role.MODEL: "model teacher from_adapter",
+    Role.REVISION: "revision teacher_revision from_adapter_revision",
     Role.FILE: "trainable.subspace.file trainable.core.file",
     Role.CODE_FOLDER: "task.functions_dir",
     Role.PLACE: "task.train task.prompts task.eval sites.*.train sites.*.eval privacy.key snapshot_dir",

@@ -27,7 +27,7 @@ from zoray._core.transport.mail import NAME
 from zoray._core.transport.records import printable
 from zoray.errors import ConfigError, RunError, shorten
 
-_WITH_CODE = (("task", "functions_dir"), ("model",), ("teacher",))
+_WITH_CODE = (("task", "functions_dir"), ("model",), ("teacher",), ("from_adapter",))
 """Keys that say where code is. Their overrides are applied before it is pinned."""
 
 

@@ -76,7 +76,7 @@ def with_unpacked_paths(keys: Any) -> Any:
 
     keys = with_texts(keys, moved)
     for section in (keys, keys.get("task", {})):
-        for name in section.keys() & {"model", "teacher", "train", "eval", "functions_dir"}:
+        for name in section.keys() & {"model", "from_adapter", "teacher", "train", "eval", "functions_dir"}:
             section[name] = with_texts(section[name], anchored)
     return keys
 

@@ -120,12 +120,16 @@ class RunKeys(TypedDict, total=False):
 
     model: Path
     """The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`,
-    `gs://...`).
+    `gs://...`). Or a LoRA adapter, which then becomes `from_adapter`.
     """
     revision: str | None
     """For a model on the hub: a branch, a tag or a commit. Default: `main`. The run's config.yaml records the
     commit, so that later replicas, `resume` and `export` load the same files.
     """
+    from_adapter: str | None
+    """A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further (docs/trainable.md)."""
+    from_adapter_revision: str | None
+    """As `revision`, for that adapter."""
     teacher: Path | None
     """A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md).
     The key implies `task.kind: reward`, and `optimizer: adamw` unless another is given.
@@ -193,8 +197,8 @@ class RunKeys(TypedDict, total=False):
     key implies `estimator: backprop`.
     """
     beta: float | None
-    """Weight of the KL term against the reference, which is the model without its adapter. Default: 0.1 with `dpo`,
-    0 with `policy_gradient`.
+    """Weight of the KL term against the reference, which is the model at step 0. Default: 0.1 with `dpo`, 0 with
+    `policy_gradient`.
     """
     scale_rewards: Literal["none", "group", "batch"]
     """For `policy_gradient`: divide advantages by the standard deviation of their group's rewards, or the step's."""

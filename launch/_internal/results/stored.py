@@ -24,10 +24,11 @@ from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.disk import loading_to_disk
+from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import check_base, check_settings
+from zoray._core.run.identity import check_adapter, check_base, check_settings
 from zoray._core.run.model_settings import read_settings
 from zoray._core.run.only_copy import SnapshotError
 from zoray._core.run.retention import Shelf
@@ -128,6 +129,7 @@ def _prepare_loading(config: RunConfig, ledger: Ledger) -> None:
 
     require_model(config)
     check_settings(ledger.header, read_settings(config.model_keys), str(ledger.path))
+    check_adapter(ledger.header, adapter_digest(config.adapter_keys), str(ledger.path))
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 

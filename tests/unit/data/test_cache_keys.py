@@ -44,7 +44,7 @@ RUNS = {
     "generation": {"task": {"kind": "generation", "prompt": "{text}", "answer": "a"}, "trainable": {"calibrated": {}}},
     "classes": {"task": CLASSES, "trainable": "head", "directions": 2, "quantization": {"bits": 4}},
     "words": {"task": {**CLASSES, "prompt": "{text}", "label_words": {"0": "no", "1": "yes"}}},
-    "choices": {"task": CHOICES, "grow": "replicas", "gpus_per_replica": 1, **ADAMW},
+    "choices": {"task": CHOICES, "grow": "replicas", "gpus_per_replica": 1, "from_adapter": "a", **ADAMW},
     "private": {"task": {**CLASSES, "labels": ["0", "1"]}, "privacy": PRIVACY, **ADAMW},
     "reward": {"task": {"kind": "reward", "prompt": "{b}", "reward": "cache_code:score"}, "teacher": MODEL, **ADAMW},
     "own": {"task": {"kind": "cache_code:Own"}, "memory": {"kind": "zero3", "shards": 2}},

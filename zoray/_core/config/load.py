@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from zoray._core.config.adapter import follow_adapter
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
 from zoray._core.config.uploads import INPUTS, follow_upload
@@ -34,6 +35,7 @@ _log = logging.getLogger(__name__)
 
 _PATHS: tuple[Keys, ...] = (
     ("model",),
+    ("from_adapter",),
     ("teacher",),
     ("task", "train"),
     ("task", "prompts"),
@@ -66,6 +68,8 @@ class RunFile:
         self._document = Document("the call", {}) if path is None else read_document(Path(path))
         self._folders = _apply(self._document, Path.cwd() if path is None else Path(path).resolve().parent, overrides)
         self.has_rate = self._document.data.get("learning_rate") is not None
+        if not wrong_keys(self._document):
+            follow_adapter(self._document, self._folders)
         check_without_data(self._document, self._folders)
 
     def complete(self) -> RunConfig:
@@ -127,6 +131,7 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
     folders = _apply(document, folder, overrides)
     _refuse_wrong_keys(document, folders)
     if not complete:
+        follow_adapter(document, folders)
         return _completed(document, folders)
     if document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
         _keep_or_count_steps(document, steps, epochs)

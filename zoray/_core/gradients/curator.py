@@ -21,6 +21,7 @@ from zoray._core.data.load import encoding_of
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
+from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import Request, Terms, refusal
@@ -209,6 +210,8 @@ def bind_model(config: RunConfig, base_digest: int) -> None:
     assert config.privacy is not None
     if config.site:
         values = {"the first weights (model, dtype or trainable)": base_digest, "seed": config.seed}
+        if config.adapter_keys:  # its scales are no weights
+            values["from_adapter"] = int(adapter_digest(config.adapter_keys), 16)
         bind(read_key(config.privacy.key, config.site), config.site, "model", values)
 
 

@@ -9,7 +9,7 @@ from torch.nn import functional
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.objective import Losses, Objective
-from zoray._core.rollouts.source import without_adapter
+from zoray._core.rollouts.source import as_reference
 
 
 class Preferences(Objective):
@@ -22,7 +22,7 @@ class Preferences(Objective):
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Return the DPO loss of each pair."""
         trained = losses().sums
-        with without_adapter(model):
+        with as_reference(model):
             return self.of_pairs(losses().sums - trained, batch)
 
     def of_pairs(self, gains: torch.Tensor, batch: Batch) -> RowLosses:

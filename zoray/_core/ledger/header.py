@@ -15,6 +15,7 @@ class RecordedIdentity(TypedDict):
     proof: dict[str, Any]
     objective: str
     settings: NotRequired[str]
+    adapter: NotRequired[str]
 
 
 class Labels(TypedDict):

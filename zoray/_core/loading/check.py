@@ -17,6 +17,7 @@ from zoray._core.memory.base import is_partitioned, own_part
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.models.bnb import unrounded_activations
 from zoray._core.models.outputs import difference, logits_of, moved, sample_batch, tolerance
+from zoray._core.rollouts.source import without_adapter
 from zoray._core.schema.replica_keys import LoadCheckKeys
 from zoray._core.trainables import make_trainable
 from zoray._core.update.digest import tensor_digest
@@ -92,7 +93,8 @@ class Reference:
         model = make_trainable(self._config).inner_model(replica.model)
         # A linear probe's loss takes cached features, and cannot be compared with the recorded logits.
         losses = replica.loss_function(batch) if model is replica.model else None
-        with torch.no_grad(), replica.memory.forwards(), unrounded_activations(model):
+        as_base = without_adapter(model) if self._config.adapter_keys else nullcontext()
+        with torch.no_grad(), replica.memory.forwards(), unrounded_activations(model), as_base:
             if isinstance(losses, ModelLoss):
                 loss = losses(batch).mean()
                 plain = losses.from_logits(expected, self._batch).mean()

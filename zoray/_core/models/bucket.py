@@ -15,6 +15,8 @@ _OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".
 
 WEIGHT_SUFFIXES = (".safetensors", *_OTHER_FORMATS)
 
+ADAPTER_CONFIG = "adapter_config.json"
+
 
 def local_name(name: str, weights: bool) -> str:
     """Return a path or a name on the hub as it is, and for a URI the folder of `download_folder`."""
@@ -35,11 +37,12 @@ def download_folder(uri: str, weights: bool) -> Path:
     """
     files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
     folder = _folder_of(files)
+    last = "config.json" if any(file.name == "config.json" for file in files) else ADAPTER_CONFIG
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with FileLock(f"{folder}.lock"):
-            if not (folder / "config.json").exists():
-                with stores.new_files(str(folder), last="config.json") as staging:
+            if not (folder / last).exists():
+                with stores.new_files(str(folder), last=last) as staging:
                     stores.download(files, staging)
     except OSError as error:
         advice = "Check the network, and set ZORAY_CACHE to a folder with room."
@@ -69,12 +72,9 @@ def list_files(uri: str) -> list[stores.File]:
 
 
 def require_config(names: list[str], folder: str) -> None:
-    """Raise ModelError if the names of a folder's files lack config.json."""
-    if "config.json" in names:
+    """Raise ModelError if the names of a folder's files are neither those of a model nor of an adapter."""
+    if "config.json" in names or ADAPTER_CONFIG in names:
         return
-    if "adapter_config.json" in names:
-        advice = "It is a peft adapter: merge it into its base model (merge_and_unload) and save that."
-    else:
-        advice = "Name a folder made by save_pretrained."
+    advice = "Name a folder made by save_pretrained."
     what = f"The folder {folder} has no config.json; it has {shorten(names) if names else 'nothing'}."
     raise ModelError(what, where="model", advice=advice)

@@ -34,7 +34,8 @@ def with_confined_models(config: RunConfig) -> RunConfig:
         ModelError: A model cannot be found, or names a file that is not its own.
     """
     copies: dict[str, object] = {}
-    for key, model in (("model", config.model_keys), ("teacher", config.teacher_keys)):
+    models = {"model": config.model_keys, "teacher": config.teacher_keys, "from_adapter": config.adapter_keys}
+    for key, model in models.items():
         if model is not None and (copy := _checked_copy(model, key)):
             copies[key] = copy
     if reward := with_models(config.task, _checked_reward_model):
@@ -59,20 +60,20 @@ def _checked_copy(model: SourceKeys, key: str) -> str | None:
     source = find(model, weights=is_in_store)
     if not is_in_store and "revision" not in source:
         return None
-    for name, setting in _outside_names(source):
+    for name, setting in _outside_names(source, is_adapter=key == "from_adapter"):
         what = f"The {key}'s {name} names a file or code that may not be the {key}'s own, in {setting[:60]!r}."
         advice = f"remove that from the {key}. Or, if this site has read it, name a copy: {key}=FOLDER"
         raise ModelError(what, where=key, advice=advice).free_of_data()
     return str(source["pretrained_model_name_or_path"]) if is_in_store else None
 
 
-def _outside_names(source: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _outside_names(source: Mapping[str, Any], is_adapter: bool = False) -> Iterator[tuple[str, str]]:
     """Yield the file and the name of each setting that could lead out of a model's folder."""
     for name in (name for name in WEIGHTS if name.endswith(".json")):
         shards = _texts(_read(source, name).get("weight_map"))
         if any(os.path.basename(shard) != shard for _, shard in shards):
             yield name, "weight_map"
-    if _read(source, "adapter_config.json"):
+    if not is_adapter and _read(source, "adapter_config.json"):  # the base that `from_adapter` names is never opened
         yield "adapter_config.json", "base_model_name_or_path"
     for setting, text in _texts(_read(source, "config.json")):
         is_kernel = setting.endswith("_implementation") and "/" in text  # a repository of the hub

@@ -105,6 +105,7 @@ def _untie_if_adapted(model: Any) -> None:
             owners_by_address.setdefault(parameter.data_ptr(), []).append((module, name))
     tied = [owner for owners in owners_by_address.values() if len(owners) > 1 for owner in owners]
     adapted = {module.get_base_layer() for module in model.modules() if hasattr(module, "lora_A")}
+    adapted |= {module.original_module for module in model.modules() if "original_module" in module._modules}
     if not any(module in adapted for module, _ in tied):
         return
     for module, name in tied:

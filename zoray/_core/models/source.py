@@ -11,14 +11,14 @@ import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zoray._core.models.bucket import WEIGHT_SUFFIXES, local_name, require_config
+from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, local_name, require_config
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
 from zoray.errors import ModelError, reason, shorten
 
 if TYPE_CHECKING:
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
 """The files that have a checkpoint's weights or list them, in the order in which transformers looks for them."""
+
+_VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 
 _TIMEOUT_SECONDS = 10.0
 
@@ -49,19 +51,26 @@ def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     """
     name = local_name(config.model, weights)
     folder = Path(name).expanduser()
+    is_whole = not isinstance(config, AdapterKeys)
     code = {"trust_remote_code": config.trust_remote_code}
     if os.path.isdir(folder):  # Path.is_dir raises PermissionError under another user's private folder
         check_folder(folder)
+        if is_whole and not (folder / "config.json").exists():
+            advice = (
+                "To continue it, name it as from_adapter, and its base model as model. As any other model, merge it "
+                "into its base model (merge_and_unload) and save that."
+            )
+            raise ModelError(f"{config.model} has no config.json: it is a peft adapter.", where="model", advice=advice)
         return {**code, "pretrained_model_name_or_path": str(folder)}
-    if os.path.exists(folder) or _is_path(name):
+    if os.path.exists(folder) or is_path(name):
         advice = "Name a folder made by save_pretrained, or a model on the Hugging Face hub."
         raise ModelError(f"{folder} is not a folder.", where="model", advice=advice)
-    commit, only_in_cache = find_snapshot(name, config.revision, weights=weights)
+    commit, only_in_cache = find_snapshot(name, config.revision, weights=weights and is_whole)
     return {**code, "pretrained_model_name_or_path": name, "revision": commit, "local_files_only": only_in_cache}
 
 
 def check_folder(folder: Path) -> None:
-    """Raise ModelError if a local folder has no config.json, or has files that this user cannot read."""
+    """Raise ModelError if a local folder has no model or adapter, or has files that this user cannot read."""
     files = sorted(folder.iterdir())
     require_config([file.name for file in files], str(folder))
     unreadable = [file.name for file in files if not os.access(file, os.R_OK)]
@@ -81,25 +90,32 @@ def pin_revision(config: RunConfig) -> RunConfig:
     if teacher := config.teacher_keys:
         with about_teacher():
             commits["teacher_revision"] = _commit_of(teacher)
+    if adapter := config.adapter_keys:
+        with about("from_adapter"):
+            commits["from_adapter_revision"] = _commit_of(adapter, ADAPTER_CONFIG)
     return config.model_copy(update={name: commit for name, commit in commits.items() if commit})
 
 
-def _commit_of(config: SourceKeys) -> str | None:
+def _commit_of(config: SourceKeys, settings_file: str = "config.json") -> str | None:
     source = find(config, weights=False)
     if "revision" not in source:
         return None
     # The cache records a branch's commit only when a file is downloaded by the branch's name. Offline runs need it.
-    model_file({**source, "revision": config.revision}, "config.json")
+    model_file({**source, "revision": config.revision}, settings_file)
     return str(source["revision"])
 
 
+def about_teacher() -> AbstractContextManager[None]:
+    return about("teacher")
+
+
 @contextmanager
-def about_teacher() -> Iterator[None]:
-    """Let the errors of a model name the teacher's keys."""
+def about(key: str) -> Iterator[None]:
+    """Let the errors of a model name another key, and the key of its revision."""
     try:
         yield
     except ModelError as error:
-        error.where = re.sub(r"^model\b", "teacher", error.where or "model").replace(" revision", " teacher_revision")
+        error.where = re.sub(r"^model\b", key, error.where or "model").replace(" revision", f" {key}_revision")
         raise
 
 
@@ -125,20 +141,33 @@ def has_remote_code(config: SourceKeys) -> bool:
     return config.trust_remote_code and "auto_map" in read_config(config)
 
 
+def tokenizer_keys(config: SourceKeys) -> SourceKeys:
+    """Return where a run's tokenizer is. One that was saved with an adapter has the chat template of its training."""
+    if config.adapter_keys is None:
+        return config
+    with about("from_adapter"):
+        source = find(config.adapter_keys, weights=False)
+        has_tokenizer = any(model_file(source, name) for name in _VOCABULARIES)
+    return config.adapter_keys if has_tokenizer else config
+
+
 def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
-    """Load the tokenizer that comes with the model.
+    """Load the tokenizer that comes with the model, or with the adapter that the run continues.
 
     Raises:
         ModelError: The model cannot be found, or has no tokenizer.
     """
-    source = find(config, weights=False)
-    from transformers import AutoTokenizer
+    origin = tokenizer_keys(config)
+    source = find(origin, weights=False)
+    from transformers import AutoConfig, AutoTokenizer
 
     try:
         with quiet():
+            if origin is not config:  # transformers may choose the class by the model's type
+                source["config"] = AutoConfig.from_pretrained(**find(config, weights=False))
             tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(**source)
     except Exception as error:
-        what = f"The tokenizer of {config.model} cannot be loaded: {reason(error)}."
+        what = f"The tokenizer of {origin.model} cannot be loaded: {reason(error)}."
         advice = "Save the tokenizer into the folder of the model (tokenizer.save_pretrained)."
         raise ModelError(what, where="model", advice=advice) from error
     return tokenizer
@@ -166,7 +195,7 @@ def local_folder(config: SourceKeys) -> Path:
 def needs_download(config: SourceKeys) -> bool:
     """Return whether the weights are on the Hugging Face hub, and not yet on this machine."""
     name = config.model
-    if os.path.isdir(Path(name).expanduser()) or _is_path(name):
+    if os.path.isdir(Path(name).expanduser()) or is_path(name):
         return False
     return cached_commit(name, config.revision) is None
 
@@ -192,7 +221,7 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
         raise ModelError(what, where="model", advice="Check the network and HF_TOKEN.") from error
 
 
-def _is_path(name: str) -> bool:
+def is_path(name: str) -> bool:
     """Return whether the name can only be a path or a URI, and not that of a model on the hub."""
     return name.startswith(("/", ".", "~")) or name.count("/") > 1
 
@@ -285,11 +314,13 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
 
 
 def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
-    """Return the commit of which this machine has config.json and, if `weights` is set, the weights."""
+    """Return the commit of which this machine has the settings and, if `weights` is set, the weights."""
     from huggingface_hub import try_to_load_from_cache
 
     with suppress(ValueError):  # no model can have this name
         path = try_to_load_from_cache(name, "config.json", revision=revision)
+        if not isinstance(path, str):
+            path = try_to_load_from_cache(name, ADAPTER_CONFIG, revision=revision)
         if isinstance(path, str):
             folder = Path(path).parent
             if not weights or any((folder / file).exists() for file in WEIGHTS):

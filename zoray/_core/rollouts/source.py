@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
 
@@ -63,7 +63,7 @@ class Compared(NamedTuple):
 
 
 class WithReference(Source[Compared]):
-    """The examples, scored by the reference model: the run's model without its adapter."""
+    """The examples, scored by the reference model: the run's model at step 0."""
 
     def samples(self, replica: Replica, step: int, batch: Batch) -> Compared:
         return Compared(batch, reference_losses(replica, batch).sums)
@@ -74,8 +74,15 @@ class WithReference(Source[Compared]):
 
 def reference_losses(replica: Replica, batch: Batch) -> RowLosses:
     """Return the reference model's negative log-likelihoods of a batch's rows."""
-    with replica.prepared_runner.inference() as losses_of, without_adapter(replica.model):
+    with replica.prepared_runner.inference() as losses_of, as_reference(replica.model):
         return losses_of(batch)
+
+
+def as_reference(model: nn.Module) -> AbstractContextManager[None]:
+    """Return a context in which a model with an adapter computes as at step 0, where a new adapter adds nothing."""
+    from zoray._core.models.first_weights import at_first_weights, has_first_weights
+
+    return at_first_weights(model) if has_first_weights(model) else without_adapter(model)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray._core import __version__
 from zoray._core.ledger.header import Header, RecordedIdentity
 from zoray._core.lookup.versions import versioned
+from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
@@ -31,6 +32,7 @@ _WORDS = {
     "version": "version of Zoray",
     "code": "code of Zoray",
     "config": "configuration",
+    "adapter": "adapter to continue",
     "base": "base model",
     "layout": "set of trainable parameters",
     "data": "training data",
@@ -52,6 +54,7 @@ class Identity:
         proof: How the model is run, as the JSON of a `SelfCheck`.
         objective: What the run minimizes; of a user's function, with a digest of its source.
         settings: What changes the outputs in the base model's config.json, as JSON. Empty if it has no such file.
+        adapter: Digest (hex) of the files of `from_adapter`. Empty without one.
     """
 
     version: str
@@ -63,6 +66,7 @@ class Identity:
     proof: dict[str, Any]
     objective: str = "loss"
     settings: str = ""
+    adapter: str = ""
 
     def check(self, other: Identity, who: str) -> None:
         """Refuse the replica `who`, whose identity is `other`, if it differs."""
@@ -97,6 +101,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
         objective=SOURCE.join([replica.objective.identity, *own_classes]),
         settings=read_settings(config.model_keys) if is_pretrained else "",
+        adapter=adapter_digest(config.adapter_keys),
     )
 
 
@@ -121,6 +126,8 @@ def ledger_header(
     }
     if identity.settings:
         header["identity"]["settings"] = identity.settings
+    if identity.adapter:
+        header["identity"]["adapter"] = identity.adapter
     if prompting := getattr(task, "prompting", None):
         header["prompting"] = prompting
     if core:
@@ -138,6 +145,7 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
             advice = f"resume with {key}={old[key]}, or start a new run"
             raise LedgerError(what, where=f"{where}, {key}", advice=advice)
     check_settings(header, identity.settings, where)
+    check_adapter(header, identity.adapter, where)
     facts = dict(_recorded(identity))
     _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
@@ -160,6 +168,14 @@ def check_settings(header: Header, settings: str, where: str) -> None:
         what = f"The ledger belongs to another base model. In this one's config.json, {'; '.join(changes)}."
         advice = "put the old values back, or start a new run; model=FOLDER or revision=COMMIT names other files"
         raise LedgerError(what, where=f"{where}, identity.settings", advice=advice)
+
+
+def check_adapter(header: Header, digest: str, where: str) -> None:
+    """Refuse another adapter than the one that the run has continued. `digest` is from `adapter_digest`."""
+    if digest != header["identity"].get("adapter", ""):
+        what = "The run did not begin from this adapter: its weights or its adapter_config.json differ."
+        advice = "put the old files back, or start a new run; from_adapter=FOLDER names other files"
+        raise LedgerError(what, where=f"{where}, identity.adapter", advice=advice)
 
 
 def check_base(header: Header, replica: Replica, where: str) -> None:

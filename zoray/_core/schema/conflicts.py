@@ -36,6 +36,8 @@ _QUANTIZE_IN_VLLM = "Leave quantization out, and name a quantized model or give 
 
 # A run is told of its first conflict. So a feature comes before those that its defaults bring.
 CONFLICTS = (
+    Conflict(has.CONTINUED, has.NO_LORA, "the run trains that adapter's own weights"),
+    Conflict(has.CONTINUED, has.FIRST_LAYERS, "it belongs to the whole model"),
     Conflict(has.TEACHER, has.NO_SAMPLES, "it scores the run's own samples", _NAME_PROMPTS),
     Conflict(has.TEACHER, has.SPSA, "its term needs a backward pass"),
     Conflict(has.HIDDEN_DATA, has.MADE_FROM_DATA, "the run would store features of rows"),

@@ -92,6 +92,9 @@ FROZEN_FACTOR = Feature(
 )
 TOKENS = Feature("training tokens", "trainable_tokens", lambda run: run.trainable_tokens, {"trainable_tokens": None})
 NO_TOKEN_ROWS = Lack("plain LoRA or base weights", "trainable", lambda run: not run.trainable_rule.trains_tokens, _LORA)
+CONTINUED = Feature("continuing an adapter", "from_adapter model", lambda run: run.from_adapter)
+NO_LORA = Lack("plain LoRA", "trainable", lambda run: run.trainable_name != "lora", _LORA)
+FIRST_LAYERS = _switch("using only the first layers", "layers")
 
 # How it is trained
 

@@ -19,6 +19,7 @@ UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
 def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
     """Return the configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
     settled = {name: getattr(begun, name) for name in UNRECORDED} | begun_privacy(begun, config)
+    settled["from_adapter_revision"] = begun.from_adapter_revision if config.from_adapter else None
     return config.with_dtype(begun.dtype).model_copy(update=settled)
 
 

@@ -44,6 +44,8 @@ ONLY_IF_SET = (
     "find_rate",
     "teacher",
     "teacher_revision",
+    "from_adapter",
+    "from_adapter_revision",
 )
 """Keys that are not recorded at their defaults, so that a ledger that lacks them stays valid."""
 
@@ -54,7 +56,7 @@ class TopLevelKeys(Section):
     model: str = key(
         ...,
         "The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`, "
-        "`gs://...`).",
+        "`gs://...`). Or a LoRA adapter, which then becomes `from_adapter`.",
         fixed="content",
         min_length=1,
     )
@@ -65,6 +67,13 @@ class TopLevelKeys(Section):
         fixed="content",
         min_length=1,
     )
+    from_adapter: str | None = key(
+        None,
+        "A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further (docs/trainable.md).",
+        fixed="content",
+        min_length=1,
+    )
+    from_adapter_revision: str | None = key(None, "As `revision`, for that adapter.", fixed="content", min_length=1)
     teacher: str | None = key(
         None,
         "A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md). "
@@ -164,7 +173,7 @@ class TopLevelKeys(Section):
     )
     beta: float | None = key(
         None,
-        "Weight of the KL term against the reference, which is the model without its adapter. Default: 0.1 with "
+        "Weight of the KL term against the reference, which is the model at step 0. Default: 0.1 with "
         "`dpo`, 0 with `policy_gradient`.",
         fixed=True,
         ge=0,
@@ -467,7 +476,7 @@ class TopLevelKeys(Section):
             raise invalid("method", f"There is no method {value!r}.", f"Use one of {', '.join(METHODS)}.")
         return value
 
-    @field_validator("model", "teacher", "snapshot_dir")
+    @field_validator("model", "from_adapter", "teacher", "snapshot_dir")
     @classmethod
     def _has_no_credentials(cls, value: str | None, info: ValidationInfo) -> str | None:
         return refuse_credentials(value, str(info.field_name))

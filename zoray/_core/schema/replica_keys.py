@@ -7,7 +7,7 @@ with a whole `RunConfig`. To read one more key in a part, add it to that part's 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Self
 
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
@@ -33,6 +33,12 @@ class SourceKeys(Keys):
     model: str
     revision: str | None
     trust_remote_code: bool
+    adapter_keys: AdapterKeys | None = field(default=None, kw_only=True)
+
+
+@dataclass(frozen=True)
+class AdapterKeys(SourceKeys):
+    """Where the files of an adapter are. `model` is the adapter."""
 
 
 @dataclass(frozen=True)

@@ -143,7 +143,7 @@ class RunConfig(TopLevelKeys):
     def files(self) -> list[str]:
         """Return what all replicas read: the models, the data unless sites have them, and the trainable's files."""
         data = () if self.sites else (*listed(self.task.train), *listed(self.task.eval))
-        paths = (self.model, self.teacher, *models_of(self.task), *data, *self.trainable_rule.files)
+        paths = (self.model, self.from_adapter, self.teacher, *models_of(self.task), *data, *self.trainable_rule.files)
         return [path for path in paths if path]
 
     @property
@@ -235,11 +235,18 @@ class RunConfig(TopLevelKeys):
         return replica_keys.ModelKeys.of(self)
 
     @property
+    def adapter_keys(self) -> replica_keys.AdapterKeys | None:
+        """Return the keys for finding the adapter that the run continues."""
+        if self.from_adapter is None:
+            return None
+        return replica_keys.AdapterKeys(self.from_adapter, self.from_adapter_revision, self.trust_remote_code)
+
+    @property
     def teacher_keys(self) -> replica_keys.ModelKeys | None:
         """Return the keys for finding and loading the teacher, which is neither cut nor quantized."""
         if self.teacher is None:
             return None
-        keys = self.model_keys
+        keys = replace(self.model_keys, adapter_keys=None)
         return replace(keys, model=self.teacher, revision=self.teacher_revision, layers=None, quantization=None)
 
     @property
@@ -355,6 +362,9 @@ class RunConfig(TopLevelKeys):
     def _parts_fit_each_other(self) -> Self:
         if self.teacher is None and self.teacher_revision is not None:
             raise invalid("teacher_revision", "teacher_revision is given, but teacher is not.", "Name the teacher.")
+        if self.from_adapter is None and self.from_adapter_revision is not None:
+            what = "from_adapter_revision is given, but from_adapter is not."
+            raise invalid("from_adapter_revision", what, "Name the adapter.")
         check_conflicts(self)
         self.engine_rule.check()
         self.trainable_rule.check()

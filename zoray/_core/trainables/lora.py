@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,12 +17,21 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
+    from zoray._core.schema import RunConfig
+    from zoray._core.trainables.saved_adapter import SavedAdapter
+
+_PEFT_TASKS = {"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}
+
 
 class Lora(WithTokenRows):
     """LoRA adapters, and a new classification head."""
 
     section = TrainableLora
     is_adapter = True
+
+    @classmethod
+    def for_run(cls, config: RunConfig) -> Lora:
+        return _ContinuedLora(config) if config.from_adapter else cls(config)
 
     @property
     def settings(self) -> LoraConfig:
@@ -62,6 +72,46 @@ class Lora(WithTokenRows):
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
 
 
+class _ContinuedLora(Lora):
+    """The adapter of `from_adapter`, with its own layers, ranks and scales."""
+
+    @cached_property
+    def _saved(self) -> SavedAdapter:
+        from zoray._core.trainables.saved_adapter import SavedAdapter
+
+        assert self._keys.adapter_keys is not None
+        return SavedAdapter(self._keys.adapter_keys)
+
+    @property
+    def starts_from_seed(self) -> bool:
+        return not self._saved.whole_weights
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        from zoray._core.models.checkpoint import model_kind
+        from zoray._core.trainables.private_probe import limiting_private_head
+
+        keys = self._keys
+        if keys.engine_rule.has_server and (others := self._saved.beyond_factors):
+            what = f"{keys.engine_rule.title} runs only factors of one scale, and the adapter has {shorten(others)}."
+            raise ConfigError(what, where="task.engine", advice="Set it to transformers.")
+        with limiting_private_head(model, keys):
+            model = self._saved.wrap(model, _PEFT_TASKS.get(model_kind(keys)), _heads(new))
+        if self.settings.freeze_a:
+            _freeze_random_factors(model)
+        return model
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        from zoray._core.trainables.new_tokens import tokens_in
+
+        self._saved.add_tokens(model, tokens_in(file))
+        return model
+
+
+def _heads(new: Sequence[str]) -> set[str]:
+    """Return the outermost modules of new parameters: `classifier` for a head, the whole path of a pooler."""
+    return {name.rpartition(".")[0] if ".pooler." in name else name.partition(".")[0] for name in new}
+
+
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
 def _initialize(model: nn.Module, config: TrainableKeys) -> None:
     from zoray._core.models.initial import initialize_adapters
@@ -88,14 +138,12 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
     """
     import peft
 
-    # The outermost modules of new parameters: `classifier` for a head, the whole path of a pooler.
-    heads = {name.rpartition(".")[0] if ".pooler." in name else name.partition(".")[0] for name in new}
     adapters = peft.LoraConfig(
         r=lora.r,
         lora_alpha=lora.lora_alpha,
         target_modules=lora.target_modules,
-        task_type={"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}.get(architecture),
-        modules_to_save=sorted(heads) or None,
+        task_type=_PEFT_TASKS.get(architecture),
+        modules_to_save=sorted(_heads(new)) or None,
     )
     try:
         return _wrap(model, adapters, rules)

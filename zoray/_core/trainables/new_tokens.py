@@ -66,8 +66,13 @@ def make_token_file(config: TrainableKeys, runnable_model: Callable[[], nn.Modul
 def attach_tokens(model: nn.Module, file: bytes) -> nn.Module:
     """Return the model, with trained rows for the tokens of the file."""
     if file:
-        add_token_rows(model, load(file)["tokens"].tolist())
+        add_token_rows(model, tokens_in(file))
     return model
+
+
+def tokens_in(file: bytes) -> list[int]:
+    """Return the tokens that a result of `make_token_file` lists."""
+    return load(file)["tokens"].tolist() if file else []
 
 
 def warn_of_untrained(config: TrainableKeys, model: nn.Module, task: Task, advice: str) -> None:

@@ -108,7 +108,7 @@ def is_here(path: str) -> bool:
 
 def missing_files_error(config: RunConfig, paths: list[str], coordinator: str) -> ZorayError:
     """Return the error for paths that the machine `coordinator` has, and a replica's lacks."""
-    kind = ModelError if {config.model, config.teacher} & set(paths) else DataError
+    kind = ModelError if {config.model, config.from_adapter, config.teacher} & set(paths) else DataError
     role = "Ray's head" if config.coordinator_node == "head" else "the coordinator's machine"
     return kind(
         f"A replica's machine does not have {shorten(paths)}, although {role} ({coordinator}) does.",

@@ -1,0 +1,129 @@
+"""The files of the `peft` adapter that a run continues, and whether it is one that can be continued.
+
+Importing this module needs neither torch nor peft.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, Field, PositiveInt, ValidationError
+
+from zoray._core.models.bucket import ADAPTER_CONFIG
+from zoray._core.models.source import WEIGHTS, about, digest_of, find, model_file, needs_download
+from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
+from zoray.errors import ModelError, reason
+
+MERGE = "Merge it into its base model (peft's merge_and_unload), save that with its tokenizer, and name it as model."
+
+_WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin")
+
+_WITHOUT_EFFECT = (
+    "auto_mapping eva_config fan_in_fan_out inference_mode megatron_core peft_version qalora_group_size "
+    "runtime_config task_type"
+)
+"""Settings that do not change what a saved adapter computes. Any other unknown one must be off."""
+
+_PLAIN_VALUES: dict[str, tuple[object, ...]] = {
+    "peft_type": ("LORA",),
+    "bias": ("none",),
+    "init_lora_weights": (True, "gaussian", "eva", "orthogonal"),  # the others change the base weights
+}
+
+_METHODS = {"use_dora": "DoRA", "use_qalora": "QA-LoRA", "alora_invocation_tokens": "aLoRA"}
+
+
+class AdapterSettings(BaseModel):
+    """The keys of adapter_config.json that a run follows. A dump has those that make the layers."""
+
+    r: PositiveInt = 8
+    lora_alpha: int | float = Field(8, gt=0, lt=float("inf"))
+    use_rslora: bool = False
+    rank_pattern: dict[str, PositiveInt] = {}
+    alpha_pattern: dict[str, int | float] = {}
+    target_modules: str | list[str] | None = None
+    target_parameters: list[str] | None = None
+    exclude_modules: str | list[str] | None = None
+    layers_to_transform: int | list[int] | None = None
+    layers_pattern: str | list[str] | None = None
+    modules_to_save: list[str] = Field([], exclude=True)
+    trainable_token_indices: list[int] | dict[str, list[int]] = Field([], exclude=True)
+    lora_dropout: float = Field(0.0, exclude=True)
+    base_model_name_or_path: str = Field("", exclude=True)
+    revision: str | None = Field(None, exclude=True)
+
+
+def is_adapter(keys: SourceKeys) -> bool:
+    """Return whether a folder or a repository of the hub has an adapter, and no whole model."""
+    if not needs_download(keys):
+        folder = Path(keys.model).expanduser()
+        return os.path.exists(folder / ADAPTER_CONFIG) and not any(os.path.exists(folder / name) for name in WEIGHTS)
+    from huggingface_hub import HfApi, try_to_load_from_cache
+
+    names = []
+    try:
+        if isinstance(try_to_load_from_cache(keys.model, ADAPTER_CONFIG, revision=keys.revision), str):
+            names = [ADAPTER_CONFIG]
+        files = HfApi().model_info(keys.model, revision=keys.revision, timeout=5).siblings
+    except Exception:  # perhaps only the cluster reaches the hub; if not, loading the model says why
+        return bool(names)
+    names = [file.rfilename for file in files or ()]
+    return ADAPTER_CONFIG in names and set(names).isdisjoint(WEIGHTS)
+
+
+def adapter_file(keys: AdapterKeys, name: str) -> Path | None:
+    """Return the local path of one of the adapter's files, or None if it has no such file."""
+    with about("from_adapter"):
+        return model_file(find(keys), name)
+
+
+def read_json(keys: AdapterKeys, name: str) -> dict[str, Any]:
+    """Return one of the adapter's JSON files, or nothing if it has no such file."""
+    path = adapter_file(keys, name)
+    try:
+        return {} if path is None else dict(json.loads(path.read_bytes()))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise refusal(keys, f"its {name} is damaged: {reason(error)}", "Copy or download it again.") from error
+
+
+def adapter_settings(keys: AdapterKeys) -> AdapterSettings:
+    """Return an adapter's settings.
+
+    Raises:
+        ModelError: It is missing or damaged, or is not plain LoRA.
+    """
+    stored = {name: value for name, value in read_json(keys, ADAPTER_CONFIG).items() if value is not None}
+    if not stored.get("peft_type"):
+        raise refusal(keys, f"it has no {ADAPTER_CONFIG} with a peft_type", "Name an adapter that peft has saved.")
+    for name in ("peft_type", *sorted(stored.keys() - {*AdapterSettings.model_fields, *_WITHOUT_EFFECT.split()})):
+        if stored[name] and stored[name] not in _PLAIN_VALUES.get(name, ()):
+            setting = json.dumps({name: stored[name]})[1:-1]
+            raise refusal(keys, f"it is {_METHODS.get(name, 'not plain LoRA')} ({setting:.80})", MERGE)
+    try:
+        return AdapterSettings.model_validate(stored)
+    except ValidationError as error:
+        fault = error.errors()[0]
+        raise refusal(keys, f"{fault['loc'][0]} in its {ADAPTER_CONFIG} is wrong", f"{fault['msg']}.") from error
+
+
+def weight_file(keys: AdapterKeys) -> Path:
+    """Return the file with the adapter's weights, or raise ModelError."""
+    for name in _WEIGHT_FILES:
+        if path := adapter_file(keys, name):
+            return path
+    raise refusal(keys, f"it has no {_WEIGHT_FILES[0]}", "Copy or download it again.")
+
+
+def adapter_digest(keys: AdapterKeys | None) -> str:
+    """Return a digest (hex) of an adapter's weights and settings, or an empty text for a run without one."""
+    if keys is None:
+        return ""
+    return f"{digest_of(filter(None, [adapter_file(keys, ADAPTER_CONFIG), weight_file(keys)])):016x}"
+
+
+def refusal(keys: AdapterKeys, fault: str, advice: str) -> ModelError:
+    """Return the error for an adapter. It names no key, because `model` or `from_adapter` may have named it."""
+    return ModelError(f"The adapter cannot be continued: {fault}.", where=keys.model, advice=advice).free_of_data()
