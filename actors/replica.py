@@ -25,6 +25,7 @@ from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.header import Header
 from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
+from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import AT_STOP
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
 _FIRST_REPLICA = "r0"
 
 
+@old_members(introduce="handshake", make_core_file="make_trainable_file", meet="open_rendezvous")
 class ReplicaActor:
     """One process of a replica, nearly always the only one. `zoray._core.transport.records` has the requests to it.
 
@@ -128,6 +130,8 @@ class ReplicaActor:
         data_digest: str = "",
         run: str = "",
         stores_tokens: bool = True,
+        *,
+        meeting: str | None = None,
     ) -> None:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
 
@@ -139,6 +143,7 @@ class ReplicaActor:
             data_digest: Digest of the run's training data, if it is known.
             run: Path or URI of the run, whose machines share the tokens of large data. Empty if they do not.
             stores_tokens: Whether this process may add to those.
+            meeting: Earlier name of `rendezvous`.
 
         Raises:
             ZorayError: The model, the data and the configuration do not fit each other, or there is too little memory.
@@ -156,6 +161,7 @@ class ReplicaActor:
         from zoray._core.models.confined import with_confined_models
         from zoray._core.models.source import load_tokenizer
 
+        rendezvous = meeting or rendezvous
         self._unload()
         gc.collect()  # frees the model of the run before
         self.name = name
@@ -208,13 +214,19 @@ class ReplicaActor:
             return make_trainable_file(self.config, self._model, self.task, self._make_memory)
 
     def handshake(
-        self, trainable_file: bytes, by_row: bool = False, base_digests: Mapping[str, str] | None = None
+        self,
+        trainable_file: bytes = b"",
+        by_row: bool = False,
+        base_digests: Mapping[str, str] | None = None,
+        *,
+        core_file: bytes = b"",
     ) -> HandshakeReply:
         """Attach the trained parameters, run the self-check on the first batch, and describe the replica.
 
         Args:
             by_row: Whether another replica has found that directions can share a forward.
             base_digests: Digests of the base model that other replicas have computed, by its checksum.
+            core_file: Earlier name of `trainable_file`.
 
         Raises:
             ZorayError: The model cannot run, or there is too little memory.
@@ -224,6 +236,7 @@ class ReplicaActor:
         from zoray._core.models.bnb_layers import count_weights
         from zoray._core.replica import base_checksum
 
+        trainable_file = core_file or trainable_file
         with self._explained("loading the model", loading=True), self._reading_model():
             replica = make_replica(self.config, self._model, trainable_file, self.task.objective, self._make_memory)
             self._batches = make_batches(self.config, self.task, replica.model, self.config.device)
@@ -259,6 +272,7 @@ class ReplicaActor:
             swept=tuple(map(int, self.worker.swept)),
         )
 
+    @old_signature("actors._internal.compat.calls:join_without_header")
     def join(self, header: Header, genesis: bytes, agreed: Agreed, floor: str = "") -> JoinReply:
         """Follow a ledger's header, and load the newest snapshot that is right, if there is one.
 

@@ -19,6 +19,12 @@ import pydantic
 
 import zoray
 
+KEYWORD_ALIASES = {
+    "ReplicaActor.load": {"meeting": "rendezvous"},
+    "ReplicaActor.handshake": {"core_file": "trainable_file"},
+}
+"""Old keywords that are parameters of their own, because Ray checks a remote call against the signature."""
+
 
 def record():
     """Return for each module its names, as in `LIMIT`, `Class.field` and `Class.method(self, a, b=..., *, c)`."""
@@ -110,7 +116,9 @@ def _check_any_form(parameters, value):
     for form in earlier:
         with suppress(TypeError):
             return _check_calls(parameters, form, {})
-    return _check_calls(parameters, current, getattr(function, "_renamed", {}))
+    aliases = KEYWORD_ALIASES.get(getattr(function, "__qualname__", ""), {})
+    aliases = {old: new for old, new in aliases.items() if new not in parameters}
+    return _check_calls(parameters, current, getattr(function, "_renamed", aliases))
 
 
 def _check_calls(parameters, value, renamed):

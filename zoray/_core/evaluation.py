@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from zoray._core.lookup.old_names import old_arguments
+
 
 @dataclass(frozen=True, slots=True)
 class Metric:
@@ -30,6 +32,14 @@ class Metric:
 
 LOSS = Metric("loss", 1)
 REWARD = Metric("reward", -1)
+
+
+def with_rewards_flag(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Make a status's dict for `dataclasses.asdict`. Its JSON has the flag `rewards` beside each `metric`."""
+    fields = dict(items)
+    if "metric" in fields:
+        fields["rewards"] = fields["metric"]["name"] == REWARD.name
+    return fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +72,7 @@ class Evaluation:
             tuple(part.loss for part in parts),
         )
 
+    @old_arguments(rewards="metric")
     def text(self, metric: Metric) -> str:
         """Format the metric with its standard error, the accuracy and the score."""
         text = f"{metric.text(self.loss)} ± {self.standard_error:.4f}"

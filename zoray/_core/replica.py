@@ -24,6 +24,7 @@ from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
+from zoray._core.lookup.old_names import old_members
 from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
 from zoray._core.memory.history import WeightHistory
 from zoray._core.memory.optimizer_state import OptimizerState
@@ -39,6 +40,13 @@ MakeProber = Callable[[nn.Module, Directions, Objective], Any]
 """Factory of an object with `losses` and `evaluate` as a `Prober` has them, for a model in another process."""
 
 
+@old_members(
+    sketcher="backward_runner",
+    prepared_sketcher="prepared_runner",
+    proof="self_check",
+    prove="run_self_check",
+    optimizer_state="zoray.compat._members:optimizer_state",
+)
 class Replica:
     """One copy of a model's weights, which measures slopes and applies commits.
 
@@ -98,7 +106,7 @@ class Replica:
         self.incomplete_update = False
         self.objective = objective or Objective()
         self._loss = loss
-        self._engine = engine
+        self._engine = engine or getattr(objective, "engine", None)  # where programs of 0.2.0 put it
         self.self_check: SelfCheck | None = None
         self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
         self.known_by_row: bool | None = None  # from another replica of the run, which spares comparing losses

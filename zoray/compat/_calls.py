@@ -1,4 +1,4 @@
-"""Lets a function take the parameters of an earlier release beside today's. aliases.toml says which functions."""
+"""Lets a function take the parameters of an earlier release too. It names its adapter in `@old_signature`."""
 
 from __future__ import annotations
 
@@ -77,22 +77,6 @@ def settings_without_header(current: Function) -> Function:
     return either(lambda config, eval_batches: current(config, eval_batches, {}), current)
 
 
-def with_engine_of_objective(current: Function) -> Function:
-    """Let a `Replica` take its engine from its objective, unless it is given one."""
-
-    @functools.wraps(current)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        engine = keywords.pop("engine", None) or engine_of(keywords.get("objective"))
-        return current(*arguments, engine=engine, **keywords)
-
-    return call
-
-
-def engine_of(objective: object) -> Any:
-    """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
-    return getattr(objective, "engine", None)
-
-
 def rewarded_of_functions(current: Function) -> Function:
     """Let `Rewarded` take a generator and the names of reward functions, in place of a player and scorers."""
 
@@ -131,19 +115,3 @@ def can_pack_without_trial(current: Function) -> Function:
         return current(self, batch, follows_trees)
 
     return either(earlier, current)
-
-
-def server_with_generate(server: Any) -> Any:
-    """Give `VllmServer` its method `generate`."""
-
-    def generate(self: Any, adapters: Any, rows: Any) -> tuple[list[str], int]:
-        """Return the text of a completion for each row, and the number of generated tokens."""
-        with self.loaded(adapters) as names:
-            ended = self._replies(names, dict(enumerate(rows)), {})
-            by_row = {row: reply for some in ended for row, reply in some.items()}
-        replies = [by_row[row] for row in range(len(rows))]
-        texts = [reply["choices"][0]["text"].strip() for reply in replies]
-        return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
-
-    server.generate = generate
-    return server

@@ -19,6 +19,7 @@ from zoray._core.codecs.scalars import ScalarCodec, mean_pass
 from zoray._core.gradients import backprop, base, spsa
 from zoray._core.ledger.commits import Ranks
 from zoray._core.ledger.header import Header, recorded_ranks
+from zoray._core.lookup.old_names import old_signature
 from zoray._core.methods.base import Method, State
 from zoray._core.methods.descent import Mezo
 from zoray._core.methods.probes import ProbeResult, StepUpdate, decide_commit
@@ -816,6 +817,7 @@ def tolerance(config: RunConfig, header: Header) -> _optimizers.Tolerance:
     return _optimizers.Tolerance(bits, config.epsilon, sizes, make_estimator(config).slope_bits)
 
 
+@old_signature("zoray.compat._calls:settings_without_header")
 def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """Return what the state machine needs to know of a run, with an estimator of these releases."""
     today = replace(coordination.protocol_settings(config, eval_batches, header), tolerance=tolerance(config, header))  # type: ignore[arg-type]

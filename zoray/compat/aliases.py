@@ -1,27 +1,25 @@
 """The names of earlier releases, so that programs written against them keep working.
 
-moved.toml lists the modules that have moved, and aliases.toml all else. An import hook adds the old names to the
-modules that had them, and stands in for modules that are gone. So no other module knows what it used to be called.
+moved.toml lists the modules that have moved, and aliases.toml the names that have left a module. An import hook stands
+in for the old paths. It leaves a private module as it is written, until a program imports it by an old path.
 """
 
 from __future__ import annotations
 
 import functools
-import inspect
+import pickle
 import sys
 import tomllib
-from collections.abc import Callable, Sequence
-from enum import Enum
+from collections.abc import Sequence
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from pathlib import Path
-from pkgutil import resolve_name
 from types import CodeType, ModuleType
 from typing import Any
 
-from zoray._core.evaluation import LOSS, REWARD
+from zoray._core.evaluation import LOSS, REWARD, with_rewards_flag
 
 TABLE: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
 _ROOT = Path(__file__).parents[2]
@@ -31,8 +29,26 @@ def install() -> None:
     """Make the old names importable."""
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(0, _Finder)
-    for name in TABLE.keys() & sys.modules.keys():
-        _add_aliases(sys.modules[name])
+
+
+def import_with_old_names(name: str) -> ModuleType:
+    """Import a module, and let it find the names that it had. Pickles call this."""
+    module = import_module(name)
+    if name in TABLE:
+        module.__class__ = _ModuleWithOldNames
+    return module
+
+
+class Unpickler(pickle.Unpickler):
+    """Reads the pickles of earlier releases too, which name a function by the private module that it was in."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Return a class or function, and look among its module's old names only if it is no longer there."""
+        if (module, name) == ("cloudpickle.cloudpickle", "subimport"):  # a pickled module
+            return import_with_old_names
+        if module in TABLE and not hasattr(import_module(module), name.partition(".")[0]):
+            import_with_old_names(module)
+        return super().find_class(module, name)
 
 
 @functools.cache
@@ -56,6 +72,8 @@ class _Finder:
             return None
         spec = PathFinder.find_spec(name, path)
         is_present = spec is not None and spec.origin is not None  # an old folder may be left, with its bytecode
+        if is_present and "._" in name:
+            return None
         if name not in TABLE and (is_present or name not in _moved()):
             return None
         if not any(Path(folder).resolve().is_relative_to((_ROOT / top).resolve()) for folder in path):
@@ -75,7 +93,7 @@ class _Finder:
 class _MovedModule(Loader):
     def exec_module(self, module: ModuleType) -> None:
         # Python hands out what is in `sys.modules` afterwards. So a patch under the old name reaches the real module.
-        sys.modules[module.__name__] = import_module(_moved()[module.__name__])
+        sys.modules[module.__name__] = import_with_old_names(_moved()[module.__name__])
 
     def get_code(self, name: str) -> CodeType:
         """Return what `python -m NAME` runs."""
@@ -91,7 +109,7 @@ class _Package(ModuleType):
     """Stands for a package that has moved. It is an object of its own, because its modules may now be anywhere."""
 
     def __getattr__(self, name: str) -> Any:
-        home = import_module(_moved()[self.__name__])
+        home = import_with_old_names(_moved()[self.__name__])
         if name == "__all__":
             return [name for name in _star(home) if not isinstance(getattr(home, name), ModuleType)]
         value = getattr(home, name, self)
@@ -112,139 +130,42 @@ class _MovedPackage(Loader):
 
 class _FormerModule(Loader):
     def exec_module(self, module: ModuleType) -> None:
-        _add_aliases(module)
+        module.__class__ = _ModuleWithOldNames
 
 
 class _PresentModule(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _add_aliases(module)
+        module.__class__ = _ModuleWithOldNames
 
 
-def _add_aliases(module: ModuleType) -> None:
-    entry = TABLE[module.__name__]
-
-    def old_name(name: str) -> Any:
+class _ModuleWithOldNames(ModuleType):
+    def __getattr__(self, name: str) -> Any:
+        entry = TABLE[self.__name__]
         if name == "__all__":
             others = _star(import_module(entry["module"])) if "module" in entry else []
-            return [*_star(module), *others, *entry.get("names", {})]
+            return [*_star(self), *others, *entry.get("names", {})]
         if name in entry.get("names", {}):
-            return resolve_name(entry["names"][name])
+            home, _, new = entry["names"][name].partition(":")
+            return attrgetter(new)(import_with_old_names(home))
         if "module" in entry and not name.startswith("__"):
-            return getattr(import_module(entry["module"]), name)
-        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+            return getattr(import_with_old_names(entry["module"]), name)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
-    vars(module).setdefault("__getattr__", old_name)
-    remote = entry.get("remote", False)
-    for path, renamed in entry.get("arguments", {}).items():
-        _wrap(module, path, functools.partial(_with_old_arguments, renamed=renamed), remote)
-    for path, adapter in entry.get("calls", {}).items():
-        _wrap(module, path, resolve_name(adapter), remote)
-    # Last, so that a method's old name takes its old arguments too.
-    for path, new in entry.get("members", {}).items():
-        class_name, old = path.split(".")
-        owner = getattr(module, class_name)
-        if new in _DERIVED:
-            setattr(owner, old, _DERIVED[new])
-        else:
-            _alias_member(owner, old, new)
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Keep the old names in a Ray worker, which gets the module with a function, and imports no old path."""
+        return import_with_old_names, (self.__name__,)
 
 
-def _wrap(module: ModuleType, path: str, decorator: Callable[[Any], Any], remote: bool) -> None:
-    *owners, name = path.split(".")
-    owner = functools.reduce(getattr, owners, module)
-    wrapper = decorator(getattr(owner, name))
-    setattr(owner, name, _with_open_signature(wrapper) if remote else wrapper)
-
-
-def _with_open_signature(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method that hides what it wraps, because Ray checks remote calls against the innermost signature."""
-
-    @functools.wraps(function)
-    def method(self: object, *arguments: Any, **keywords: Any) -> Any:
-        return function(self, *arguments, **keywords)
-
-    del method.__wrapped__
-    return method
-
-
-def _alias_member(owner: Any, old: str, new: str) -> None:
-    """Let programs read, set, call and override a member by its old name."""
-    if inspect.isfunction(vars(owner).get(new)) or issubclass(owner, Enum):
-        setattr(owner, old, getattr(owner, new))
-    else:
-        setattr(owner, old, property(attrgetter(new), lambda self, value: setattr(self, new, value)))
-    earlier = inspect.getattr_static(owner, "__init_subclass__")
-
-    def mirror(subclass: type, /, **keywords: Any) -> None:
-        earlier.__get__(None, subclass)(**keywords)
-        members = vars(subclass)
-        if old in members and new not in members:
-            setattr(subclass, new, members[old])
-        elif old not in members and inspect.isfunction(members.get(new)):
-            setattr(subclass, old, members[new])
-
-    owner.__init_subclass__ = classmethod(mirror)
-    for subclass in owner.__subclasses__():  # those of the same module are there already
-        mirror(subclass)
-
-
-def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
-    """Let a function take old keywords too, and the flag `rewards` in place of a `metric`."""
-    parameters = list(inspect.signature(function).parameters)
-
-    def converted(name: str, value: Any) -> Any:
-        return (REWARD if value else LOSS) if name == "metric" and isinstance(value, bool) else value
-
-    @functools.wraps(function)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        if "metric" not in parameters and renamed.keys().isdisjoint(keywords):
-            return function(*arguments, **keywords)
-        # `dataclasses.replace` adds today's name to an old one, which must win.
-        keywords = {renamed.get(name, name): keywords[name] for name in sorted(keywords, key=renamed.__contains__)}
-        positional = [*map(converted, parameters, arguments), *arguments[len(parameters) :]]
-        return function(*positional, **{name: converted(name, value) for name, value in keywords.items()})
-
-    vars(call).update(_renamed=renamed, _forms=[function])  # for the check of released signatures
-    return call
-
-
-def _estimator_from_flags(cls: Any) -> None:
-    """Keep a `Method` subclass's estimator and the flags that once chose it in agreement."""
-    flags = {"measures_curvature": "two_sided_with_curvature", "one_sided": "one_sided"}
-    for flag, estimator in flags.items():
-        if vars(cls).get(flag):
-            cls.estimator = estimator
-    for flag, estimator in flags.items():
-        setattr(cls, flag, cls.estimator == estimator)
-
-
-_DERIVED: dict[str, Any] = {
-    "is None": None,
-    "is False": False,
-    "estimator from flags": classmethod(_estimator_from_flags),
-    "metric is REWARD": property(lambda self: self.metric == REWARD),
-    "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
-    "optimizer with moments": property(lambda self: self.optimizer if self.optimizer.fingerprint else None),
-    "estimator of the keys": property(lambda self: resolve_name("zoray.compat._estimators:make_estimator")(self)),
-    "folder set aside": lambda self: self.store.set_aside(),
-    "rounded sketches": lambda self, step, batch, ranks, checkpointing=True: resolve_name(
-        "zoray.compat._optimizers:rounded_pass"
-    )(self, step, batch, ranks, checkpointing),
-}
-"""Members that are computed from today's."""
-
-
-def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Make a status's dict for `dataclasses.asdict`, with the flag `rewards` beside its `metric`."""
-    fields = dict(items)
-    if "metric" in fields:
-        fields["rewards"] = fields["metric"]["name"] == REWARD.name
-    return fields
-
+with_old_keys = with_rewards_flag
 
 NO_LEARNING_RATE = "depends on the model, and none is given"
 """Part of the message for a missing learning rate."""
+
+
+def engine_of(objective: object) -> Any:
+    """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
+    return getattr(objective, "engine", None)
 
 
 def named(loss: float, rewards: bool) -> str:

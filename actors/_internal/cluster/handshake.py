@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from actors._internal.reporting.journal import Journal
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
+from zoray._core.lookup.old_names import old_members
 from zoray._core.run.identity import check_newcomer
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG
@@ -35,6 +36,7 @@ _UNSHARED = (
 )
 
 
+@old_members(data_digest="actors._internal.compat.calls:data_digest")
 class Handshake:
     """Brings replicas into one run. A replica that has been through it before does no part of it again.
 

@@ -1,1 +1,1 @@
-"""What the actors keep for earlier releases. Only `zoray.compat.aliases` refers to it."""
+"""What the actors keep for earlier releases. Today's code refers to it only by name."""

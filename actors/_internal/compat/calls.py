@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import secrets
 from pathlib import Path
@@ -21,6 +22,11 @@ _NO_HEADER: dict[str, Any] = {"identity": {"proof": {}}}
 
 def join_without_header(current: Function) -> Function:
     """Accept `ReplicaActor.join(genesis, agreed)`."""
+    # Ray checks a remote call against the innermost signature, and the earlier call fills only two of the parameters.
+    signature = inspect.signature(current)
+    this, *others = signature.parameters.values()
+    optional = [other.replace(default=...) if other.default is other.empty else other for other in others]
+    vars(current)["__signature__"] = signature.replace(parameters=[this, *optional])
     return either(lambda self, genesis, agreed: current(self, _NO_HEADER, genesis, agreed), current)
 
 
@@ -51,15 +57,9 @@ def processes_on_one_node(current: Function) -> Function:
     return either(earlier, current)
 
 
-def with_pickled_calls(cls: Any) -> Any:
-    """Add `ReplicaProcesses.call`."""
-
-    async def call(self: Any, method: str, *arguments: Any) -> list[Any]:
-        """Call a method of `ReplicaActor` in each process, with Ray's own serialization."""
-        return await asyncio.gather(*(actor.call.remote(self._term.epoch, method, *arguments) for actor in self.actors))
-
-    cls.call = call
-    return cls
+async def pickled_call(self: Any, method: str, *arguments: Any) -> list[Any]:
+    """Call a method of `ReplicaActor` in each of the `ReplicaProcesses`, with Ray's own serialization."""
+    return await asyncio.gather(*(actor.call.remote(self._term.epoch, method, *arguments) for actor in self.actors))
 
 
 def fleet_with_pool(current: Function) -> Function:
@@ -74,28 +74,10 @@ def fleet_with_pool(current: Function) -> Function:
     return either(earlier, current, when=lambda given: not isinstance(given["pool"], Transport))
 
 
-def with_data_digest(cls: Any) -> Any:
-    """Add the attribute `data_digest` of `Fleet` and `Handshake`."""
-
-    def write(self: Any, digest: str) -> None:
-        self.comparison.digests[""] = digest
-
-    cls.data_digest = property(lambda self: self.comparison.digests.get("", ""), write)
-    return cls
-
-
-def with_handshake_attributes(cls: Any) -> Any:
-    """Add the attributes that `Fleet` has left to its `Handshake`."""
-
-    def forwarded(name: str) -> property:
-        return property(
-            lambda self: getattr(self.handshake, name), lambda self, value: setattr(self.handshake, name, value)
-        )
-
-    cls.handshakes = forwarded("replies")
-    for name in ("trainable_file", "dtype", "comparison"):
-        setattr(cls, name, forwarded(name))
-    return with_data_digest(cls)
+data_digest = property(
+    lambda handshake: handshake.comparison.digests.get("", ""),
+    lambda handshake, digest: handshake.comparison.digests.update({"": digest}),
+)
 
 
 def _endless_term() -> FolderTerm:

@@ -8,6 +8,7 @@ from statistics import median_low
 
 from actors._internal.reporting.growth import Stretch, steps_ahead
 from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
+from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.attendance import awaited_sites
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind, replica_guest
@@ -16,6 +17,7 @@ from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
 
+@old_arguments(introductions="handshakes")
 def describe(
     run: str,
     finish: Finish | None,

@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from actors._internal.reporting.status import Progress, Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.protocol.membership import Membership, ReplicaPhase
 from zoray._core.protocol.messages import Counters, StepRecord, replica_guest
 from zoray._core.protocol.state import State
@@ -111,6 +112,7 @@ _TOTALS = {
 }
 
 
+@old_members(answered="count_completions")
 class Exporter:
     """Metrics of one run. All have the label `run`."""
 
@@ -259,6 +261,7 @@ class Exporter:
         """Count bytes that were exchanged inside a replica."""
         self._totals["gathered_bytes_total"].inc(size)
 
+    @old_arguments(found="evaluation", rewards="metric")
     def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
         """Record a complete evaluation."""
         for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
@@ -292,6 +295,7 @@ class Exporter:
             for rank, (reward, text) in (("best", report.best), ("worst", report.worst)):
                 self._samples.labels(self._run, rank, text[:_SAMPLE_LENGTH]).set(reward)
 
+    @old_arguments(rewards="metric")
     def committed(
         self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
     ) -> None:

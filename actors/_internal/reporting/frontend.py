@@ -43,6 +43,7 @@ from actors._internal.reporting.status import RunStatus
 from actors._internal.reporting.waiting import Delay
 from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
+from zoray._core.evaluation import with_rewards_flag
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
@@ -238,7 +239,7 @@ class Server:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _status(self, request: web.Request) -> web.Response:
-        return web.json_response(_as_dict(self._coordinator.status()))
+        return web.json_response(asdict(self._coordinator.status(), dict_factory=with_rewards_flag))
 
     async def _scale(self, request: web.Request) -> web.Response:
         self._require_token(request)
@@ -301,10 +302,6 @@ async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Serv
         if time.monotonic() >= deadline:
             return serve(coordinator, 0)
         await asyncio.sleep(0.1)
-
-
-def _as_dict(status: RunStatus) -> dict[str, object]:
-    return asdict(status)
 
 
 def _interface() -> str:

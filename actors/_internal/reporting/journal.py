@@ -21,6 +21,7 @@ from actors._internal.reporting.waiting import NO_DELAY, Delay, Splitter
 from actors._internal.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.ledger.log import Ledger
+from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import pace_before
 from zoray._core.protocol.messages import Finish, StepRecord
@@ -37,6 +38,7 @@ _SAMPLE_LENGTH = 1000
 """Number of characters of a completion that the table of steps keeps."""
 
 
+@old_members(answered="record_completions")
 class Journal:
     """Writes down what the coordinator reports.
 
@@ -51,6 +53,7 @@ class Journal:
             its hash beside a digest.
     """
 
+    @old_arguments(rewards="metric")
     def __init__(
         self,
         folder: RunFolder,

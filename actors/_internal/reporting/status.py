@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Protocol
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
+from zoray._core.lookup.old_names import old_arguments, old_members
 
 Points = tuple[tuple[float, float], ...]
 
@@ -25,6 +26,8 @@ class Split:
     wait: float = 0.0
 
 
+@old_members(rewards="zoray.compat._members:rewards")
+@old_arguments(rewards="metric")
 @dataclass(frozen=True, slots=True)
 class Progress:
     """Where a run is.

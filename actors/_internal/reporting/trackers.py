@@ -18,6 +18,7 @@ from typing import Any, get_args
 
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
+from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.messages import Counters
 from zoray._core.rollouts.statistics import is_of_completions
 from zoray._core.run.folder import RunFolder
@@ -96,6 +97,7 @@ class Trackers:
         if (int(row["step"]) + 1) % _EVERY == 0:
             self._log_rows()
 
+    @old_arguments(found="evaluation")
     def evaluation(self, step: int, evaluation: Evaluation) -> None:
         """Log an evaluation of the weights at `step`."""
         values = {"eval/loss": evaluation.loss, "eval/standard_error": evaluation.standard_error}

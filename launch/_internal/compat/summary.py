@@ -1,24 +1,26 @@
-"""`Summary`, the flat record of a stored run in earlier releases, what took it, and the old keys of a status's JSON."""
+"""`Summary`, the flat record of a stored run in earlier releases, and what took it."""
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING
 
 from actors._internal.reporting.status import Progress, RunStatus, position
-from zoray._core.evaluation import LOSS, REWARD, Metric
+from launch._internal.stored.code import Outline
+from launch._internal.stored.summary import as_listed, follow, stored_status
+from launch._internal.terminal.display import Display
+from launch._internal.watching.status import commands_after, show_end
+from zoray._core.evaluation import LOSS, Metric
+from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.run.folder import RunFolder
-from zoray.compat.aliases import with_old_keys
 
 if TYPE_CHECKING:
-    # Their modules are imported late: `stored/summary.py` imports this one through the table of old names.
-    from launch._internal.stored.code import Outline
-    from launch._internal.terminal.display import Display
     from launch.control import Run
 
 
+@old_members(rewards="zoray.compat._members:rewards")
+@old_arguments(rewards="metric")
 @dataclass(frozen=True, slots=True)
 class Summary:
     """A run on disk. Its fields are the keys of `launch._internal.stored.summary.as_listed`."""
@@ -53,8 +55,6 @@ class Summary:
 
 def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:
     """Return the state of a run. With `known`, its config.yaml is not loaded."""
-    from launch._internal.stored.summary import as_listed, stored_status
-
     return Summary(**as_listed(folder, stored_status(folder, known), known))
 
 
@@ -70,22 +70,16 @@ def stored_position(step: int | None, done: float | None, max_steps: int | None)
 
 def show_summary(summary: Summary, end: str | None = None, folder: RunFolder | None = None) -> None:
     """Say what came of a run that is not in progress, and how it can go on."""
-    from launch._internal.watching.status import show_end
-
     show_end(folder or RunFolder(summary.path), _status(summary), end, _outline(summary))
 
 
 def next_commands(summary: Summary, folder: RunFolder | None = None) -> list[str]:
     """Return what can be done with a run that is not in progress."""
-    from launch._internal.watching.status import commands_after
-
     return commands_after(folder or RunFolder(summary.path), _status(summary), _outline(summary))
 
 
 def show_until_end(run: Run, display: Display, signals: Sequence[Callable[[], object]] = ()) -> None:
     """Show a run while a coordinator works on it. Each new element of `signals` is called once."""
-    from launch._internal.stored.summary import follow
-
     handled = 0
 
     def ask() -> RunStatus:
@@ -105,26 +99,4 @@ def _status(summary: Summary) -> RunStatus:
 
 
 def _outline(summary: Summary) -> Outline:
-    from launch._internal.stored.code import Outline
-
     return Outline(summary.max_steps or 0, summary.metric, summary.adapter_only)
-
-
-def json_with_old_keys(current: Callable[[object], str]) -> Callable[[object], str]:
-    """Let `to_json` write the flag `rewards` beside each `metric`."""
-
-    @functools.wraps(current)
-    def to_json(value: object) -> str:
-        return current(_as_dicts(value))
-
-    return to_json
-
-
-def _as_dicts(value: object) -> object:
-    if isinstance(value, list):
-        return [_as_dicts(item) for item in value]
-    if is_dataclass(value) and not isinstance(value, type):
-        return asdict(value, dict_factory=with_old_keys)
-    if isinstance(value, dict) and isinstance(value.get("metric"), Metric):
-        return {**value, "rewards": value["metric"].name == REWARD.name}
-    return value

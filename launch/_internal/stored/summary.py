@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, is_dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -15,6 +15,7 @@ from actors._internal.reporting.growth import with_batch_of, with_pace
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.reporting.waiting import with_waiting_of
 from launch._internal.stored.code import Outline, outline
+from zoray._core.evaluation import REWARD, Metric, with_rewards_flag
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.base import LOG
@@ -110,7 +111,18 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
 
 def to_json(value: object) -> str:
     """Return one line of JSON; numbers that are not finite are null."""
-    return pydantic_core.to_json(value, inf_nan_mode="null").decode()
+    return pydantic_core.to_json(_as_dicts(value), inf_nan_mode="null").decode()
+
+
+def _as_dicts(value: object) -> object:
+    """Return records as dicts, with the flag `rewards` beside each `metric`."""
+    if isinstance(value, list):
+        return [_as_dicts(item) for item in value]
+    if is_dataclass(value) and not isinstance(value, type):
+        return asdict(value, dict_factory=with_rewards_flag)
+    if isinstance(value, dict) and isinstance(value.get("metric"), Metric):
+        return {**value, "rewards": value["metric"].name == REWARD.name}
+    return value
 
 
 def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:

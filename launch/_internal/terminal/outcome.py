@@ -11,11 +11,13 @@ from statistics import fmean, stdev
 from actors._internal.reporting.status import evaluation_of
 from launch._internal.terminal.console import plain_console
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray._core.lookup.old_names import old_arguments
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import best_of, eval_losses
 from zoray._core.schema import RunConfig
 
 
+@old_arguments(rewards="metric")
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     """Say what training has achieved up to a step: the held-out scores after and before."""
     rows = list(folder.rows("evaluations"))

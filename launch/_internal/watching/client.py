@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 
 from pydantic import TypeAdapter
@@ -46,6 +47,11 @@ class RunClient:
         if grow is not None:
             with_growth(self.folder.config(), grow)
             query["grow"] = grow
+        if grow and "grow" not in json.loads(self._request({"path": "/status"})):  # it would ignore the request
+            what = f"{self.folder.name} is in progress under an earlier release of Zoray, whose batch cannot grow."
+            run = self.folder.reference
+            advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
+            raise RunError(what, where=self.folder.address, advice=advice)
         return self._ask("/scale", **query)
 
     def stop(self) -> None:

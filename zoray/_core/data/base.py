@@ -37,6 +37,7 @@ from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.ledger.header import Prompting
+from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import padding_id
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
@@ -63,6 +64,7 @@ class Unopened(BaseException):
         self.task = task
 
 
+@old_members(beginning="prefix_length")
 class Task(ABC, Generic[_Section]):
     """Training data and held-out data. `batch` and `eval_batch` are pure functions of their arguments.
 

@@ -26,6 +26,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import psutil
 
 from zoray._core.engines.vllm_command import server_arguments, server_program
+from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import EngineEnded, ModelError
@@ -60,6 +61,7 @@ Row = tuple[int, list[int], int]
 """A request for one completion: the index of its adapter, the prompt's tokens, and the seed for sampling."""
 
 
+@old_members(generate="zoray.compat._members:generate", write="generate")
 class VllmServer:
     """A vLLM server for one model, on this machine.
 

@@ -20,12 +20,14 @@ from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.score import ACCURACY, F1, Score
+from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.user_code.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
 """A function that runs the model, and returns the losses of the batch's rows."""
 
 
+@old_members(minimised="minimized", writes="generates", engine="zoray.compat._members:engine")
 class Objective:
     """The loss of each row. With a `score`, probes maximize that instead."""
 
@@ -135,6 +137,7 @@ class Candidates(Objective):
         return {"labels": _right(batch).int().argmax(1)}
 
 
+@old_members(write="generator")
 class Text(Objective):
     """Text that the model generates after `prompt_ids`, compared with `references`.
 
@@ -145,6 +148,7 @@ class Text(Objective):
 
     needs_logits = False
 
+    @old_arguments(write="generator")
     def __init__(
         self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None, rules: int = 3
     ) -> None:

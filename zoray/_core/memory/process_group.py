@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from torch import distributed
 
+from zoray._core.lookup.old_names import old_arguments, old_members
+
 _CONNECT_TIMEOUT = timedelta(minutes=10)
 """Wait for the other processes, which may still be importing their libraries."""
 
@@ -18,6 +20,7 @@ _COLLECTIVE_TIMEOUT = timedelta(minutes=30)
 _TCPStore: Any = distributed.TCPStore  # type: ignore[attr-defined]  # missing in torch's stubs
 
 
+@old_members(place="address")
 class Rendezvous:
     """The TCP store through which processes find each other. Rank 0 keeps it open at `address`, on its own `host`."""
 
@@ -28,6 +31,7 @@ class Rendezvous:
         self.address = f"{host}:{self._store.port}"
 
 
+@old_arguments(place="address")
 def join_process_group(address: str, rank: int, size: int, accelerator: bool) -> None:
     """Initialize torch.distributed as process `rank` of `size`. Return once all processes are connected.
 

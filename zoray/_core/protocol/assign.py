@@ -22,6 +22,7 @@ from operator import attrgetter
 from statistics import median_low
 
 from zoray._core.ledger.log import READ_CHUNK
+from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol import shares
 from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
@@ -339,6 +340,7 @@ def is_open(state: State, item: Item) -> bool:
     return item in state.work and item not in state.results
 
 
+@old_arguments(site="owner")
 def deadline(state: State, kind: Kind, owner: str = "") -> float:
     """Return the seconds after which an item of this kind is late."""
     times = state.durations_of(owner).get(kind)
@@ -359,6 +361,7 @@ def is_late(state: State, member: Member, now: float) -> bool:
     return bool(member.items) and waited > member.timeout and waited > timeout(state, member)
 
 
+@old_arguments(site="owner")
 def note_duration(state: State, kind: Kind, seconds: float, owner: str = "") -> None:
     """Remember how long an item of this kind took, with the commits applied before it."""
     state.durations[kind] = (*state.durations.get(kind, ()), seconds)[-_RECENT:]

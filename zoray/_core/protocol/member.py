@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.protocol.messages import Item, Kind
 
 FIRST_DEADLINE = 60.0
@@ -44,6 +45,8 @@ THROUGH_STORE = RoundTrip(
 """A delay is noticed only at the next tick, and the replica may be gone unnoticed."""
 
 
+@old_members(patience="timeout", site="owner")
+@old_arguments(patience="timeout", site="owner")
 @dataclass(frozen=True, slots=True)
 class Member:
     """A live replica. In a *round*, each of its processes runs one item.

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from statistics import median
 
 from zoray._core.ledger.commits import Pace
+from zoray._core.lookup.old_names import old_signature
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
 from zoray._core.protocol.assign import deadline
@@ -25,6 +26,7 @@ _LONG_REPLAY = 5.0
 """Seconds of replay up to which a snapshot must save ten times its own time. Beyond them, twice is enough."""
 
 
+@old_signature("zoray.compat._protocol:following_sites")
 def initial_state(
     settings: Settings,
     next_step: int,

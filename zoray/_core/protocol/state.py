@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
+from zoray._core.lookup.old_names import old_arguments, old_members, old_signature
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.member import Member as Member
@@ -47,6 +48,16 @@ class Commits(Protocol):
         """Return the commit of a step. The result of a pass that the step does without is None."""
 
 
+@old_members(
+    rewards="zoray.compat._members:rewards",
+    snapshot_patience="snapshot_timeout",
+    directions="estimator.directions",
+    directions_per_pass="estimator.directions_per_pass",
+    method="estimator.method",
+    estimator="committer",
+)
+@old_signature("zoray.compat._calls:settings_with_directions")
+@old_arguments(rewards="metric", snapshot_patience="snapshot_timeout", estimator="committer")
 @dataclass(frozen=True, slots=True)
 class Settings:
     """What the state machine needs of the configuration. Times are in seconds.
@@ -159,6 +170,8 @@ class Unchecked(NamedTuple):
     nodes: tuple[str, ...]
 
 
+@old_members(site_durations="owner_durations")
+@old_arguments(site_durations="owner_durations")
 @dataclass(slots=True)
 class State:
     """Everything the coordinator knows. `transition` never changes the state it is given.

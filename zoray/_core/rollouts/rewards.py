@@ -16,6 +16,7 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import zeroed
 from zoray._core.forward.objective import Losses, Objective
 from zoray._core.forward.scaled import scaled_forwards
+from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.models.generator import Completion, Generator
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch, as_scored
 from zoray._core.rollouts.player import Player
@@ -26,12 +27,14 @@ from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.user_code.functions import SOURCE
 
 
+@old_members(answers="completions", rated="score_completions", write="generator")
 class Rewarded(Objective):
     """Lets a player sample episodes, and scorers score them. `zoray._core.recipe` builds both."""
 
     needs_logits = False
     generates = True
 
+    @old_signature("zoray.compat._calls:rewarded_of_functions")
     def __init__(self, player: Player, scoring: Scoring) -> None:
         super().__init__()
         self.player = player

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from zoray._core.ledger.log import Ledger
+from zoray._core.lookup.old_names import old_members
 from zoray._core.store import open_store
 from zoray._core.store.base import CONFIG, LOG, STATE, TOKEN
 from zoray._core.store.base import StorageError as StorageError
@@ -52,6 +53,9 @@ _DRAWS = 20
 Table = Literal["steps", "evaluations", "digests", "scaling", "events"]
 
 
+@old_members(
+    read_core="read_trainable_file", write_core="write_trainable_file", set_aside="zoray.compat._members:set_aside"
+)
 class RunFolder:
     """The files of one run. `create` makes a new run, `find` opens one that exists.
 

@@ -13,6 +13,7 @@ from typing import Any, Self
 from pydantic import SerializerFunctionWrapHandler, ValidationError, model_serializer, model_validator
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
+from zoray._core.lookup.old_names import old_members
 from zoray._core.lookup.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
@@ -49,6 +50,11 @@ _COMPILED_FROM = 2000
 """Least `max_steps` at which passes are compiled on GPUs."""
 
 
+@old_members(
+    has_core="trainable_rule.has_file",
+    in_vllm="zoray.compat._members:in_vllm",
+    estimator_rule="zoray.compat._members:estimator_rule",
+)
 class RunConfig(TopLevelKeys):
     """The validated keys of a run, with their defaults filled in (docs/configuration.md)."""
 

@@ -30,6 +30,7 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
 from zoray._core.forward.modules import ordered_product, replaced_forwards
 from zoray._core.forward.self_check.turns import try_turns
+from zoray._core.lookup.old_names import old_arguments
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.heads import output_layer
 from zoray._core.models.masked import peft_task
@@ -152,6 +153,7 @@ class LinearProbe(nn.Module):
         return lora_a, lora_b
 
 
+@old_arguments(core="probe")
 def unwrap_probe(probe: LinearProbe, *, adapter: bool) -> nn.Module:
     """Return a plain Hugging Face model with R merged into its head, or a `PeftModel` with R as its adapter."""
     lora_a, lora_b = probe.adapter()

@@ -13,7 +13,6 @@ from __future__ import annotations
 import ast
 import hashlib
 import io
-import pickle
 import pprint
 import re
 import sys
@@ -24,6 +23,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NotRequired, TypedDict
 
+from zoray._core.lookup.versions import frozen_part
 from zoray.errors import ConfigError, reason
 
 PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
@@ -177,7 +177,7 @@ def forget_pickles() -> None:
 @cache
 def _load(path: Path) -> tuple[dict[str, Any], dict[int, type]]:
     """Return the objects and the classes of a pickle. It is loaded once, so that they share their variables."""
-    unpickler: Any = pickle.Unpickler(io.BytesIO(read_pickle(path)))
+    unpickler = frozen_part("aliases:Unpickler")(io.BytesIO(read_pickle(path)))
     objects = unpickler.load()
     classes = {index: value for index, value in unpickler.memo.copy().items() if _lacks_module(value)}
     STORED_CLASSES.update({id(value): (path, index) for index, value in classes.items()})
