@@ -19,7 +19,8 @@ GROUPED: dict[str, Any] = {
 """The step of `calibrated`, and of a run on all weights that chooses nothing."""
 
 RATE = 1.4e-2
-"""Learning rate of `grouped` where the slopes have the RMS `TARGET_SLOPE`, before `rate_for_length` lowers it."""
+FOUND_RATE = 2.4e-2
+"""Learning rates of `calibrated` and of `find_rate` at the slope `TARGET_SLOPE`, before `rate_for_length`."""
 
 _ADAPTER_FACTOR = 100
 
@@ -49,8 +50,8 @@ def found_rate_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     is_plain = given.get("trainable") in (None, "full") and given.get("estimator") in (None, "spsa")
     if given.get("find_rate") is not True and (has_chosen or not is_plain or not is_new_run(given)):
         return {}
-    directions = directions_of(given, GROUPED)
-    return {**GROUPED, "find_rate": True, "learning_rate": rate_for_length(RATE, given.get("max_steps"), directions)}
+    rate = rate_for_length(FOUND_RATE, given.get("max_steps"), directions_of(given, GROUPED))
+    return {**GROUPED, "find_rate": True, "learning_rate": rate}
 
 
 def directions_of(given: Mapping[str, Any], defaults: Mapping[str, Any]) -> int:
