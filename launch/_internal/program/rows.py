@@ -50,15 +50,6 @@ def _unused(data: Any) -> Iterator[str]:
         hidden = [name for name in data.column_names if name not in data.format["columns"]]
         if hidden and not data.format["output_all_columns"] and data.format["type"] != "custom":
             yield f"its format is not used, so {', '.join(hidden)} can be read too. remove_columns leaves a column out."
-        features = {name: getattr(feature, "feature", feature) for name, feature in data.features.items()}
-        classes = [name for name, feature in features.items() if _is_a(feature, "datasets", "ClassLabel")]
-        if classes and _needs_rows(data):
-            yield f"the names of the ClassLabel in {', '.join(classes)} are not used. Give them in task.labels."
-
-
-def _needs_rows(dataset: Any) -> bool:
-    """Return whether a Dataset's table differs from its rows: it lacks a transform, and has JSON cells as texts."""
-    return bool(dataset.format["type"] == "custom" or "arrow.json" in str(dataset.features.arrow_schema))
 
 
 def _write(data: Any, path: Path, key: str) -> str:
@@ -68,9 +59,7 @@ def _write(data: Any, path: Path, key: str) -> str:
     if isinstance(data, list | tuple):
         return _write_dicts(data, path, key)
     if _is_a(data, "datasets", "Dataset"):
-        if _needs_rows(data):
-            return _write_dicts(data if data.format["type"] == "custom" else data.with_format(None), path, key)
-        return _write_tables(data.with_format("arrow").iter(_BATCH_ROWS), data.features.arrow_schema, path, key)
+        return _write_dataset(data, path, key)
     if _is_a(data, "pandas", "DataFrame"):
         return _write_frame(data, path, key)
     if _is_a(data, "ray.data", "Dataset"):
@@ -89,6 +78,34 @@ def _write(data: Any, path: Path, key: str) -> str:
 def _is_a(data: object, module: str, name: str) -> bool:
     """Return whether the data are of a library's class, without importing that library."""
     return module in sys.modules and isinstance(data, getattr(sys.modules[module], name))
+
+
+def _write_dataset(dataset: Any, path: Path, key: str) -> str:
+    """Write a Dataset with the names of its classes. Its table lacks a transform, and has JSON cells as texts."""
+    features = dataset.features
+    items = {name: getattr(feature, "feature", feature) for name, feature in features.items()}
+    classes = [name for name, item in items.items() if _is_a(item, "datasets", "ClassLabel")]
+    plain = dataset.with_format(None)
+    if dataset.format["type"] != "custom":
+        if "arrow.json" in str(features.arrow_schema) and not classes:
+            return _write_dicts(plain, path, key)
+        return _write_tables(dataset.with_format("arrow").iter(_BATCH_ROWS), features.arrow_schema, path, key)
+
+    # A transform may rename a column of classes. One that changes their numbers leaves the names without a meaning.
+    rows = [_plain(row) for row in dataset]
+    labels = {name: list(plain[name]) for name in classes}
+    origins = {}
+    for column in rows[0] if rows and classes else ():
+        cells = [row.get(column) for row in rows]
+        for name in [column] if column in features else classes:
+            if repr(labels.get(name)) == repr(cells):  # True is not the class 1
+                origins[column] = name
+    kept = type(features)({column: features[name] for column, name in origins.items()})
+    suffix = _write_dicts(rows, path, key, kept.arrow_schema.metadata if kept else None)
+    if lost := [name for name in classes if suffix != ".parquet" or name not in origins.values()]:
+        what = f"after the transform, the names of the ClassLabel in {', '.join(lost)} are not used"
+        _log.warning("%s: %s. Give the names of the classes in task.labels.", key, what)
+    return suffix
 
 
 def _write_frame(frame: Any, path: Path, key: str) -> str:
@@ -127,8 +144,8 @@ def _write_tables(tables: Iterable[Any], schema: Any, path: Path, key: str) -> s
     return ".parquet"
 
 
-def _write_dicts(given: Iterable[Any], path: Path, key: str) -> str:
-    """Write rows as Parquet if that gives them back as they are, and otherwise as JSON lines.
+def _write_dicts(given: Iterable[Any], path: Path, key: str, metadata: Mapping[bytes, bytes] | None = None) -> str:
+    """Write rows as Parquet with `metadata` if that gives them back as they are, and otherwise as JSON lines.
 
     Arrow has one type for a column. It would turn 1 into 1.0, and give each tool call the arguments of all others.
     """
@@ -140,7 +157,7 @@ def _write_dicts(given: Iterable[Any], path: Path, key: str) -> str:
             what = f"A row is of type {type(row).__name__}, and not a dict of its columns."
             raise DataError(what, where=f"{key}, row {number}", advice='Write rows as {"prompt": "..."}.')
     with suppress(pa.ArrowException, TypeError, OverflowError, UnicodeError):
-        table = pa.Table.from_pylist(rows)
+        table = pa.Table.from_pylist(rows, metadata=metadata)
         cells = (row for batch in table.to_batches(_BATCH_ROWS) for row in batch.to_pylist())
         if len(table) == len(rows) and all(repr(old) == repr(new) for old, new in zip(rows, cells, strict=True)):
             return _write_tables([table], table.schema, path, key)

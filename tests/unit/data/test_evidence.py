@@ -225,7 +225,8 @@ def test_what_a_file_does_not_keep_of_data_in_memory_is_named(configure, tmp_pat
     keys = [f"task.train={path}", "task.kind=causal_lm", "task.prompt={text}", "task.text_column=mood"]
     assert "glad" in warnings_of(configure({}, *keys))
     frame = pd.DataFrame({"mood": [0], "text": ["a"]}).set_index("mood")
-    for data in (dataset.with_format("numpy", columns=["text"]), dataset.with_transform(dict), frame):
+    flipped = dataset.with_transform(lambda batch: batch | {"mood": [1 - mood for mood in batch["mood"]]})
+    for data in (dataset.with_format("numpy", columns=["text"]), flipped, frame):
         caplog.clear()
         write_rows(data, tmp_path, "task.train")
         assert "mood" in caplog.text

@@ -10,7 +10,7 @@ from zoray._core.lookup.versions import ANY_RULES
 
 TaskKeys = dict[str, Any]
 
-_CHATS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog")
+CHATS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog")
 PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input", "source")
 _CONTEXTS = ("input", "context")
 COMPLETIONS = ("completion", "output", "response", "answer", "solution", "target")
@@ -41,7 +41,7 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
         is_text = not is_chat(cells.get(str(task["text_column"])), ANY_RULES)
         return {"kind": "classification", "label_column": label} if label and is_text else {"kind": "causal_lm"}
 
-    chat = next((names[name] for name in _CHATS if name in names and is_chat(values[names[name]], ANY_RULES)), None)
+    chat = next((names[name] for name in CHATS if name in names and is_chat(values[names[name]], ANY_RULES)), None)
     prompt = _prompt_keys(names, _first(names, PROMPTS))
     if not (prompt and completion) and _first(names, _ARTICLES) and _first(names, _SUMMARIES):
         prompt = _prompt_keys(names, _first(names, _ARTICLES))

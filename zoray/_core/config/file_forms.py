@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from zoray._core.config.column_forms import TaskKeys, identifier, keys_for_columns
+from zoray._core.config.column_forms import CHATS, TaskKeys, identifier, keys_for_columns
 from zoray._core.config.evidence import Sample, check_classes, supported, without_tokens
 from zoray._core.data.cells import as_text, as_texts, is_blank
 from zoray._core.data.chat.messages import is_chat
@@ -21,6 +21,7 @@ from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import Cells, find_column, find_files, lookahead_rules, read_rows
 from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import FORM_KEYS, TaskSection
 from zoray._core.schema.tasks.supervised import ClassificationTask
@@ -265,6 +266,16 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     elif doubtful := possible or named:
         _log.warning("this looks like labels, and is not learned: %s. %s", shorten(doubtful), advice)
     return identifier(likely[0]) if likely else None
+
+
+@versioned("rules", rules_5="_chats:no_prompt")
+def prompt_of_chats(paths: Paths, rules: int) -> TaskKeys | None:
+    """Return the key that ends chats before their last answers, if the rows have no column `prompt`."""
+    sample = _sample(find_files(paths, rules=rules), rules)
+    chat = sample.column(*CHATS)
+    if sample.column("prompt") or not chat or not is_chat(sample.cells[chat], rules):
+        return None
+    return {"prompt": f"{{{identifier(chat)}[:-1]}}"}
 
 
 def check_labels(config: RunConfig) -> None:

@@ -115,8 +115,10 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
     given = set(task)
     task |= from_keys(task)
-    inferred = _from_columns(task, data.get("data_rules", RunConfig.model_fields["data_rules"].default), where)
+    rules = data.get("data_rules", RunConfig.model_fields["data_rules"].default)
+    inferred = _from_columns(task, rules, where)
     task |= inferred | task
+    task |= _from_chats(task, rules)
     task |= _from_labels(data, was_read=bool(inferred))
     may_read_model = "kind" not in given or exists(str(data.get("model")))  # a complete file needs no network
     if may_read_model and "max_length" not in task and (length := _shorter_length(data)):
@@ -128,6 +130,18 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
         _log.warning(
             "preference pairs are trained with loss: %s; loss: likelihood learns the chosen answers alone", loss
         )
+
+
+def _from_chats(task: TaskKeys, rules: int) -> TaskKeys:
+    """Return the prompt of a run that samples, if its rows are whole chats. Remote data are not fetched for that."""
+    paths = task.get("train", task.get("prompts"))
+    if task.get("kind") != "reward" or "prompt" in task or not (_are_paths(paths) and _is_local(paths)):
+        return {}
+    from zoray._core.config.file_forms import prompt_of_chats
+
+    with suppress(DataError):  # the run reports it
+        return prompt_of_chats(paths, rules) or {}
+    return {}
 
 
 def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:

@@ -96,11 +96,12 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
     if isinstance(as_texts(cell, ANY_RULES), list):
         advice = "For any number of labels, leave out task.prompt and task.label_words: a head learns them."
         raise DataError(f"The cell is {cell!r:.60}, and label words need one label.", where=where, advice=advice)
-    raise DataError(
-        f"The label {label_text(cell)!r} has no word; there are words for {shorten(list(known))}.",
-        where=where,
-        advice="Give it one in task.label_words, or remove the row.",
-    )
+    origin = f"with the template {task.template} " if task.template else ""
+    what = f"The label {label_text(cell)!r} has no word; {origin}there are words for {shorten(list(known))}."
+    advice = "Give it one in task.label_words, or remove the row."
+    if all((integer(label) is None) != (integer(label_text(cell)) is None) for label in known):
+        advice = f"Write task.label_words with the labels as the data spell them. It is now {task.label_words!r:.200}."
+    raise DataError(what, where=where, advice=advice)
 
 
 def no_label(cell: Any, where: str) -> DataError:

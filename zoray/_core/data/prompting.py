@@ -66,7 +66,8 @@ def _items(note: bytes) -> list[tuple[str, str]]:
 def template_of(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
     """Return a run's chat template, or raise ModelError if it has none."""
     variables = getattr(config.task, "chat_template_kwargs", None)
-    return ChatTemplate(tokenizer, config.model, own_template(config), variables, _eos_tokens(_generation(config)))
+    eos_tokens = _eos_tokens(_generation(config))
+    return ChatTemplate(tokenizer, config.model, own_template(config), variables, eos_tokens, config.data_rules)
 
 
 def template_inputs(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> list[int]:

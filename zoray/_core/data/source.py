@@ -313,6 +313,9 @@ def _no_column(row: Cells, column: str, kind: CellKind, where: str) -> DataError
     if not where.endswith(", row 1"):
         advice = "Add it to this row, or remove the row. Rows of another form need a file of their own in task.train."
         return DataError(what, where=where, advice=advice)
+    if column == "prompt":
+        advice = "Name the right one in task.prompt: '{question}', or '{messages[:-1]}' for chats with their answers."
+        return DataError(what, where=where, advice=advice)
     key = "task.label_column" if kind == "label" else "the key that has it (task.text_column, task.prompt, ...)"
     advice = (
         f"Name the right one in {key}, or in task.other_forms if only some files differ. A table begins with the names "

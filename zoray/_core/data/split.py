@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zoray._core.data import DataConfig
+from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.useless_rows import counting_faults
 from zoray._core.data.parallel import Encode
+from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import Row, find_files
 from zoray._core.data.tokens import Example
@@ -60,7 +62,9 @@ class Split:
         return encode
 
     def finish(self, encoder: Encoder, examples: Iterable[Example], warn: Warn) -> Iterable[Example]:
-        """Warn of useless rows, and make the encoder's last pass over the examples."""
+        """Warn of useless rows and of the chat template, and make the encoder's last pass over the examples."""
+        if not self.held_out:
+            examples = _warning_of_template(iter(examples), encoder, warn)
         return encoder.finish(counting_faults(examples, warn, self.held_out, encoder.rules))
 
     def check_label_words(self, distinct: int, total: int) -> None:
@@ -75,3 +79,14 @@ class Split:
     def review(self) -> Iterator[str]:
         """Yield the lines of a preview that need all rows to be read, and then raise the DataError that a run would."""
         return iter(())
+
+
+def _warning_of_template(examples: Iterator[Example], encoder: Encoder, warn: Warn) -> Iterator[Example]:
+    """Yield the examples unchanged, and give the template's warnings at the first that has been through it."""
+    has_warned = False
+    for example in examples:
+        if not has_warned and example.get(VARIABLES) and isinstance(encoder.template, ChatTemplate):
+            has_warned = True
+            for warning in encoder.template.warnings:
+                warn(warning)
+        yield example

@@ -17,7 +17,7 @@ from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
 from zoray._core.system.files import File
 from zoray._core.user_code.functions import import_name, is_model
 from zoray.errors import ConfigError, shorten
@@ -172,6 +172,23 @@ def warn_of_class_numbers(task: TaskSection, files: list[File], warn: Callable[[
             warn(
                 f"{files[0].name}: the model gets the numbers in {column}, and the names of its ClassLabel are not "
                 f"used: {shorten(names)}. To train on the names, write them into a column."
+            )
+
+
+def warn_of_labels(task: TaskSection, files: list[File], warn: Callable[[str], None]) -> None:
+    """Warn of a prompt that gives its answer away, and of label words in another order than a ClassLabel's names."""
+    keys = vars(task)
+    answer = keys.get("label_column") or keys.get("text_column") or keys.get("answer")
+    if answer and f"{{{answer}}}" in (keys.get("prompt") or ""):
+        warn(f"task.prompt has {{{answer}}}, so the model reads the answer that it is to learn. End it before that.")
+    if not isinstance(task, LabelWordsTask):
+        return
+    for number, name in enumerate(class_names(files[:1], task.label_column) or ()):
+        alike = [word for word in task.label_words.values() if word.lower().startswith(name.lower())]
+        if alike and (word := task.label_words.get(str(number))) not in (None, *alike):
+            warn(
+                f"{files[0].name}: its ClassLabel calls the label {number} {name!r}, and its word is {word!r}, not "
+                f"{alike[0]!r}. Give task.label_words in the order of the data."
             )
 
 

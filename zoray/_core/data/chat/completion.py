@@ -9,7 +9,7 @@ A completion ends with a stop token: one of the model's own, or what the templat
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from os.path import commonprefix
@@ -17,6 +17,7 @@ from os.path import commonprefix
 from zoray._core.data.chat import turns
 from zoray._core.data.chat.renderer import MARKER, Renderer
 from zoray._core.data.chat.turns import Message, excerpt
+from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray.errors import DataError
 
 EXCLUDE = 'Give that message "weight": 0'
@@ -143,13 +144,14 @@ class Stops:
 
     Args:
         of_model: Ids in the model's `eos_token_id`.
+        rules: The run's `data_rules`.
 
     Attributes:
         ids: Id of each stop token, by its text.
         pattern: Pattern that finds them in a text.
     """
 
-    def __init__(self, renderer: Renderer, of_model: Sequence[int]) -> None:
+    def __init__(self, renderer: Renderer, of_model: Sequence[int], rules: int = ANY_RULES) -> None:
         tokenizer = renderer.source.tokenizer
         added = {number: token for number, token in tokenizer.added_tokens_decoder.items() if token.content.strip()}
         numbers = {token.content: number for number, token in added.items()}
@@ -169,6 +171,25 @@ class Stops:
         if self._of_call:
             self.ids[self._of_call] = numbers[self._of_call]
         self.pattern = any_of(self.ids)
+        self._marker = self._text_marker(rules)
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a sentence for each part of the template that a reader could find in the model's replies."""
+        if self._marker:
+            yield (
+                f"the chat template ends an answer with {self._marker}, which is no token of this model. "
+                f"The model's own answers end with {self._of_answer} in its place."
+            )
+        if self._of_answer and self._of_answer not in self._special:
+            yield (
+                f"the stop token {self._of_answer} is not marked as special, so skip_special_tokens leaves it in a "
+                "reply. Add it to the tokenizer's special tokens."
+            )
+        if (header := self._opening()) and self._asked() == self._renderer.text_if_valid([_QUESTION]):
+            yield (
+                f"the chat template has no generation prompt, so the model's replies begin with {header!r}. "
+                "Let the template write that if add_generation_prompt is set."
+            )
 
     def generated(self, renderer: Renderer, messages: Sequence[Message]) -> tuple[str, str]:
         """Return the prompt of the last message, and its completion up to the first stop token, which it always has.
@@ -178,12 +199,30 @@ class Stops:
         """
         prompt, completion = prompt_and_completion(renderer, messages)
         if stop := self.pattern.search(completion):
-            return prompt, completion[: stop.end()]
+            return prompt, self._without_marker(completion[: stop.start()]) + stop[0]
         token = self._of_call if "tool_calls" in messages[-1] else self._of_answer
         if token is None:
             fault = f"ends a turn with {completion[-20:]!r}, which is no special token, and the tokenizer has no EOS"
             raise renderer.refusal(fault, "Set eos_token in the model's tokenizer_config.json")
-        return prompt, completion.rstrip() + token
+        return prompt, self._without_marker(completion).rstrip() + token
+
+    @versioned("rules", rules_5="_chats:no_marker")
+    def _text_marker(self, rules: int) -> str:
+        """Return the plain text with which the template ends an answer, as ChatML does without its tokens."""
+        ending = self.pattern.split(_after_last_word(_sample(self._renderer, _ANSWER)))[0].strip()
+        closes_own_opening = self._opening() and ending not in self._asked()  # as in <answer>...</answer>
+        return "" if closes_own_opening or self._added.search(ending) else ending
+
+    def _without_marker(self, completion: str) -> str:
+        words = completion.rstrip()
+        return words.removesuffix(self._marker) if self._marker and words.endswith(self._marker) else completion
+
+    def _opening(self) -> str:
+        """Return what the model must generate before the content of an answer."""
+        return _without_empty_thought(_sample(self._renderer, _ANSWER).partition(_SAID)[0]).strip()
+
+    def _asked(self) -> str:
+        return self._renderer.text_if_valid([_QUESTION], add_generation_prompt=True)
 
     def _end_of_answer(self) -> str | None:
         ending, in_history = self._endings(_ANSWER, _QUESTION)

@@ -23,6 +23,7 @@ from zoray._core.data.chat.completion import Stops, any_of, prompt_and_completio
 from zoray._core.data.chat.messages import Chat
 from zoray._core.data.chat.renderer import Renderer, Source
 from zoray._core.data.chat.turns import TAGS, Message, Span, Turn, excerpt, thinking_turns
+from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError, ModelError
 
 if TYPE_CHECKING:
@@ -143,6 +144,7 @@ class ChatTemplate:
         source: A template to use in place of the tokenizer's.
         variables: The template's variables, unless a chat has its own.
         eos_tokens: Ids at which the model stops, besides the tokenizer's EOS token.
+        rules: The run's `data_rules`.
 
     Raises:
         ModelError: There is no chat template.
@@ -155,6 +157,7 @@ class ChatTemplate:
         source: str | None = None,
         variables: Mapping[str, Any] | None = None,
         eos_tokens: Sequence[int] = (),
+        rules: int = ANY_RULES,
     ) -> None:
         if not (source or tokenizer.chat_template):
             raise ModelError(
@@ -166,6 +169,7 @@ class ChatTemplate:
         self._source = Source(tokenizer, source)
         self._variables = dict(variables or {})
         self._eos_tokens = eos_tokens
+        self._rules = rules
         self._skeleton = lru_cache(maxsize=_KEPT_SHAPES)(self._make_skeleton)
         self._checked: set[Hashable] = set()
 
@@ -173,6 +177,11 @@ class ChatTemplate:
     def stop_tokens(self) -> list[int]:
         """Return the ids at which generation must stop. Every trained turn ends with one of them."""
         return list(self._stops.ids.values())
+
+    @property
+    def warnings(self) -> list[str]:
+        """Return the sentences on where the template does not fit the model."""
+        return list(self._stops.warnings())
 
     def variables(self, chat: Chat) -> str:
         """Return the JSON of the template's variables in `prompt`, without tools and documents."""
@@ -227,7 +236,7 @@ class ChatTemplate:
 
     @cached_property
     def _stops(self) -> Stops:
-        return Stops(self._renderer(Chat((), "task.chat_template_kwargs")), self._eos_tokens)
+        return Stops(self._renderer(Chat((), "task.chat_template_kwargs")), self._eos_tokens, self._rules)
 
     @cached_property
     def _shapes(self) -> Shapes:

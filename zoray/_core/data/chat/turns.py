@@ -143,6 +143,11 @@ def parse_turn(raw: Any, place: str) -> Turn:
     return Turn(message)
 
 
+def is_of_assistant(raw: Any) -> bool:
+    """Return whether a message, as a data set has it, is the assistant's."""
+    return isinstance(raw, dict) and ROLES.get(str(raw.get("role") or raw.get("from")).strip().lower()) == "assistant"
+
+
 def _extra_keys(raw: Message, place: str) -> Message:
     """Return a message's reasoning, and keys that only a template may know."""
     extra = {}

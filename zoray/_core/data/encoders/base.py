@@ -13,12 +13,12 @@ from typing_extensions import TypeVar
 from zoray._core.data import DataConfig, tokens
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
 from zoray._core.data.chat.template import ChatTemplate, Rendered
-from zoray._core.data.chat.turns import excerpt
+from zoray._core.data.chat.turns import excerpt, is_of_assistant
 from zoray._core.data.encoders.useless_rows import counting_blank
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
 from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray._core.data.tokens import Example
-from zoray._core.data.unused import UnusedColumns, warn_of_class_numbers
+from zoray._core.data.unused import UnusedColumns, warn_of_class_numbers, warn_of_labels
 from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
@@ -93,6 +93,7 @@ class Encoder(Generic[_Section]):
         units = [self._privacy_unit] if self._privacy_unit else []
         unused = UnusedColumns(self.task, [*needed, *optional, *units])
         warn_of_class_numbers(self.task, files, warn)
+        warn_of_labels(self.task, files, warn)
         rows = read_rows(
             files,
             needed,
@@ -151,10 +152,21 @@ class Encoder(Generic[_Section]):
         """Return a row's prompt: its messages, if the prompt is nothing but their column, or else its text."""
         expression = sole_expression(self._prompt_template)
         if expression is not None:
+            if expression.endswith("[:-1]") and (messages := self._unanswered(expression, cells, place)):
+                return messages
             value = cells.get(expression) if expression in cells else evaluate(expression, cells, place)
             if is_chat(value, self.rules) and (expression in cells or not isinstance(value, str)):
                 return parsed_chat(value, place)
         return self.text(self._prompt_template, cells, place)
+
+    @versioned("self.rules", rules_5="_chats:plain_slice")
+    def _unanswered(self, expression: str, cells: Cells, place: str) -> list[Any] | None:
+        """Return the chat of `messages[:-1]`. One that ends with a question has no answer to lose, and stays whole."""
+        cell = cells.get(expression.removesuffix("[:-1]"))
+        messages = parsed_chat(cell, place) if is_chat(cell, self.rules) else None
+        if not isinstance(messages, list):
+            return None
+        return messages[:-1] if is_of_assistant(messages[-1]) else messages
 
     @property
     def _prompt_template(self) -> str:
@@ -177,7 +189,7 @@ class Encoder(Generic[_Section]):
         return any(isinstance(text, str) and text.lstrip().startswith(f"{system.strip()}\n") for text in texts)
 
     @versioned("self.rules", rules_3="_texts:never")
-    def _is_formatted(self, text: str) -> bool:
+    def is_formatted(self, text: str) -> bool:
         """Return whether a text has been through the run's chat template already."""
         return self.has_template and self.template.has_formatted(text)
 
@@ -185,7 +197,7 @@ class Encoder(Generic[_Section]):
     def _is_continued(self, text: str) -> bool:
         """Return whether the answer follows a prompt directly: TRL's column `prompt`, or a cell that is formatted."""
         column = sole_expression(self._prompt_template)
-        return column is not None and (column.lower() == "prompt" or self._is_formatted(text))
+        return column is not None and (column.lower() == "prompt" or self.is_formatted(text))
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
         """Return the prompt and completion of a chat as plain texts, or None if the chat goes through the template.
@@ -210,7 +222,7 @@ class Encoder(Generic[_Section]):
         """
         messages = chat.messages
         question = next((message["content"] for message in messages if message["role"] == "user"), "")
-        if not self._is_formatted(question):
+        if not self.is_formatted(question):
             return None
         texts = plain_texts(replace(chat, options={}))  # the template's variables have had their effect
         has_system_prompt = messages[0]["content"].strip() in question  # or the question is the first message

@@ -15,9 +15,9 @@ from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
-from zoray._core.data.encoders import useless_rows
+from zoray._core.data.encoders import formatted, useless_rows
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
-from zoray._core.data.encoders.unread import Note, notes_of_chat, noting
+from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
 from zoray._core.data.labels import find_label, integer, label_key, number_of_label
 from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files
@@ -71,7 +71,9 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         if self._has_words and not self.seq2seq and (mask := MASK.search(self._prompt_template)):
             warn(f"the model is no masked language model: it reads {mask[0]} as text, and label words come last.")
         rows = super().read(files, warn, held_out)
-        return noting(rows, self._notes, warn) if self._are_answers else rows
+        if not self._are_answers:
+            return rows
+        return noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
@@ -141,7 +143,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         is_plain = not (has_messages or task.chat)
         if question is None and not has_messages:
             # Texts that have taken the place of the row's prompt have a format of their own.
-            is_plain = is_plain or task.prompt is not None or self._is_formatted(choices[0])
+            is_plain = is_plain or task.prompt is not None or self.is_formatted(choices[0])
             question, choices = _split_off_prompt(choices)
         if is_plain:
             prompt = question or ""
@@ -160,6 +162,12 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
             return Exchange(question, choices), right
         return with_one_prompt(question, choices, not task.chat, place, self.rules), right
 
+    def _markup(self, cells: Cells, place: str) -> Iterator[str]:
+        assert isinstance(self.task, MultipleChoiceTask)
+        exchange, _ = self._exchange(self.task, cells, place)
+        yield from formatted.of_prompt(self, exchange.prompt)
+        yield from formatted.of_ending(self, exchange.answers[0])
+
     def _notes(self, cells: Cells, place: str) -> Iterator[Note]:
         """Yield what the model does not read of a row, or reads otherwise than the row has it."""
         assert isinstance(self.task, MultipleChoiceTask)
@@ -167,6 +175,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         if exchange.note:
             yield exchange.note
         yield from notes_of_chat(exchange.prompt, self._template_text, place, is_answer=False)
+        yield from notes_of_prompt(exchange.prompt, exchange.answers[0], place)
         for answer in exchange.answers:
             yield from notes_of_chat(answer, self._template_text, place, is_answer=True)
 

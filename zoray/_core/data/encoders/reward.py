@@ -13,7 +13,9 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
 from zoray._core.data.chat.renderer import Renderer, Source
 from zoray._core.data.chat.thoughts import CHANNEL, Thoughts
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.prompting import VARIABLES, own_template
+from zoray._core.data.encoders.formatted import checking_first, of_prompt
+from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
+from zoray._core.data.prompting import VARIABLES, own_template, template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
 from zoray._core.lookup.versions import versioned
@@ -54,8 +56,17 @@ class RewardEncoder(Encoder[RewardTask]):
     """
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
-        """Yield the rows, and warn if the first one shows that thoughts will cost the reward."""
-        for number, row in enumerate(super().read(files, warn, held_out)):
+        """Yield the rows, and warn of prompts that have their answer, and of thoughts that will cost the reward."""
+        template = template_text(self._config, self.tokenizer)
+
+        def notes(cells: Cells, place: str) -> Iterator[Note]:
+            prompt = self.prompt(cells, place)
+            yield from notes_of_chat(prompt, template, place, is_answer=False)
+            yield from notes_of_prompt(prompt, None, place)
+
+        rows = noting(super().read(files, warn, held_out), notes, warn)
+        rows = checking_first(rows, lambda cells, place: of_prompt(self, self.prompt(cells, place)), warn)
+        for number, row in enumerate(rows):
             if not (number or held_out):
                 with suppress(DataError):  # `encode` reports it
                     self._warn_of_thoughts(row, warn)

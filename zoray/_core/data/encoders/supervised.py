@@ -12,9 +12,10 @@ from zoray._core.data.chat.messages import Chat, completed, conversation, is_cha
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
 from zoray._core.data.chat.turns import read_range_flags
 from zoray._core.data.class_labels.classes import Classes
+from zoray._core.data.encoders import formatted
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.documents import Documents
-from zoray._core.data.encoders.unread import Note, notes_of_chat, noting
+from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
 from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
 from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
@@ -55,7 +56,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Yield the rows, and long documents in pieces."""
         rows = super().read(files, warn, held_out)
         rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
-        rows = noting(rows, self._notes, warn)
+        rows = noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
         if self.task.prompt is not None:
             return rows
         self._warn = warn  # for `finish`
@@ -77,6 +78,16 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Pack documents."""
         return self._documents.pack(examples, self.task.max_length, self._warn)
 
+    def _markup(self, cells: Cells, place: str) -> Iterator[str]:
+        cell = cells[self.task.text_column]
+        if self.task.prompt is None and self._documents.is_document(cell):
+            yield from formatted.of_document(self, cell)
+            return
+        if self.task.prompt is not None:
+            prompt, (cell,), _, _ = self._exchange(self.prompt(cells, place), cell, place)
+            yield from formatted.of_prompt(self, prompt)
+        yield from formatted.of_completion(self, cell)
+
     def _notes(self, cells: Cells, place: str) -> Iterator[Note]:
         """Yield what the model does not read of a row, or reads otherwise than the row has it."""
         cell = cells[self.task.text_column]
@@ -85,6 +96,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
             return
         prompt = self.prompt(cells, place)
         yield from notes_of_chat(prompt, self._template_text, place, is_answer=False)
+        yield from notes_of_prompt(prompt, cell, place)
         if note := self._exchange(prompt, parsed_chat(cell, place) if is_chat(cell, self.rules) else cell, place).note:
             yield note
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from zoray._core.data.chat.messages import is_chat, parse_turns, parsed_chat
-from zoray._core.data.chat.turns import ROLES, unread_keys
+from zoray._core.data.chat.turns import TAGS, is_of_assistant, unread_keys
 from zoray._core.data.source import Cells, Row
 from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError
@@ -19,6 +19,14 @@ _UNANSWERED = (
     "messages after the assistant's last one",
     "Nothing is learned from those messages: answer or remove them, unless you mean that.",
 )
+
+_ANSWERED = (
+    "a prompt that ends with a message of the assistant",
+    "The model continues that message. If it is a finished answer, write task.prompt as '{COLUMN[:-1]}'.",
+)
+
+_OPEN_ENDS = (*TAGS, *":,=([{")
+"""Endings that show that an answer has only begun."""
 
 _NULL_ARGUMENTS = (
     "tool calls with null arguments",
@@ -76,10 +84,25 @@ def notes_of_chat(cell: Any, template: str, place: str, is_answer: bool) -> Iter
             yield f"messages with the key {name!r:.40}, which does not reach the model", advice
         if _has_null_argument(entry.get("tool_calls") or entry.get("function_call")):
             yield _NULL_ARGUMENTS
-    if is_answer and entries and not _is_of_assistant(entries[-1]):
+    if is_answer and entries and not is_of_assistant(entries[-1]):
         turns = parse_turns(entries, "assistant", place)
         if turns[-1].message["role"] != "assistant" and any(turn.trained for turn in turns):
             yield _UNANSWERED
+
+
+def notes_of_prompt(prompt: Any, completion: Any, place: str) -> Iterator[Note]:
+    """Yield the note on messages that seem to end with their answer. `completion` is None if the model samples it."""
+    if not (isinstance(prompt, list) and prompt and is_of_assistant(prompt[-1])):
+        return
+    said = parse_turns(prompt, "user", place)[-1].message["content"].strip()
+    if not said or said.endswith(_OPEN_ENDS):
+        return
+    if completion is None:
+        yield _ANSWERED
+        return
+    for turn in parse_turns(completion, "assistant", place)[:1]:
+        if turn.message["role"] == "assistant" and (said[-1] in ".!?" or said == turn.message["content"].strip()):
+            yield _ANSWERED
 
 
 def _has_null_argument(value: Any, is_argument: bool = False) -> bool:
@@ -89,7 +112,3 @@ def _has_null_argument(value: Any, is_argument: bool = False) -> bool:
         is_argument if inner is None else _has_null_argument(inner, is_argument or name == "arguments")
         for name, inner in value.items()
     )
-
-
-def _is_of_assistant(entry: dict[str, Any]) -> bool:
-    return ROLES.get(str(entry.get("role") or entry.get("from"))) == "assistant"
