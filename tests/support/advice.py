@@ -59,7 +59,7 @@ def _key_at(folder: Path, where: str) -> str:
     lines = (folder / "run.yaml").read_text().splitlines()[: int(number[1])] if number else []
     keys: list[str] = []
     for line in lines:
-        if name := re.match(r"( *)([\w.-]+):", line):
+        if name := re.match(r"""( *)['"]?([\w.-]+)['"]?:""", line):
             keys[len(name[1]) // 2 :] = [name[2]]
     return ".".join(keys)
 
@@ -84,6 +84,9 @@ def _follow(keys: dict[str, Any], problem: Problem, text: str) -> bool:
             _set(keys, meant[1], _pop(keys, problem.key))
         else:
             _set(keys, problem.key, meant[1])
+        return True
+    if "differs without it" in text:
+        _pop(keys, problem.key)
         return True
     if written := re.findall(rf"`({_KEY}): (.*?)`", text):
         _pop(keys, problem.key)

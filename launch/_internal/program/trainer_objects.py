@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.conversion import convert_document
-from zoray._core.config.other_trainers.rules import OTHER_BNB_SETTINGS
+from zoray._core.config.other_trainers.rules import OTHER_BNB_SETTINGS, PACKED
 from zoray._core.config.other_trainers.source import Source, mapping
 from zoray._core.config.yaml12 import Document
 from zoray.errors import ConfigError
@@ -24,19 +24,19 @@ _RENAMED = {
 }
 
 _TOKENIZER = (
-    "Leave it out: the tokenizer in the model's folder is used. If you have changed it, save it there with "
+    "If it is the tokenizer in the model's folder, leave it out. If you have changed it, save it there with "
     "save_pretrained, or give its template in task.chat_template."
 )
 _OPTIMIZER = 'Write optimizer="adamw" with learning_rate and lr_scheduler_type, or give a class (docs/extending.md).'
-_METRICS = "Leave it out: an evaluation has the task's own metrics, and an export can be scored in any way."
+_METRICS = "An evaluation has the task's own metrics, and an export can be scored in any way."
 
 _REFUSED = {
     "processing_class": _TOKENIZER,
     "tokenizer": _TOKENIZER,
-    "reward_processing_classes": "Leave it out: save a reward model with its tokenizer, and name it in task.reward.",
-    "data_collator": "Leave it out: Zoray makes the batches. task.prompt and task.text_column say what is trained.",
-    "formatting_func": "Write the format as task.prompt, or apply the function to the rows of task.train.",
-    "callbacks": "Leave it out: no code runs between steps. Use report_to, or wait=False and the run's status.",
+    "reward_processing_classes": "Save a reward model with its tokenizer, and name it in task.reward.",
+    "data_collator": f"If it only pads, leave it out. The rows, or task.prompt, say what is trained. {PACKED}",
+    "formatting_func": f"Write the format as task.prompt, or apply the function to the rows of task.train. {PACKED}",
+    "callbacks": "No code runs between steps. Use report_to, or wait=False and the run's status.",
     "compute_metrics": _METRICS,
     "preprocess_logits_for_metrics": _METRICS,
     "compute_loss_func": "Give a class in the key loss (docs/extending.md).",
@@ -146,7 +146,7 @@ def _quantization_keys(config: Any, key: str) -> dict[str, Any]:
             keys["dtype"] = dtype
     if others := [name for name, value in settings.items() if value != defaults[name]]:
         what = f"{key} sets {', '.join(others)}. {OTHER_BNB_SETTINGS}"
-        raise ConfigError(what, where=key, advice=f"Leave that out, or write {_as_call(keys) or 'no quantization'}.")
+        raise ConfigError(what, where=key, advice=f"To do without that, write {_as_call(keys) or 'no quantization'}.")
     return keys
 
 

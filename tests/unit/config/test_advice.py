@@ -1,6 +1,7 @@
 """Advice that is followed works, keeps the meaning of a key, and comes without false errors."""
 
 import dataclasses
+import re
 
 import pytest
 
@@ -28,7 +29,7 @@ RUNS = {
 }
 
 USUAL_VALUES = {
-    "model_name_or_path base_model": ["model"],
+    "model_name_or_path base_model model_name model_choice": ["model"],
     "model_revision revision_of_model": ["main"],
     "torch_dtype": ["bfloat16", "torch.float16", "auto", "float64"],
     "quantization_bit": [4, 8, 2],
@@ -38,7 +39,7 @@ USUAL_VALUES = {
     "dataset_mixer": [{"owner/name": 0.5}],
     "dataset_mixture": [{"datasets": [{"id": "owner/name", "split": "train_sft"}]}],
     "dataset_text_field text_column dataset_prompt_column": ["body"],
-    "max_length max_seq_length cutoff_len sequence_len block_size max_prompt_length max_prompt_len": [256],
+    "max_length max_seq_length max_seq_len cutoff_len sequence_len block_size max_prompt_length max_prompt_len": [256],
     "chat_template chat_template_path chat_template_jinja template": ["{{ messages }}", "llama3", "tokenizer_default"],
     "chat_template_kwargs": [{"enable_thinking": False}],
     "adapter finetuning_type": ["lora", "qlora", "full"],
@@ -49,6 +50,8 @@ USUAL_VALUES = {
     "per_device_train_batch_size micro_batch_size gradient_accumulation_steps": [1, 3, 16],
     "num_processes num_workers ray_num_workers num_generations max_completion_length max_new_tokens max_tokens": [4],
     "target_modules lora_target_modules lora_target": ["all", "q_proj,v_proj", ["q_proj"], r".*\.q_proj"],
+    "zero_order_eps sigma": [0.01],
+    "zo_sample zero_order_sample population_size generations_per_prompt gradient_acc_steps num_eval": [4],
     "rl stage": ["sft"],
     "optim": ["adamw_torch", "paged_adamw_8bit", "adafactor"],
     "lr zo_eps eps adam_eps rl_beta dpo_beta pref_beta temperature": [0.01],
@@ -58,6 +61,13 @@ USUAL_VALUES = {
     "reward_weights": [[2.0]],
     "eval_strategy evaluation_strategy": ["steps", "epoch", "no"],
 }
+NEED_OTHERS = re.findall(
+    r"\w+",
+    """zero_order_optim linear_probing head_tuning non_diff optimize_acc dp_epsilon target_epsilon dp_delta target_delta
+    dpzero_clip_threshold per_sample_max_grad_norm per_example_max_grad_norm""",
+)
+"""Keys that mean something only with a certain task or beside others, as in test_published_settings.py."""
+
 VALUES = {name: values for names, values in USUAL_VALUES.items() for name in names.split()}
 
 
@@ -75,7 +85,7 @@ def followed(folder, keys):
 @pytest.mark.release
 @pytest.mark.parametrize("run", RUNS)
 def test_each_advice_of_the_table_gives_a_run(run, folder):
-    names = [name.replace("*", "x") for name in RULES if name not in RunConfig.model_fields]
+    names = [name.replace("*", "x") for name in RULES if name not in (*RunConfig.model_fields, *NEED_OTHERS)]
     failed = {}
     seen = set()
     for name in names:

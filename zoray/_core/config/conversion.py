@@ -17,6 +17,7 @@ from zoray._core.config.other_trainers import source as theirs
 from zoray._core.config.other_trainers.data_sets import has_held_out
 from zoray._core.config.other_trainers.source import Advice, Rule, Source, is_on, items, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, follow, rule_for, write
+from zoray._core.config.other_trainers.zeroth_order import rule_in_context
 from zoray._core.config.validation_errors import is_ours
 from zoray._core.config.yaml12 import Document, Keys, read_document
 from zoray._core.lookup.registry import OPTIMIZERS
@@ -90,7 +91,7 @@ def convert_document(document: Document, path: Path, folder: Path) -> Conversion
     if source.is_foreign and "grow" not in data and _can_grow(data, source, document):
         data["grow"] = defaults["grow"] = "replicas"
     ordered = {name: data[name] for name in (*_FIRST, *RunConfig.model_fields, *data) if name in data}
-    title = f"{source.method.name} with {source.trainer.name}"
+    title = "zeroth-order training" if source.spsa_method else f"{source.method.name} with {source.trainer.name}"
     return Conversion(title, ordered, advised, defaults, _differences(data, source, document))
 
 
@@ -98,6 +99,8 @@ def _rule(keys: Keys, source: Source) -> Rule | None:
     """Return the rule for a key, or None if it stays as it is."""
     name = keys[-1]
     value = source.values[keys]
+    if rule := rule_in_context(keys, source):
+        return rule
     if not is_ours(keys, source):
         return rule_for(name) or _unknown
     if len(keys) > 1:
@@ -260,7 +263,7 @@ def _can_grow(data: dict[str, Any], source: Source, document: Document) -> bool:
 def _differences(data: dict[str, Any], source: Source, document: Document) -> list[Difference]:
     """Return the entries of the table that apply to the run, with any data that it may have."""
     calls_trl = source.trainer == theirs.TRL or (source.trainer == theirs.AXOLOTL and source.method is not theirs.SFT)
-    if not calls_trl:
+    if not (calls_trl and source.is_foreign):
         return []
     is_open = source.method is theirs.SFT and "kind" not in data["task"]
     tasks = [data["task"], *([data["task"] | {"text_column": "messages"}] if is_open else [])]

@@ -15,6 +15,7 @@ from pydantic_core import ErrorDetails
 from zoray._core.config.conflict_advice import explain_conflict
 from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Source, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
+from zoray._core.config.other_trainers.zeroth_order import rule_in_context
 from zoray._core.config.recognize import KINDS
 from zoray._core.config.yaml12 import Document, Keys
 from zoray._core.lookup.registry import OPTIMIZERS, TASKS, TRAINABLES
@@ -33,12 +34,12 @@ from zoray.errors import ConfigError
 REMOVED_KEYS = {
     "attn_implementation": "Leave it out: `transformers` chooses the attention.",
     "digest_every": "Leave it out: replicas spend 1 % of the time on comparing their weights.",
-    "direction": "Leave it out: all directions are random signs.",
+    "direction": "All directions are random signs. If those will do, leave it out.",
     "directions_per_batch": "Set method to fzoo: all directions of a step then share one batch.",
     "eval_on_start": "Leave it out: a run is evaluated at its start.",
-    "head": "Leave it out: the faster way that is right for the model is found at the start.",
+    "head": "To train the head alone, set trainable to head. How its logits are computed is found at the start.",
     "logging_steps": "Leave it out: every tenth step is logged.",
-    "max_projected_gradient": "Leave it out: the default method limits its steps by itself.",
+    "max_projected_gradient": "Nothing clips them. The methods curvature and grouped limit their steps by themselves.",
     "max_skipped_steps": "Leave it out: five steps in a row without a finite loss end a run.",
     "microbatches": "Raise per_direction_batch_size.",
     "per_device_eval_batch_size": "Leave it out: the batches of an evaluation follow from those of training.",
@@ -52,8 +53,8 @@ REMOVED_KEYS = {
     "task.dev_samples": "Name held-out data in task.eval.",
     "task.eval_samples": "Set max_eval_samples.",
     "task.k_shot": "Choose the rows in the data file.",
-    "task.loss": "Leave it out: each kind of task has the loss that MeZO uses for it.",
-    "task.num_labels": "Leave it out: it is found in the training data.",
+    "task.loss": "Each kind of task has the loss that MeZO uses for it. The top-level key loss names another, as dpo.",
+    "task.num_labels": "The classes are those of the training data, or of task.labels. There is no regression.",
     "task.prompt_column": "Write the column in braces: task.prompt='{column}'.",
     "task.sample_seed": "Choose the rows in the data file.",
     "task.train_samples": "Choose the rows in the data file.",
@@ -62,8 +63,6 @@ REMOVED_KEYS = {
     "trainable.subspace.r": "Give trainable.subspace.numbers: each layer gets a rank of its own.",
     "trainable.prefix": "Use lora.",
     "trainable.sparse": "Use full, bias_and_norm, a regular expression for names, or lora.",
-    "trainable.lora.bias": "Leave it out: only the adapters are trained.",
-    "trainable.lora.init_lora_weights": "Leave it out.",
 }
 """Advice for each `key` or `key=value` that only earlier releases had."""
 
@@ -101,7 +100,14 @@ def config_error(wrong: Mapping[Keys, WrongKey], errors: Iterable[ErrorDetails],
     problems: dict[Keys, Problem] = {keys: (key.what, document.where(keys), key.words) for keys, key in wrong.items()}
     for details in _causes(errors, document.data):
         # One problem per key: a value that fits no member of a union has an error for each member.
-        problems[error_keys(details["loc"], document.data)] = _problem(details, document)
+        keys = error_keys(details["loc"], document.data)
+        what, where, advice = _problem(details, document)
+        origin = next((theirs for theirs, key in wrong.items() if ".".join(keys) in key.advice.write), None)
+        if origin and not document.has(keys):
+            what = f"With the value of {'.'.join(origin)}, {what}"
+            where = document.where(origin)
+        if keys not in wrong:
+            problems[keys] = what, where, advice
     if len(problems) == 1:
         ((what, where, advice),) = problems.values()
         return ConfigError(what, where=where, advice=advice)
@@ -231,6 +237,8 @@ def is_ours(keys: Keys, source: Source) -> bool:
         # A misspelled kind may be meant as `reward`.
         may_have_rewards = source.method.generates or (kind is not None and str(kind) not in TASKS)
         return name in RunConfig.model_fields or (name in GRPO_TASK_KEYS and may_have_rewards and bool(source.task))
+    if keys == ("task", "response_template") and isinstance(source.values[keys], str):
+        return ":" in str(kind)  # TRL's marker of the answer. Ours is a mapping
     if section == ["task"]:
         return name in ("prompts", *GRPO_TASK_KEYS, *GRPO_RUN_KEYS, *_keys_of_any_task()) or ":" in str(kind)
     return section == ["trainable", "lora"] and name in LoraConfig.model_fields
@@ -244,12 +252,16 @@ def wrong_keys(document: Document) -> dict[Keys, WrongKey]:
     optimizer = document.data.get("optimizer")
     if isinstance(optimizer, str) and re.fullmatch(r"\w+", optimizer) and not meant(optimizer, OPTIMIZERS):
         rules["optimizer",] = VALUE_RULES["optimizer"]
-    advised = advise(source, rules, document.overrides)
+    in_context = {keys: rule for keys in source.values if (rule := rule_in_context(keys, source))}
+    advised = advise(source, rules | in_context, document.overrides)
 
     wrong: dict[Keys, WrongKey] = {}
     for keys, value in source.values.items():
         what = f"There is no key {'.'.join(keys)}."
-        if keys == ("optimizer",) and keys in advised:
+        if keys in in_context and keys not in unknown:
+            what = f"{'.'.join(keys)} is {value!r}, as another trainer has it, and cannot stay."
+            wrong[keys] = WrongKey(what, advised[keys].words(None), advised[keys])
+        elif keys == ("optimizer",) and keys in advised:
             what = f"There is no optimizer {value!r}."
             wrong[keys] = WrongKey(what, _value_advice(keys, source) or "", advised[keys])
         elif keys in advised:
@@ -293,7 +305,8 @@ def _key_advice(keys: Keys, source: Source) -> str:
         return f"Did you mean {ours}?"
     if not section:
         here = [name for name in here if source.accepts(name)]
-    return f"Leave it out. The keys here are {', '.join(here)}." if here else "Leave it out."
+    advice = "If the run can do without what it stands for, leave it out."
+    return f"{advice} The keys here are {', '.join(here)}." if here else advice
 
 
 def _meant_key(keys: Keys, source: Source) -> str | None:
@@ -340,7 +353,9 @@ def _keys_of_task(source: Source) -> list[str]:
     if task_tag(task) is not None or "template" in task:
         with suppress(ValueError):  # a wrong kind or template has an error of its own
             return list(section_of(task).model_fields)
-    return _keys_of_any_task()
+    if source.method.generates:
+        return list(TASKS["reward"].model_fields)
+    return list(dict.fromkeys(name for kind in TASKS.values() if kind.has_targets for name in kind.model_fields))
 
 
 def _keys_of_any_task() -> list[str]:

@@ -133,6 +133,10 @@ class Document:
                 return f"{self.source}, line {line}"
         return self.source
 
+    def has(self, keys: Keys) -> bool:
+        """Return whether the file or the command line spells out a key."""
+        return keys in self.lines or keys in self.overrides
+
     def forget(self, keys: Keys) -> None:
         """Drop the spellings of a key and of all keys below it."""
         self.spellings = {known: text for known, text in self.spellings.items() if known[: len(keys)] != keys}
@@ -336,6 +340,8 @@ def _advice(problem: str, lines: list[str]) -> str:
         return "Indent with spaces, not with tabs, and put a space after a colon."
     if any(line.startswith("```") for line in lines):
         return "Remove the lines with ``` around the configuration."
+    if "undefined alias" in problem:
+        return "YAML reads a value that begins with * as an alias: put it in quotes."
     if "another document" in problem:
         return "A run file is one document: remove the line `---`."
     if "escape" in problem or "hexdecimal" in problem:

@@ -226,6 +226,13 @@ RULES: dict[str, Rule] = {
 
 def has_held_out(source: Source) -> bool:
     """Return whether the run has held-out data once all advice is followed."""
-    given = ((rule, source.get(*names.split())) for names, rule in RULES.items())
-    is_written = any("task.eval" in rule(value, source).write for rule, value in given if value is not None)
-    return is_written or bool(source.task.get("eval") or source.get("validation_file", "sites"))
+    return bool(advised_task(source).get("eval") or source.get("validation_file", "sites"))
+
+
+def advised_task(source: Source) -> dict[str, Any]:
+    """Return the section `task` once the advice on data sets is followed."""
+    task = source.implied_task | dict(source.task)
+    for names, rule in RULES.items():
+        if (value := source.get(*names.split())) is not None:
+            task |= {name.removeprefix("task."): new for name, new in rule(value, source).write.items()}
+    return task

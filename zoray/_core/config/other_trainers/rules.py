@@ -6,9 +6,10 @@ import math
 import re
 from typing import Any, get_args
 
-from zoray._core.config.column_forms import identifier
-from zoray._core.config.other_trainers.data_sets import has_held_out
+from zoray._core.config.column_forms import CHATS, identifier
+from zoray._core.config.other_trainers.data_sets import advised_task, has_held_out
 from zoray._core.config.other_trainers.source import METHODS, Advice, Rule, Source, is_number, is_on, items, mapping
+from zoray._core.config.recognize import from_keys
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.keys import TrackerName
 from zoray._core.schema.names import meant
@@ -24,6 +25,11 @@ ALL_WEIGHTS = (
 )
 
 NO_CLIPPING = "Each sample is used once, at the weights that generated it, so there is nothing to clip."
+
+PACKED = (
+    "A column `text` is packed and trained on all tokens, even if it has formatted chats. Rows with `messages`, or "
+    "with `prompt` and `completion`, are not packed, and only their answers are trained."
+)
 
 _DTYPES = {"bf16": "bfloat16", "fp16": "float16", "half": "float16", "fp32": "float32", "float": "float32"}
 
@@ -52,6 +58,55 @@ def lost(what: str, *neutral: object) -> Rule:
 def always(what: str) -> Rule:
     """Return the rule for a switch that is always on in Zoray."""
     return lambda value, source: Advice() if is_on(value) else Advice({}, what, "differs")
+
+
+def by_form(on_for_documents: bool, also: str = "") -> Rule:
+    """Return the rule for a switch that the form of the rows decides here: plain documents, or prompts with answers."""
+
+    def rule(value: Any, source: Source) -> Advice:
+        asks_for_documents = is_on(value) == on_for_documents
+        has_documents = _has_documents(source)
+        if has_documents == asks_for_documents:
+            return Advice()
+        note = f"{PACKED} {also}".strip() if asks_for_documents else PACKED
+        if has_documents is not None:
+            return Advice({}, note, "differs")
+        form = "are plain documents" if asks_for_documents else "have their prompts and answers apart"
+        return Advice({}, note, "differs", condition=f"the rows {form}")
+
+    return rule
+
+
+def _has_documents(source: Source) -> bool | None:
+    """Return whether the run packs plain texts, or None if only the data can tell."""
+    task = advised_task(source)
+    kind = (from_keys(task) | task).get("kind") or source.method.kind
+    column = task.get("text_column") or source.get("dataset_text_field", "text_column")
+    if kind != "causal_lm" or task.get("prompt") or task.get("template") or column in CHATS:
+        return False
+    return True if column == "text" else None
+
+
+def part_of_data_set(value: Any, source: Source) -> Advice:
+    """Advise on a subset or a split. The advice on the data set's name has it, unless task.train names the data."""
+    what = "task.train and task.eval name a file, or OWNER/NAME:SUBSET:SPLIT."
+    return Advice(note=what, condition="task.train and task.eval say it" if "train" in source.task else "")
+
+
+def device(value: Any, source: Source, on_for_gpus: bool = True) -> Advice:
+    """Advise on a key that chooses between CPUs and GPUs. Unlike other trainers, Zoray takes no GPU unasked."""
+    wants_gpus = (is_on(value) and value != "cpu") == on_for_gpus
+    if wants_gpus == bool(source.data.get("gpus_per_replica")):
+        return Advice()
+    return Advice({"gpus_per_replica": int(wants_gpus)})
+
+
+def kind_of_model(value: Any, source: Source) -> Advice:
+    """Advise on the class of a model, or on peft's name for it."""
+    if not re.search("_CLS|Classification|QUESTION_ANS|FEATURE", str(value)):
+        return Advice()
+    what = "task.kind chooses the model's head. There is one for language models, and one that classifies whole texts."
+    return Advice({}, what, "differs", condition="the run is a classification of texts")
 
 
 def switch(ours: str, on: object) -> Rule:
@@ -144,6 +199,8 @@ def batch(value: Any, source: Source) -> Advice:
     if source.method.generates:
         group = source.count("num_generations", "samples") or (8 if source.optimizer.name else 1)
         note = f"GRPO counts completions, {group} for each prompt. batch_size counts the prompts of all replicas"
+    if source.spsa_method and not source.method.generates:
+        return Advice({"per_direction_batch_size": in_step})
     if source.optimizer.name is None:
         what = "In SPSA this is the batch of each direction of a step. To train as TRL does, set optimizer to adamw."
         return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
@@ -325,10 +382,13 @@ def vllm(value: Any, source: Source) -> Advice:
 
 def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") -> Advice:
     trainable = source.data.get("trainable")
+    if (trainable == "scales" or source.get("trainer") == "qzo") and "quantization.bits" in write:
+        return Advice(write, note)
     if isinstance(trainable, str) and trainable not in ("lora", "calibrated", "head", "core", "subspace"):
         return Advice({}, "It needs adapters, and trainable names weights of the model itself.", "differs")
-    if trainable is None and not source.optimizer.on_adapters:
+    if trainable is None and not (source.optimizer.on_adapters or is_on(source.get("lora", "apply_lora", "use_lora"))):
         write["trainable.lora.r"] = source.lora_rank
+        note = f"{note} The model's own weights are then frozen, and adapters are trained.".strip()
     return Advice(write, note)
 
 

@@ -18,6 +18,7 @@ from zoray._core.schema.defaults import unused_keys
 from zoray._core.schema.reward_keys import SCORING_KEYS
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.templates import TEMPLATES
 
 Effect = Literal["same", "differs", "to do", "refused"]
 """Whether the run learns the same, learns something else, needs more from the user, or cannot be had at all."""
@@ -31,12 +32,14 @@ class Advice:
         write: Our keys, as `task.max_length`, with their values. If it is empty, the key is left out.
         note: Whole sentences on what changes, or on why nothing does.
         replaces: Whether `write` is meant to change values that the file has.
+        condition: What must hold, beyond the file's keys, if the key is to be left out without a change.
     """
 
     write: Mapping[str, Any] = field(default_factory=dict)
     note: str = ""
     effect: Effect = "same"
     replaces: bool = False
+    condition: str = ""
 
     def words(self, value: object) -> str:
         """Return the advice of an error about a key that has this value."""
@@ -46,8 +49,10 @@ class Advice:
             action = "Write " + " and ".join(f"`{name}: {in_yaml(new)}`" for name, new in self.write.items()) + "."
         elif self.effect == "refused":
             action = ""
+        elif self.condition:
+            action = f"If {self.condition}, leave it out."
         else:
-            action = "Leave it out." if self.effect == "same" else "It has no counterpart, so leave it out."
+            action = "Leave it out." if self.effect == "same" else "It has no counterpart: the run differs without it."
         return f"{action} {self.note}".strip()
 
 
@@ -137,8 +142,15 @@ _MUON = Optimizer(
 THEIR_SECTIONS = ("trl", "peft_config", "model_init_kwargs")
 """Sections of other trainers whose keys mean what they mean at the top."""
 
+FIRST_ORDER = ("regular", "standard")
+"""Values of MeZO's `trainer` that mean backpropagation."""
+
 _OF_LLAMA_FACTORY = {"stage", "finetuning_type", "cutoff_len", "lora_rank", "lora_target", "dataset_dir"}
 _OF_SPSA = {"method", "directions", "directions_per_pass", "per_direction_batch_size", "objective", "zo_eps"}
+_NAMING_SPSA = ("trainer", "optimizer", "optim", "noiser")
+_OF_MEZO = {"zo_eps", "zero_order_eps", "increment_time", "min_num_machines"}
+_OF_EVOLUTION = {"sigma", "population_size", "lr_scale"}
+_ZEROTH_ORDER = re.compile(r"(me|q|f)?zoo?([-_]\w+)?|spsa|eggroll")
 _BETAS = ("rl_beta", "dpo_beta", "pref_beta")
 
 
@@ -185,7 +197,32 @@ class Source:
     @property
     def is_foreign(self) -> bool:
         """Return whether the file is wholly another trainer's, so that their defaults apply to it."""
-        return not self.task and (self.is_converted or self.get("model_name_or_path", "base_model") is not None)
+        is_theirs = self.is_converted or self.get("model_name_or_path", "base_model") is not None
+        return is_theirs and not (self.task or self.spsa_method or self.implied_task)
+
+    @cached_property
+    def spsa_method(self) -> str | None:
+        """Return our `method` for the published zeroth-order method that the file is for, if it is for one."""
+        method, *names = (str(self.data.get(name)).lower() for name in ("method", *_NAMING_SPSA))
+        is_said = any(map(_ZEROTH_ORDER.fullmatch, names)) or is_on(self.get("zero_order_optim", "dpzero"))
+        has_optimizer = any(name in OPTIMIZERS or name in FIRST_ORDER or ":" in name for name in names)
+        if not is_said and (has_optimizer or self.data.get("loss") or self.data.get("estimator") == "backprop"):
+            return None
+        if "fzoo" in (method, *names):
+            return "fzoo"
+        if {method, *names} & {"evolution", "eggroll"} or self.data.keys() & _OF_EVOLUTION:
+            return "evolution"
+        return "mezo" if is_said or _ZEROTH_ORDER.fullmatch(method) or self.data.keys() & _OF_MEZO else None
+
+    @property
+    def implied_task(self) -> dict[str, Any]:
+        """Return keys that stand for the task that MeZO's arguments describe."""
+        if self.get("few_shot_type") == "finetune":
+            return {"kind": "classification"}
+        if any(is_starred(self.get(name)) for name in ("template", "prompt")) or self.get("mapping", "verbalizer"):
+            return {"kind": "classification", "template": None, "label_words": {}}
+        name = plain_name(self.get("task_name") or self.data.get("template"))
+        return {"template": name} if name in TEMPLATES else {}
 
     @property
     def trainer(self) -> Trainer:
@@ -226,9 +263,11 @@ class Source:
         estimator = self.data.get("estimator")
         trainable = self.data.get("trainable")
         is_asked = self.get("optimizer", "optim", "rl", "stage", *_BETAS) is not None or self.is_foreign
-        is_open = estimator != "backprop" and named is None and self.data.get("loss") is None
+        is_first_order = self.data.get("trainer") in FIRST_ORDER or self.data.get("zero_order_optim") is False
+        is_asked |= is_first_order
+        is_open = not is_first_order and estimator != "backprop" and named is None and self.data.get("loss") is None
         suits_spsa = not is_asked or self.data.keys() & _OF_SPSA or trainable in ("head", "core", "subspace")
-        if estimator == "spsa" or (is_open and suits_spsa):
+        if estimator == "spsa" or self.spsa_method or (is_open and suits_spsa):
             return _SPSA
         if isinstance(named, str) and (named in OPTIMIZERS or ":" in named) and not self.is_foreign:
             return next((known for known in (_ADAMW, _MUON) if known.name == named), Optimizer(named))
@@ -240,7 +279,8 @@ class Source:
         kind = self.get("finetuning_type", "adapter")
         if kind is not None:
             return kind in ("lora", "qlora")
-        return is_on(self.get("use_peft")) or "peft_config" in self.data or self.trainer == LLAMA_FACTORY
+        is_switched_on = is_on(self.get("use_peft", "lora", "apply_lora", "use_lora"))
+        return is_switched_on or "peft_config" in self.data or self.trainer == LLAMA_FACTORY
 
     @property
     def lora_rank(self) -> int:
@@ -262,7 +302,7 @@ class Source:
 
     def accepts(self, name: str) -> bool:
         """Return whether one of our keys, such as `task.samples`, applies to this run once all advice is followed."""
-        task = dict(self.task)
+        task = self.implied_task | {name: value for name, value in self.task.items() if not is_starred(value)}
         if task.get("kind") is None and "template" not in task:
             task["kind"] = from_keys(task).get("kind", self.method.kind)
         section, _, inner = name.partition(".")
@@ -284,6 +324,16 @@ Rule = Callable[[Any, Source], Advice]
 def is_on(value: object) -> bool:
     """Return whether a value switches something on. Other trainers read YAML 1.1, in which `no` is false."""
     return bool(value) and str(value).lower() not in ("no", "off", "false", "none")
+
+
+def is_starred(value: object) -> bool:
+    """Return whether a value is a template of LM-BFF, which has the first text of a row as `*sent_0*`."""
+    return isinstance(value, str) and "{" not in value and bool(re.search(r"\*\+?sent[lu]?-?_0\*", value))
+
+
+def plain_name(value: object) -> str:
+    """Return the name of a data set as our templates spell it: `sst2` for `SST-2`."""
+    return re.sub(r"[-_]", "", str(value).lower())
 
 
 def is_number(value: object) -> bool:

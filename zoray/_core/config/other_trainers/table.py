@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
-from zoray._core.config.other_trainers import data_sets, rules
+from zoray._core.config.other_trainers import data_sets, rules, zeroth_order
 from zoray._core.config.other_trainers.rules import always, lost, needless, renamed, switch, unsupported
 from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Rule, Source, is_on
 from zoray._core.config.yaml12 import Keys, in_yaml
@@ -69,13 +69,13 @@ _DATA: _Table = {
     "train_dataset train_file": renamed("task.train"),
     "validation_file": renamed("task.eval"),
     "dataset_config dataset_config_name dataset_configs dataset_train_split dataset_test_split dataset_splits "
-    "dataset_dir": needless("task.train and task.eval name a file, or OWNER/NAME:SUBSET:SPLIT."),
+    "dataset_dir": rules.part_of_data_set,
     "dataset_text_field": rules.text_field,
     "text_column": renamed("task.text_column"),
     "dataset_prompt_column": rules.prompt_column,
-    "max_length max_seq_length cutoff_len sequence_len block_size": rules.max_length,
+    "max_length max_seq_length max_seq_len cutoff_len sequence_len block_size": rules.max_length,
     "max_prompt_length max_prompt_len": rules.prompt_length,
-    "chat_template chat_template_path chat_template_jinja template": rules.chat_template,
+    "chat_template chat_template_path chat_template_jinja": rules.chat_template,
     "chat_template_kwargs": renamed("task.chat_template_kwargs"),
     "enable_thinking": lambda value, source: Advice({"task.chat_template_kwargs": {"enable_thinking": is_on(value)}}),
     "system_prompt default_system default_system_message": lost(
@@ -85,12 +85,13 @@ _DATA: _Table = {
         "No rows are split off, so all are trained on. Name held-out data in task.eval."
     ),
     "max_samples max_train_samples": lost("All rows are read. Choose some in the data file, or lower max_steps."),
-    "packing sample_packing neat_packing": lost(
-        "Only plain documents are packed. Of chats and completions, batch_size counts single examples, so a step has "
-        "fewer tokens and an epoch more steps. Passes have no padding anyway."
+    "packing sample_packing neat_packing": rules.by_form(
+        on_for_documents=True, also="batch_size counts single ones, so a step has fewer tokens and an epoch more steps."
     ),
-    "train_on_inputs train_on_prompt": lost("Prompts are never trained on."),
-    "completion_only_loss assistant_only_loss": always("Prompts and users' turns are never trained on."),
+    "train_on_inputs train_on_prompt": rules.by_form(on_for_documents=True),
+    "completion_only_loss assistant_only_loss train_on_responses_only response_template instruction_template "
+    "response_part instruction_part": rules.by_form(on_for_documents=False),
+    "shuffle_dataset shuffle_merged_datasets": always("Examples are always shuffled."),
     "mask_history": lost("All turns of the assistant are trained on, unless the data mark them (docs/chats.md)."),
     "group_by_length train_sampling_strategy curriculum_sampling disable_shuffling": lost(
         "Examples are shuffled, whatever their length.", "random"
@@ -105,6 +106,8 @@ _DATA: _Table = {
 
 _ADAPTERS: _Table = {
     "use_peft peft_config adapter finetuning_type": rules.adapter,
+    "model_type task_type lora_task_type": rules.kind_of_model,
+    "peft_type": lost("Of peft's methods, Zoray has LoRA alone.", "LORA"),
     "r lora_r lora_rank rank": renamed("trainable.lora.r"),
     "lora_alpha alpha": rules.lora_alpha,
     "target_modules lora_target_modules lora_target": rules.target_modules,
@@ -128,6 +131,7 @@ _ADAPTERS: _Table = {
 }
 
 _TRAINING: _Table = {
+    **zeroth_order.RULES,
     "rl stage": rules.method,
     "optim": rules.optimizer,
     "lr": renamed("learning_rate"),
@@ -139,7 +143,9 @@ _TRAINING: _Table = {
     "num_epochs epochs": renamed("num_train_epochs"),
     "per_device_train_batch_size micro_batch_size gradient_accumulation_steps": rules.batch,
     "num_processes num_workers ray_num_workers": renamed("replicas"),
-    "zo_eps": renamed("epsilon"),
+    "device device_map": rules.device,
+    "use_cpu no_cuda": partial(rules.device, on_for_gpus=False),
+    "do_train": always("A run always trains. It evaluates the untrained model first."),
     "adam_eps": renamed("adam_epsilon"),
     "eps": rules.eps,
     "epsilon": rules.epsilon,
@@ -190,7 +196,7 @@ _PREFERENCES_AND_REWARDS: _Table = {
     "use_vllm": rules.vllm,
     "num_iterations": lost("Each sample is used once.", 1),
     "steps_per_generation generation_batch_size": lost("Each step samples its own completions."),
-    "epsilon_low epsilon_high delta importance_sampling_level": needless(rules.NO_CLIPPING),
+    "epsilon_low epsilon_high importance_sampling_level": needless(rules.NO_CLIPPING),
     "top_p top_k min_p repetition_penalty generation_kwargs": lost(
         "Completions are sampled from all tokens, since anything else biases a policy gradient. Lower temperature.",
         1,
@@ -230,25 +236,25 @@ _WITHOUT_EFFECT: _Table = {
     "torch_empty_cache_steps gc_steps low_cpu_mem_usage auto_find_batch_size gradient_checkpointing_kwargs "
     "disable_gradient_checkpointing activation_* use_reentrant_gc tiled_mlp* use_kernels experts_implementation "
     "use_*moe use_*_kernels fused_attn_kernel flex_attn_* experimental_skip_move_to_device "
-    "precompute_ref_* ds3_gather_for_generation device_map full_determinism": needless(
+    "precompute_ref_* ds3_gather_for_generation full_determinism": needless(
         "Zoray chooses kernels and saves memory by itself."
     ),
     # processes
-    "ddp_* fsdp_* local_rank accelerator_config use_cpu no_cuda use_ray ray_* resources_per_worker placement_strategy "
+    "ddp_* fsdp_* local_rank accelerator_config use_ray ray_* resources_per_worker placement_strategy "
     "average_tokens_across_devices vllm vllm_*": needless("replicas and gpus_per_replica say where a run computes."),
     # reading data
     "dataloader_* dataset_num_proc dataset_processes preprocessing_* dataset_prepared_path tokenized_path cache_dir "
-    "overwrite_cache remove_unused_columns skip_prepare_dataset dataset_kwargs shuffle_dataset shuffle_merged_datasets "
+    "overwrite_cache remove_unused_columns skip_prepare_dataset dataset_kwargs "
     "pad_to_* pad_token padding_free packing_strategy eval_packing eval_sample_packing sample_packing_* "
     "pretrain_multipack_* streaming_multipack_* buffer_size label_names": needless(
         "Zoray tokenizes, caches and batches the data by itself."
     ),
     # what the model's own files say
-    "model_type tokenizer_type base_model_config is_*_derived_model tokenizer_use_fast use_fast_tokenizer "
-    "tokenizer_legacy task_type lora_task_type peft_type lora_fan_in_fan_out disable_dropout": needless(),
+    "tokenizer_type base_model_config is_*_derived_model tokenizer_use_fast use_fast_tokenizer "
+    "tokenizer_legacy lora_fan_in_fan_out disable_dropout": needless(),
     # logs and evaluations
     "logging_* log_* wandb_* mlflow_* swanlab_* comet_* trackio_* hub_* hf_use_auth_token hf_hub_token "
-    "push_to_hub_revision overwrite_hub_revision project plot_loss disable_tqdm debug strict do_train "
+    "push_to_hub_revision overwrite_hub_revision project plot_loss disable_tqdm debug strict "
     "overwrite_output_dir include_* skip_memory_metrics num_completions_to_print per_device_eval_batch_size "
     "eval_batch_size eval_accumulation_steps eval_on_start eval_delay eval_table_* eval_max_new_tokens "
     "prediction_loss_only bf16_full_eval fp16_full_eval": needless("It does not decide what is learned."),
@@ -289,8 +295,8 @@ def advise(source: Source, asked: Mapping[Keys, Rule], overridden: Collection[Ke
     for keys, rule in asked.items():
         value = source.values[keys]
         advice = Advice() if value is None else rule(value, source)
-        if inapplicable := [name for name in advice.write if not source.accepts(name)]:
-            advice = Advice({}, f"{inapplicable[0]} does not apply to this kind of run.", "differs")
+        if not all(map(source.accepts, advice.write)):
+            advice = Advice({}, "It does not apply to this run's task and optimizer.", "differs")
         if not advice.replaces and keys not in overridden:
             advice = _without_conflicts(advice, settled)
         settled |= advice.write
