@@ -55,7 +55,7 @@ PUBLISHED = {
     "DPZero": (
         LARGE | PUBLIC_EVAL,
         PRIVATE,
-        ON_OPT + "privacy.epsilon=6 privacy.delta=1e-6 privacy.clip=10 trainable=full",
+        ON_OPT + "privacy.epsilon=6 privacy.delta=1e-6 privacy.clip=10",
     ),
     "Just One Byte": (
         OURS,
@@ -135,6 +135,11 @@ def test_advice_on_the_loss_mask_depends_on_the_rows(folder):
         return problem.advice
 
     assert "all tokens" in advice() and "all tokens" not in advice(text_column="messages")
+
+
+def test_a_prompt_beside_labels_needs_their_words(folder):
+    (problem,) = problems(folder, OURS | {"task": DATA["task"] | {"prompt": "{text} It was"}})
+    assert "task.label_words" in problem.advice
 
 
 def test_a_wrong_value_is_reported_at_the_key_that_the_user_wrote(folder):

@@ -20,7 +20,7 @@ from zoray._core.data.readers.columns import Cells, find_column, normalized_name
 from zoray._core.data.source import CONTINUED, class_names, lookahead_rules, read_rows
 from zoray._core.data.unused import is_bookkeeping, is_media, is_token_column
 from zoray._core.lookup.versions import ANY_RULES, versioned
-from zoray._core.schema.prompt import columns
+from zoray._core.schema.prompt import columns, syntax_error
 from zoray._core.system.files import File
 from zoray.errors import ConfigError, shorten
 
@@ -215,6 +215,11 @@ def _doubts(keys: TaskKeys, sample: Sample, task: TaskKeys) -> Iterator[Doubt]:
     is_named = bool(task.keys() & {"prompt", "text_column"})
     if not is_named:
         yield from _of_all_kinds(keys, sample, text)
+    label = sample.column("label", "labels")
+    if label and "prompt" in task and "text_column" not in task and text in (None, *_prompt_columns(keys, sample)):
+        what = f"The rows have the column {label}, and no completion to follow task.prompt."
+        advice = "Give each label a word in task.label_words: {0: terrible, 1: great}."
+        yield Doubt(what, f"{advice} Or name the column to learn as a text in task.text_column.")
     if text is None or keys["kind"] == "multiple_choice":
         return
     if keys["kind"] == "classification":
@@ -317,7 +322,9 @@ def _unpaired(name: str) -> Doubt:
 
 
 def _prompt_columns(keys: TaskKeys, sample: Sample) -> list[str]:
-    prompt = keys.get("prompt") or ""
+    prompt = keys.get("prompt")
+    if not isinstance(prompt, str) or syntax_error(prompt):  # the key's own check reports it
+        return []
     return list(filter(None, map(sample.column, sorted(columns(prompt), key=prompt.find))))
 
 

@@ -69,6 +69,12 @@ REMOVED_KEYS = {
 SCHEDULED_KEYS = f"Write a single value: only {' and '.join(LARGEST_SIZES)} take a schedule."
 """Advice for a schedule in any other key."""
 
+_OF_MISSING = {
+    "task.prompt": "Write it with columns in braces: '{sentence} It was'.",
+    "task.label_words": "A prompt needs a word for each label: {0: terrible, 1: great}.",
+    "task.train": "Name a file, a folder, or a data set of the hub (docs/data.md).",
+}
+
 _UNION_TAGS = ("name", "list", "str", "list[str]", "bool")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
@@ -147,6 +153,11 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
             return f"There is no key {name}.", where, _key_advice(keys, _source_of(document))
         case "missing":
             return f"The key {name} is missing.", where, _missing_advice(name, document.data.get("task"))
+        case "union_tag_not_found" if "prompts" in mapping(value):
+            return "Nothing scores the completions of task.prompts.", where, "Give task.reward, or a teacher."
+        case "model_type" if keys == ("task",) and isinstance(value, str):
+            advice = "Name the data in task.train, and a known data set's prompt in task.template."
+            return f"task is {value!r}; it must have keys.", where, advice
         case "union_tag_not_found":
             return f"The key {name}.kind is missing.", where, f"Use one of {KINDS}."
         case "union_tag_invalid":
@@ -166,7 +177,7 @@ def _missing_advice(name: str, task: Any) -> str:
         task = TEMPLATES.get(str(task.get("template")), {}) | task
         if "label_words" in task:
             return "Give it, or set trainable to head: it learns to choose between labels soonest, in 100 steps."
-    return "See docs/configuration.md."
+    return _OF_MISSING.get(name, "See docs/configuration.md.")
 
 
 def error_keys(location: tuple[int | str, ...], data: Any) -> Keys:
@@ -306,6 +317,9 @@ def _key_advice(keys: Keys, source: Source) -> str:
     if not section:
         here = [name for name in here if source.accepts(name)]
     advice = "If the run can do without what it stands for, leave it out."
+    if section == ["task"] and wrong in _keys_of_any_task():
+        kind = (TEMPLATES.get(str(source.task.get("template")), {}) | dict(source.task)).get("kind")
+        advice += f" It belongs to another form of task, and this one is read as {kind}."
     return f"{advice} The keys here are {', '.join(here)}." if here else advice
 
 

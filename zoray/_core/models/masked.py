@@ -5,12 +5,14 @@ Importing this module needs no torch.
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from zoray._core.models.source import read_config
 from zoray._core.schema.prompt import MASK, syntax_error
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.schema.templates import TEMPLATES
 from zoray.errors import ConfigError, ModelError
 
 _CLASS = "ForMaskedLM"
@@ -32,7 +34,10 @@ def check_mask(config: ModelKeys) -> None:
     if len(parts) != 2:
         what = f"{config.model} is a masked language model, and {task.prompt!r} has {len(parts) - 1 or 'no'} masks."
         advice = "Write <mask> once, where the label word belongs: '{text} It was <mask>.'"
-        raise ConfigError(what, where="task.prompt", advice=advice)
+        if len(parts) == 1:
+            advice = f"Mark the label word's place: `task.prompt: {json.dumps(task.prompt.rstrip() + ' <mask>.')}`."
+        is_given = task.prompt != TEMPLATES.get(task.template or "", {}).get("prompt")
+        raise ConfigError(what, where="task.prompt" if is_given else "task.template", advice=advice)
     if any(map(syntax_error, parts)):
         what = f"The mask of {task.prompt!r} is inside of braces or of a condition."
         raise ConfigError(what, where="task.prompt", advice="Move it into the fixed text: every row needs it.")

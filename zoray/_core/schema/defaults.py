@@ -89,28 +89,34 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
     estimator = _estimator_name(given)
     own = ESTIMATORS[estimator]
     removal = f"{key}=null removes it from a file's keys."
+    otherwise = "Or to do without its effect, leave it out."
     optimizer = next((name for name in OPTIMIZERS if key in OPTIMIZERS[name].keys), None)
     if optimizer and key in own.keys:
         chosen = given.get("optimizer") or "muon"
         what = f"{key} is a key of optimizer {optimizer}, and this run's optimizer is {chosen}."
-        return invalid(key, what, f"Leave it out, or set optimizer to {optimizer}. {removal}")
+        return invalid(key, what, f"Set optimizer to {optimizer}. {otherwise} {removal}")
     losses = [name for name in LOSSES if key in LOSSES[name].keys]
     if losses:
         what = f"{key} is a key of loss {' and '.join(losses)}, which this run does not have."
         needs = "rewards or preference pairs" if len(losses) > 1 else "rewards"
         if key in own.keys:
             return invalid(key, what, f"It is for {needs}. Without them, leave it out. {removal}")
-        return invalid(key, what, f"With {needs}, set optimizer to adamw. Or leave it out. {removal}")
+        return invalid(key, what, f"With {needs}, set optimizer to adamw. {otherwise} {removal}")
     owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
-    change = f"set estimator to {owner}"
+    change = f"Set estimator to {owner}"
+    if "optimizer" in ESTIMATORS[owner].keys and given.get("trainable") is None:
+        optimizer = optimizer or given.get("optimizer") or "adamw"  # the default, muon, takes other learning rates
     if optimizer:
         change += f" and optimizer to {optimizer}"
     else:
         in_the_way = [name for name in _implying_keys() if given.get(name) and name not in ESTIMATORS[owner].keys]
         change += "".join(f" and leave {name} out" for name in in_the_way)
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
+    if given.get("estimator") is None:
+        causes = [name for name in _implying_keys() if given.get(name) is not None]
+        what += f" That follows from {causes[0]}." if causes else " That is the default."
     nearest = ESTIMATORS[owner].keys[key]
-    advice = f"Leave it out, or {change}."
+    advice = f"{change}. {otherwise}"
     if nearest and nearest not in unused_keys(given):
         advice += f" The nearest key of {estimator} is {nearest}, whose values mean something else."
     return invalid(key, what, f"{advice} {removal}")

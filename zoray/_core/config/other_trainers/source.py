@@ -142,6 +142,9 @@ _MUON = Optimizer(
 THEIR_SECTIONS = ("trl", "peft_config", "model_init_kwargs")
 """Sections of other trainers whose keys mean what they mean at the top."""
 
+ZEROTH_ORDER = re.compile(r"(me|q|f)?zoo?([-_]\w+)?|spsa|eggroll")
+"""Pattern of the names of zeroth-order trainers and optimizers, such as `zo_sgd`."""
+
 FIRST_ORDER = ("regular", "standard")
 """Values of MeZO's `trainer` that mean backpropagation."""
 
@@ -150,7 +153,6 @@ _OF_SPSA = {"method", "directions", "directions_per_pass", "per_direction_batch_
 _NAMING_SPSA = ("trainer", "optimizer", "optim", "noiser")
 _OF_MEZO = {"zo_eps", "zero_order_eps", "increment_time", "min_num_machines"}
 _OF_EVOLUTION = {"sigma", "population_size", "lr_scale"}
-_ZEROTH_ORDER = re.compile(r"(me|q|f)?zoo?([-_]\w+)?|spsa|eggroll")
 _BETAS = ("rl_beta", "dpo_beta", "pref_beta")
 
 
@@ -204,15 +206,16 @@ class Source:
     def spsa_method(self) -> str | None:
         """Return our `method` for the published zeroth-order method that the file is for, if it is for one."""
         method, *names = (str(self.data.get(name)).lower() for name in ("method", *_NAMING_SPSA))
-        is_said = any(map(_ZEROTH_ORDER.fullmatch, names)) or is_on(self.get("zero_order_optim", "dpzero"))
+        is_said = any(map(ZEROTH_ORDER.fullmatch, names)) or is_on(self.get("zero_order_optim", "dpzero"))
         has_optimizer = any(name in OPTIMIZERS or name in FIRST_ORDER or ":" in name for name in names)
         if not is_said and (has_optimizer or self.data.get("loss") or self.data.get("estimator") == "backprop"):
             return None
+        is_said |= "sgd" in names and self.data.get("epsilon") is not None and not self.get(*GRPO.signs)
         if "fzoo" in (method, *names):
             return "fzoo"
         if {method, *names} & {"evolution", "eggroll"} or self.data.keys() & _OF_EVOLUTION:
             return "evolution"
-        return "mezo" if is_said or _ZEROTH_ORDER.fullmatch(method) or self.data.keys() & _OF_MEZO else None
+        return "mezo" if is_said or ZEROTH_ORDER.fullmatch(method) or self.data.keys() & _OF_MEZO else None
 
     @property
     def implied_task(self) -> dict[str, Any]:

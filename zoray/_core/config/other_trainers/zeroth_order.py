@@ -10,6 +10,7 @@ from zoray._core.config.other_trainers import published_prompts, rules
 from zoray._core.config.other_trainers.rules import always, lost, needless, renamed, switch
 from zoray._core.config.other_trainers.source import (
     FIRST_ORDER,
+    ZEROTH_ORDER,
     Advice,
     Rule,
     Source,
@@ -205,7 +206,7 @@ def rule_in_context(keys: Keys, source: Source) -> Rule | None:
         return needless("LoRA is off.")
     if source.spsa_method is None:
         return None
-    if name == "method" and str(value) not in METHODS and str(value).lower() in _PLAIN:
+    if name == "method" and str(value) not in METHODS and ZEROTH_ORDER.fullmatch(str(value).lower()):
         return _trainer
     if name == "learning_rate" and _is_qzo(source):
         return lost(_RELATIVE)
