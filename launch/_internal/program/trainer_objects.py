@@ -42,7 +42,7 @@ _REFUSED = {
     "compute_loss_func": "Give a class in the key loss (docs/extending.md).",
     "optimizers": _OPTIMIZER,
     "optimizer_cls_and_kwargs": _OPTIMIZER,
-    "ref_model": "Leave it out: the reference is the model without its adapter. For another one, name it as model.",
+    "ref_model": "The reference is always the model as the run begins. If this is that model, leave it out.",
     "model_init": "Save the model with save_pretrained, and name that folder as model.",
     "rollout_func": "Let task.tools or task.environment reply to the model (docs/episodes.md).",
 }

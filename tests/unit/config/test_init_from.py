@@ -191,7 +191,7 @@ def test_a_file_that_is_partly_ours_keeps_our_defaults():
 
 
 def test_every_key_is_kept_or_listed_and_no_secret_is_copied(capsys):
-    extra = {"hub_token": "SECRET", "adapter_name_or_path": "old", "brand_new": "SECRET", "odd\nseed: 7\x1b": 1}
+    extra = {"hub_token": "SECRET", "adapter_name_or_path": "a,b", "brand_new": "SECRET", "odd\nseed: 7\x1b": 1}
     assert converted(TRL + dump_yaml(extra)).seed == 0
     for text in (capsys.readouterr().out, Path("ours/run.yaml").read_text()):
         assert all(name[:3] in text for name in extra) and "SECRET" not in text and "\x1b" not in text

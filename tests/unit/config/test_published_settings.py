@@ -38,7 +38,7 @@ OURS = {"model": "model", "max_steps": 20, "task": DATA["task"] | {"template": "
 MEZO = "estimator=spsa method=mezo directions=1 epsilon=1e-3 "
 ON_OPT = MEZO + "learning_rate=1e-7 per_direction_batch_size=16 dtype=float16 task.template=sst2 "
 PRIVATE = "dpzero dpzero_clip_threshold=10.0 dp_epsilon=6.0 dp_delta=1e-6"
-PUBLIC_EVAL = {"privacy": {"public_eval": True}}
+PUBLIC_EVAL = {"privacy": {"public_eval": True}, "task": {"train": "labels.jsonl", "eval": "public.jsonl"}}
 
 PUBLISHED = {
     "MeZO": (LARGE, "lora=false lora_r=8", ON_OPT + "trainable=full max_eval_samples=1000"),
@@ -135,6 +135,18 @@ def test_advice_on_the_loss_mask_depends_on_the_rows(folder):
         return problem.advice
 
     assert "all tokens" in advice() and "all tokens" not in advice(text_column="messages")
+
+
+def test_an_earlier_adapter_is_continued_in_its_own_form(folder):
+    theirs = arguments("base_model=model adapter=lora lora_model_dir=old dataset_name=texts.jsonl")
+    (folder / "theirs.yaml").write_text(dump_yaml(theirs))
+    keys = convert(folder / "theirs.yaml", folder).keys
+    assert keys["from_adapter"] == "old" and "trainable" not in keys
+
+
+def test_a_default_gives_way_before_a_key_of_the_user(folder):
+    (problem,) = problems(folder, OURS | {"objective": "accuracy", "learning_rate": 1e-6})
+    assert "mezo" in problem.advice.partition(" Or ")[0]
 
 
 def test_a_prompt_beside_labels_needs_their_words(folder):

@@ -26,6 +26,7 @@ def explain_conflict(context: Mapping[str, Any], document: Document) -> tuple[st
         what += f" The run has {' and '.join(_shown(key, document) for key in causes)}."
 
     options = [(feature, feature.instead) for feature in reversed(features)]
+    options.sort(key=lambda option: bool(_written(option[0].keys.split(), document)))  # a default gives way first
     if conflict.instead:
         options = [(conflict.first, conflict.instead)]
     tried = [_advice(feature, instead, document, context["update_rule"]) for feature, instead in options if instead]

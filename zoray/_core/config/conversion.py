@@ -186,6 +186,8 @@ def _defaults(source: Source, data: dict[str, Any]) -> dict[str, Any]:
             defaults["trainable.lora.target_modules"] = None  # peft's choice
         if trainer == theirs.TRL:
             defaults["learning_rate"] = 2e-5 if source.method is theirs.SFT else 1e-6
+    if source.continued_adapter:
+        defaults = {name: value for name, value in defaults.items() if not name.startswith("trainable.")}
     if "text_column" in data["task"]:
         defaults["task.kind"] = "causal_lm"
     if source.method.loss:
@@ -241,7 +243,8 @@ def _move_paths(data: dict[str, Any], old: Path, new: Path) -> None:
     beside = [folder for folder in (Path(), old) for name in functions if has_module(folder, name)]
     if beside and beside[0].resolve() != new.resolve():
         task.setdefault("functions_dir", str(beside[0]))
-    data["model"] = moved(data["model"])
+    for name in data.keys() & {"model", "from_adapter"}:
+        data[name] = moved(data[name])
     if any("/" in name for name in functions):  # a reward model, whose name must keep a slash
         paths = [str(moved(name)) if "/" in name else name for name in functions]
         paths = [

@@ -314,7 +314,7 @@ def reward_model(value: Any, source: Source) -> Advice:
 def adapter(value: Any, source: Source) -> Advice:
     """Advise on the keys that choose between LoRA and the model's own weights."""
     if source.asks_for_lora:
-        has_rank = source.get("r", "lora_r", "lora_rank") is not None
+        has_rank = source.get("r", "lora_r", "lora_rank") is not None or source.continued_adapter
         return Advice({} if has_rank else {"trainable.lora.r": source.lora_rank})
     if source.optimizer.on_adapters:
         return Advice({}, ALL_WEIGHTS, "differs")

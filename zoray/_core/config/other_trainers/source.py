@@ -286,6 +286,13 @@ class Source:
         return is_switched_on or "peft_config" in self.data or self.trainer == LLAMA_FACTORY
 
     @property
+    def continued_adapter(self) -> str | None:
+        """Return the adapter that the other trainer would go on training. It merges any before the last."""
+        names = items(self.get("lora_model_dir", "adapter_name_or_path"))
+        is_single = len(names) == 1 and isinstance(names[0], str) and is_on(names[0])
+        return names[0] if is_single and not is_on(self.get("create_new_adapter")) else None
+
+    @property
     def lora_rank(self) -> int:
         return self.count("r", "lora_r", "lora_rank") or self.trainer.lora_rank
 

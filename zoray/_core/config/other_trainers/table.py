@@ -18,9 +18,11 @@ _Table = dict[str, Rule]
 
 
 def _earlier_adapter(value: Any, source: Source) -> Advice:
+    if source.continued_adapter:
+        return Advice({"from_adapter": source.continued_adapter}, "The run continues it, with its own rank and layers.")
     what = (
-        "The run would start from the base model. To go on from the adapter, merge it first (peft's merge_and_unload, "
-        "or `zoray export` for a run of Zoray), and name the result as model."
+        "The run would start from the base model. For a new adapter on top, merge the old first "
+        "(peft's merge_and_unload, or `zoray export` for a run of Zoray), and name the result as model."
     )
     return Advice({}, what, "to do") if is_on(value) else Advice()
 
@@ -43,9 +45,9 @@ _MODEL: _Table = {
     "gptq* model_quantization_config*": needless("A model that comes quantized is loaded as it is stored."),
     "qat fp8 fp8_* quantize_moe_experts": lost("The model computes in dtype, without simulated quantization."),
     "lora_model_dir adapter_name_or_path": _earlier_adapter,
+    "create_new_adapter": needless("A run without from_adapter makes a new one."),
     "ref_model ref_model_* rl_adapter_ref_model sync_ref_model": lost(
-        "The reference is always the model without its adapter. For another one, export or merge it, and name it as "
-        "model."
+        "The reference is always the model as the run begins, with the adapter that it continues."
     ),
     "rope_scaling model_config overrides_of_model_config overrides_of_model_kwargs shift_attn s2_attention": lost(
         "The model is loaded as its config.json describes it: change that in a copy."
