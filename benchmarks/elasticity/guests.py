@@ -6,7 +6,7 @@
     python -m benchmarks.elasticity.guests soak    # half an hour of killed, frozen and cut-off machines
 
 Every request takes 100 ms, half on its way there and half back. A pass sleeps, and sends 150 kB, as `adamw` does for
-SmolLM2-135M. Simulated guests are the real `Host` with real requests. In place of a Ray each, they share one replica in
+SmolLM2-135M. Simulated guests are the real `GuestHost` with real requests. In place of a Ray each, they share one replica in
 this process, which follows the ledger and repeats one pass's result.
 
 All machines and the store share this machine's cores. With 32 guests they need about 7 s of CPU time a step, mostly
@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any
 
 from actors._internal.cluster.server import ReplicaServer
-from actors._internal.guests.host import Host
+from actors._internal.guests.host import GuestHost
 from actors._internal.joining.terms import Offer, accept, on_machines
 from benchmarks.support.common import small_run
 from benchmarks.support.figures import Figure, compared, record
@@ -246,7 +246,7 @@ def simulate(address: str, count: int) -> None:
     terms = on_machines(accept(RunFolder(address), offer), offer, gpus=0)
     shared = SharedReplica()
     for number in range(count):
-        host = Host(RunFolder(address).store, terms, f"guest-{number}", shared, lambda text: None)
+        host = GuestHost(RunFolder(address).store, terms, f"guest-{number}", shared, lambda text: None)
         threading.Thread(target=asyncio.run, args=(host.run(),), daemon=True).start()
     threading.Event().wait()
 

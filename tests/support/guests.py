@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 from actors._internal.cluster.ray_transport import RayTransport
-from actors._internal.guests.host import Host
+from actors._internal.guests.host import GuestHost
 from actors._internal.joining.terms import Offer, accept, on_machines
 from actors._internal.reporting.status import Progress
 from tests.support.ray_runs import until
@@ -18,7 +18,7 @@ def guest(folder, pool, name, **options):
     """Yield a host at work. Its `error` is set once it has ended with one."""
     offer = Offer(name=name, **options)
     log = SimpleNamespace(progress=Progress(0, 0), say=print, warn=print)
-    host = Host(folder.store, on_machines(accept(folder, offer), offer, 0), name, RayTransport(pool, log), print)
+    host = GuestHost(folder.store, on_machines(accept(folder, offer), offer, 0), name, RayTransport(pool, log), print)
     host.error = None
 
     def work():

@@ -1,4 +1,4 @@
-"""A real `Reception` and a real `Host` on one store. The guest's one replica replies with bytes of a given size."""
+"""A real `Reception` and a real `GuestHost` on one store. The guest's one replica replies with bytes of a given size."""
 
 import asyncio
 import secrets
@@ -8,9 +8,9 @@ from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import Mock
 
-from actors._internal.guests.host import Host, TurnedAway
+from actors._internal.guests.host import GuestHost, TurnedAway
 from actors._internal.guests.reception import Reception
-from actors._internal.guests.replicas import Terms
+from actors._internal.guests.replicas import GuestTerms
 from actors._internal.reporting.status import Progress, RunStatus
 from zoray._core.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
 from zoray._core.protocol.membership import NodesSeen, NodeView
@@ -69,7 +69,7 @@ class Visit(Transport):
         status = RunStatus("run", "running", 1, (), Progress(0, 0), {})
         self.reception = Reception(self.lead_boxes, self.fleet, Mock(progress=Progress(0, 0)), lambda: status)
         store = Mock(wraps=self._guest_store, address=self._store.address, mailboxes=lambda: self.guest_boxes)
-        self.host = Host(store, Terms(self.config, ("",), "", False), "desk", self, self.said.append)
+        self.host = GuestHost(store, GuestTerms(self.config, ("",), "", False), "desk", self, self.said.append)
         self.running = asyncio.create_task(self.host.run())
         self.reception.open(self.config, Mock(guest=""))
         try:

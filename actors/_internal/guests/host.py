@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 
 from actors._internal.cluster.tasks import wait_at_most
-from actors._internal.guests.replicas import OwnReplicas, Terms
+from actors._internal.guests.replicas import GuestTerms, OwnReplicas
 from actors._internal.guests.uploads import Replies, Uploads
 from actors._internal.reporting.status import RunStatus
 from zoray._core.protocol.messages import Kind
@@ -52,7 +52,7 @@ class TurnedAway(RunError):
     """The lead does not want this guest."""
 
 
-class Host:
+class GuestHost:
     """One guest, from its first message to its last. Other threads may read its attributes, and call `leave`.
 
     Args:
@@ -65,7 +65,7 @@ class Host:
     """
 
     def __init__(
-        self, store: RunStore, terms: Terms, name: str, transport: Transport, say: Callable[[str], None]
+        self, store: RunStore, terms: GuestTerms, name: str, transport: Transport, say: Callable[[str], None]
     ) -> None:
         self.name = name
         self.heard = time.monotonic()

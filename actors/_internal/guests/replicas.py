@@ -37,7 +37,7 @@ _REPORT_INTERVAL = 15.0
 
 
 @dataclass(frozen=True)
-class Terms:
+class GuestTerms:
     """What a guest does for a run. Its lead can change none of it.
 
     Attributes:
@@ -101,7 +101,7 @@ class OwnReplicas:
     def __init__(
         self,
         store: RunStore,
-        terms: Terms,
+        terms: GuestTerms,
         transport: Transport,
         say: Callable[[str], None],
         on_change: Callable[[], None],

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol
 
-from actors._internal.guests.host import Host
+from actors._internal.guests.host import GuestHost
 from actors._internal.joining.succession import hand_on, has_ended
 from actors._internal.joining.terms import Accepted, Offer, on_machines
 from actors._internal.reporting.status import Log, RunStatus
@@ -130,7 +130,7 @@ class Guest:
             f"{count} {'replica' if count == 1 else 'replicas'} on {where}"
         )
         transport = RayTransport(ReplicaPool(keep=False, embedded=embedded, run=self.folder.name), self._screen)
-        self._host = Host(self.folder.store, terms, self._offer.name, transport, self._screen.say)
+        self._host = GuestHost(self.folder.store, terms, self._offer.name, transport, self._screen.say)
         self._thread = threading.Thread(target=self._run_host, daemon=True, name="guest")
         self._thread.start()
 

@@ -9,7 +9,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from actors._internal.guests.replicas import Terms
+from actors._internal.guests.replicas import GuestTerms
 from actors._internal.joining.code import Code, find_code, require_trust
 from actors._internal.joining.gate import Gate, is_plain
 from actors._internal.joining.site_file import Site, at_site
@@ -53,7 +53,7 @@ class Accepted:
         fits_machines: Whether the replicas and their GPUs are still to be chosen.
     """
 
-    terms: Terms
+    terms: GuestTerms
     for_lead: RunConfig
     code: Code = field(default_factory=lambda: Code([], {}))
     stored: bytes = b""
@@ -103,7 +103,7 @@ def accept(folder: RunFolder, offer: Offer) -> Accepted:
     for_lead = config.model_copy(update={"report_to": trackers})
     if site is not None:
         config = at_site(config, site, folder.output_dir)
-    terms = Terms(config, (site.name if site else "",), snapshots, offer.may_lead, code.files)
+    terms = GuestTerms(config, (site.name if site else "",), snapshots, offer.may_lead, code.files)
     return Accepted(terms, for_lead, code, stored, fits_machines=True)
 
 
@@ -130,11 +130,11 @@ def for_takeover(folder: RunFolder, accepted: Accepted, offer: Offer) -> RunConf
 def of_own_run(folder: RunFolder, config: RunConfig) -> Accepted:
     """Return what a lead does as a guest of its own run."""
     owners = [site for site in config.sites or ("",) if site not in guest_sites(config.sites)]
-    terms = Terms(config, tuple(owners), folder.snapshots_of(config), writes_snapshots=True, has_labels=True)
+    terms = GuestTerms(config, tuple(owners), folder.snapshots_of(config), writes_snapshots=True, has_labels=True)
     return Accepted(terms, config)
 
 
-def on_machines(accepted: Accepted, offer: Offer, gpus: int) -> Terms:
+def on_machines(accepted: Accepted, offer: Offer, gpus: int) -> GuestTerms:
     """Return the terms with a replica for each of these GPUs, or one on CPUs, unless the overrides say otherwise."""
     config = accepted.terms.config
     if not accepted.fits_machines:

@@ -151,7 +151,7 @@ def guest_of(boxes, monkeypatch):
         keep_alive=asyncio.Event().wait, is_leaving=False, error=None, offer={}, progress={}, carry_out=AsyncMock()
     )
     monkeypatch.setattr(host, "OwnReplicas", Mock(return_value=replicas))
-    return host.Host(Mock(mailboxes=lambda: boxes), Mock(), "desk", Mock(), Mock())
+    return host.GuestHost(Mock(mailboxes=lambda: boxes), Mock(), "desk", Mock(), Mock())
 
 
 def test_a_guest_that_is_turned_away_leaves_no_outbox(tmp_path, monkeypatch):

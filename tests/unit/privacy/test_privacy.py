@@ -19,7 +19,7 @@ from tests.support.run_builder import write_config
 from tests.support.tiny_models import SENTENCES
 from zoray._core.config.load import load
 from zoray._core.gradients.curator import RADIUS, clipped_sum
-from zoray._core.privacy.accounting import Terms, calibrated
+from zoray._core.privacy.accounting import BudgetTerms, calibrated
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.records import Step
@@ -178,7 +178,7 @@ def test_the_handshake_has_no_exact_fact_of_the_data(tmp_path):
 def test_a_planted_row_is_found_by_its_loss_only_without_privacy(tmp_path):
     config = configure(tmp_path, {"epsilon": 0.5}, {"prompt": "a film"}, "causal_lm", max_steps=2, batch_size=4)
     rows = [json.dumps({"text": text}) + "\n" for text in ["zq xj vk 7 9 qz", *SENTENCES[:3]]]
-    terms = json.dumps(asdict(calibrated(Terms(0.5, 1e-5, 4, 2, rows=4))))  # every step samples every row
+    terms = json.dumps(asdict(calibrated(BudgetTerms(0.5, 1e-5, 4, 2, rows=4))))  # every step samples every row
     tasks = []
     for first in (0, 1):
         (tmp_path / "rows.jsonl").write_text("".join(rows[first:]))

@@ -14,7 +14,7 @@ from launch.cli import app
 from tests.support.private_runs import configure, curator_of, notes, write_rows
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.accounting import Terms, spent
+from zoray._core.privacy.accounting import BudgetTerms, spent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.run.identity import Identity
@@ -77,7 +77,7 @@ def old_account(folder, site, charges, file="rows"):
     (place / "terms.json").write_text(json.dumps(terms))
     for number in range(charges):
         (place / "charges" / str(number)).write_text(f"old {number}")
-    return Terms(**terms), secret.name()
+    return BudgetTerms(**terms), secret.name()
 
 
 def sums_left(budget):

@@ -24,7 +24,7 @@ from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
-from zoray._core.privacy.accounting import Request, Terms, refusal
+from zoray._core.privacy.accounting import BudgetRequest, BudgetTerms, refusal
 from zoray._core.privacy.binding import bind, digests_of
 from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
@@ -215,9 +215,9 @@ def bind_model(config: RunConfig, base_digest: int) -> None:
         bind(read_key(config.privacy.key, config.site), config.site, "model", values)
 
 
-def request_of(config: RunConfig, rows: PrivateRows) -> Request:
+def request_of(config: RunConfig, rows: PrivateRows) -> BudgetRequest:
     """Return what a private run asks of its key."""
-    return Request(
+    return BudgetRequest(
         terms=terms_of(config),
         site=config.site,
         sites=sorted(config.sites or ()),
@@ -230,7 +230,7 @@ def request_of(config: RunConfig, rows: PrivateRows) -> Request:
     )
 
 
-def terms_of(config: RunConfig) -> Terms:
+def terms_of(config: RunConfig) -> BudgetTerms:
     """Return the terms that a private run needs, without the count and the noise. Its run file alone decides them."""
     privacy = config.privacy
     assert privacy is not None
@@ -239,7 +239,7 @@ def terms_of(config: RunConfig) -> Terms:
     samples = {size: plan.resized(size).distinct_examples for size in set(sizes)}
     by_step = [samples[size] for size in sizes]
     later = tuple((step, size) for step, (before, size) in enumerate(pairwise(by_step), 1) if size != before)
-    return Terms(privacy.epsilon, privacy.delta, by_step[0], len(by_step), unit=privacy.unit, later_sizes=later)
+    return BudgetTerms(privacy.epsilon, privacy.delta, by_step[0], len(by_step), unit=privacy.unit, later_sizes=later)
 
 
 def dealt(lengths: Sequence[int], parts: int) -> list[list[int]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, replace
 
-from zoray._core.privacy.accounting import NEW_KEY, Request, Terms, calibrated, refusal
+from zoray._core.privacy.accounting import NEW_KEY, BudgetRequest, BudgetTerms, calibrated, refusal
 from zoray._core.privacy.key import Key, explained
 from zoray._core.privacy.randomness import Secret
 from zoray._core.privacy.site_budgets import DATA, TERMS, OtherSites, Record, SiteFiles, other_data
@@ -23,7 +23,7 @@ class Account:
         has_old_names: Whether release 0.4.0 or an earlier one has opened it. Its runs keep their names of the data.
     """
 
-    def __init__(self, key: Key, request: Request) -> None:
+    def __init__(self, key: Key, request: BudgetRequest) -> None:
         self.key = key
         self.request = request
         self.files = SiteFiles(key.store, request.site)
@@ -38,7 +38,7 @@ class Account:
         """Return a site's secret for the tokenized data whose digest is `tokens`."""
         return self.key.secret.derive(site, tokens)
 
-    def quote(self) -> Terms:
+    def quote(self) -> BudgetTerms:
         """Return the terms that `open` would, without binding the key. Raise a `ConfigError` where it would."""
         request = self.request
         self.key.check_limits(request.terms.epsilon, request.terms.delta)
@@ -51,7 +51,7 @@ class Account:
             self.others.check()
         return terms
 
-    def open(self, secret: Secret) -> Terms:
+    def open(self, secret: Secret) -> BudgetTerms:
         """Return the terms, and bind the key to them and to the data unless it is bound.
 
         Raises:
@@ -71,7 +71,7 @@ class Account:
             self._check(record)
         return record.terms
 
-    def has_same_rows(self, other: SiteFiles, terms: Terms, tokens: str) -> bool:
+    def has_same_rows(self, other: SiteFiles, terms: BudgetTerms, tokens: str) -> bool:
         """Return whether what another account of release 0.3.0 has spent must count as spent on this one's rows."""
         is_of_this_run = other.site in self.request.sites
         if not is_of_this_run and not self.has_old_run:
@@ -97,13 +97,13 @@ class Account:
         if not is_same:
             raise other_data()
 
-    def _counted(self, terms: Terms, secret: Secret) -> bool:
+    def _counted(self, terms: BudgetTerms, secret: Secret) -> bool:
         """Return whether release 0.3.0 would have made these terms' count of the request's data."""
         return terms.rows == _noised(self.request.count, terms, secret)
 
 
 def check_rows(key: Key, site: str, digest: str, has_old_rules: bool) -> None:
-    """Refuse rows that are known not to be the key's, before they are tokenized. `Request` describes the arguments."""
+    """Refuse rows that are known not to be the key's, before they are tokenized. `BudgetRequest` describes the arguments."""
     files = SiteFiles(key.store, site)
     with explained(key.store):
         record = files.record()
@@ -113,7 +113,7 @@ def check_rows(key: Key, site: str, digest: str, has_old_rules: bool) -> None:
             raise other_data()
 
 
-def priced(wanted: Terms, count: int, secret: Secret) -> Terms:
+def priced(wanted: BudgetTerms, count: int, secret: Secret) -> BudgetTerms:
     """Return the terms with a noised count, and with the noise that their sums need.
 
     Raises:
@@ -127,6 +127,6 @@ def priced(wanted: Terms, count: int, secret: Secret) -> Terms:
     return calibrated(counted)
 
 
-def _noised(count: int, terms: Terms, secret: Secret) -> int:
+def _noised(count: int, terms: BudgetTerms, secret: Secret) -> int:
     noise = secret.derive("count", terms.count_deviation).gaussian(1, terms.count_deviation)
     return max(2, count + int(noise[0]))

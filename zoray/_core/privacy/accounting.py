@@ -28,7 +28,7 @@ class Phase(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Terms:
+class BudgetTerms:
     """What a key's budget pays for: one noised count of the rows, and `steps` noised sums.
 
     Attributes:
@@ -64,7 +64,7 @@ class Terms:
         """Return the expected size of a step's sample."""
         return next((size for first, size in reversed(self.later_sizes) if first <= step), self.batch_size)
 
-    def covers(self, wanted: Terms) -> bool:
+    def covers(self, wanted: BudgetTerms) -> bool:
         """Return whether a run's terms are these, or those of the same run with an earlier end."""
         names = ("epsilon", "delta", "unit", "batch_size")
         if any(getattr(wanted, name) != getattr(self, name) for name in names) or wanted.steps > self.steps:
@@ -122,7 +122,7 @@ class Terms:
 
 
 @dataclass(frozen=True)
-class Request:
+class BudgetRequest:
     """What a run asks of a key.
 
     Attributes:
@@ -136,7 +136,7 @@ class Request:
         has_old_rules: Whether the run has the `data_rules` of release 0.3.0 or before.
     """
 
-    terms: Terms
+    terms: BudgetTerms
     site: str | None
     sites: list[str]
     digest: str
@@ -168,7 +168,7 @@ def accountant() -> Any:
 
 
 @cache
-def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
+def spent(terms: BudgetTerms, sums: int, *others: tuple[BudgetTerms, int]) -> float:
     """Return an upper bound on the epsilon of the count and the first `sums` sums.
 
     Args:
@@ -185,7 +185,7 @@ def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
         return float(history.get_epsilon(terms.delta))
 
 
-def calibrated(terms: Terms) -> Terms:
+def calibrated(terms: BudgetTerms) -> BudgetTerms:
     """Return the terms with the least noise, to half a percent, with which all steps stay within epsilon."""
 
     def suffices(multiplier: float) -> bool:

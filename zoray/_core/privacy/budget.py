@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 
 from zoray._core.privacy.account import Account
-from zoray._core.privacy.accounting import NEW_KEY, Terms, refusal, spent
+from zoray._core.privacy.accounting import NEW_KEY, BudgetTerms, refusal, spent
 from zoray._core.privacy.key import explained
 from zoray._core.privacy.site_budgets import SUMS, SiteFiles
 from zoray.errors import ConfigError
@@ -45,7 +45,7 @@ class Budget:
         self._reach = 0  # number of slots up to the last used one
         with explained(self._store):
             self._old_accounts = account.others.old_accounts() if account.is_old else {}
-        self._spent_elsewhere: tuple[tuple[Terms, int], ...] = ()
+        self._spent_elsewhere: tuple[tuple[BudgetTerms, int], ...] = ()
 
     @property
     def warnings(self) -> list[str]:

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from zoray._core.privacy.accounting import NEW_KEY, Request, Terms, refusal
+from zoray._core.privacy.accounting import NEW_KEY, BudgetRequest, BudgetTerms, refusal
 from zoray._core.privacy.rows import RowHashes
 from zoray._core.store.base import RunStore
 from zoray.errors import ConfigError, shorten
@@ -50,7 +50,7 @@ class Record(NamedTuple):
         has_old_names: Whether it is from release 0.4.0 or before.
     """
 
-    terms: Terms
+    terms: BudgetTerms
     digest: str | None
     has_old_names: bool
 
@@ -107,7 +107,7 @@ class SiteFiles:
         digest = fields.pop("data", None)
         has_old_names = fields.pop("old_names", True)
         later_sizes = tuple((first, size) for first, size in fields.pop("later_sizes", ()))
-        return Record(Terms(**fields, later_sizes=later_sizes), digest, has_old_names)
+        return Record(BudgetTerms(**fields, later_sizes=later_sizes), digest, has_old_names)
 
     def old_digest(self) -> str | None:
         """Return the digest of the data that an account of release 0.3.0 has since been bound to, if any."""
@@ -124,10 +124,10 @@ class OtherSites:
     """
 
     store: RunStore
-    request: Request
+    request: BudgetRequest
     share_key: bool
 
-    def old_accounts(self) -> dict[str | None, Terms]:
+    def old_accounts(self) -> dict[str | None, BudgetTerms]:
         """Return the terms of those that release 0.3.0 opened, by site."""
         return _old_accounts(self.store, self.request.site)
 
@@ -199,7 +199,7 @@ def check_first_run(store: RunStore, site: str | None, sites: list[str], columns
         raise refusal(what, advice=f"Keep the sites of its first run. {NEW_KEY}")
 
 
-def _old_accounts(store: RunStore, besides: str | None) -> dict[str | None, Terms]:
+def _old_accounts(store: RunStore, besides: str | None) -> dict[str | None, BudgetTerms]:
     records = {site: SiteFiles(store, site).record() for site in (None, *store.names()) if site != besides}
     return {site: record.terms for site, record in records.items() if record and record.digest is None}
 
