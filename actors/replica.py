@@ -35,7 +35,7 @@ from zoray._core.records import PassResult
 from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.run.retention import kept_by_replica
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
+from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys
 from zoray._core.step import Worker
 from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.transport.comparison import check_training_data, is_here
@@ -453,7 +453,7 @@ class ReplicaActor:
             cause = error.__cause__ or error  # the error around it may blame the model, or a function of the user
             if out_of_memory(cause):
                 who = f"{self._who}, {doing}"
-                raise shortage_error(cause, PlacementKeys.of(self.config), who, loading=loading) from cause
+                raise shortage_error(cause, self.config, who, loading=loading) from cause
             if self.config.memory.shards > 1 and peer_failed(cause):
                 what = f"{self._who} has lost the others: {cause}"
                 advice = "the log of the one that died says why"

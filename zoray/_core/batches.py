@@ -15,7 +15,7 @@ from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
 from zoray._core.models.outputs import moved
 from zoray._core.pacing.pace import Extent
 from zoray._core.plan import Plan
-from zoray._core.schema.replica_keys import BatchKeys
+from zoray._core.schema import RunConfig
 
 _BATCHES_PER_SWEEP = 16
 """Held-out batches that a linear probe reads together if the weights are streamed or sharded."""
@@ -24,7 +24,7 @@ _BATCHES_PER_SWEEP = 16
 class Batches:
     """The batches that the run's plan asks for."""
 
-    def __init__(self, config: BatchKeys, task: Task, device: str = "cpu") -> None:
+    def __init__(self, config: RunConfig, task: Task, device: str = "cpu") -> None:
         self._config = config
         self.task = task
         self.device = device
@@ -71,7 +71,7 @@ class StoredFeatures(Batches):
 
     def __init__(
         self,
-        config: BatchKeys,
+        config: RunConfig,
         task: Task,
         device: str,
         examples: Batch,
@@ -102,7 +102,7 @@ class StoredFeatures(Batches):
 class _Features(Batches):
     """Batches of features, which `read` computes with the frozen model, once for each example."""
 
-    def __init__(self, config: BatchKeys, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
         super().__init__(config, task, device)
         self._read = read
         self._training: dict[int, Batch] = {}

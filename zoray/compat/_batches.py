@@ -10,14 +10,13 @@ from zoray._core.forward.batch import Batch
 from zoray._core.loading.load import make_batches
 from zoray._core.pacing.pace import Extent
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import BatchKeys
 
 
 class Batches(batches.Batches):
     """Wraps what `zoray._core.loading.load.make_batches` returns, whose class depends on the run's trainable."""
 
     def __init__(self, config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> None:
-        super().__init__(BatchKeys.of(config), task, device)
+        super().__init__(config, task, device)
         self._batches = make_batches(config, task, model, device)
 
     def first(self) -> Batch:

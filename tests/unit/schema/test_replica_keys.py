@@ -17,7 +17,7 @@ from zoray._core.loading.check import Reference
 from zoray._core.loading.load import load_placed, make_replica
 from zoray._core.lookup.registry import TRAINABLES
 from zoray._core.models.checkpoint import load_checkpoint
-from zoray._core.schema.replica_keys import BatchKeys, LoadCheckKeys
+from zoray._core.schema.replica_keys import LoadCheckKeys
 from zoray._core.trainables.base import Trainable
 
 
@@ -27,12 +27,11 @@ def test_a_whole_configuration_gives_what_a_record_does(tmp_path: Path) -> None:
     task = LocalRun(config).task
     of_record = load_checkpoint(config.model_keys).model
     torch.testing.assert_close(load_checkpoint(config).model.state_dict(), of_record.state_dict(), rtol=0, atol=0)
-    torch.testing.assert_close(Batches(config, task).first(), Batches(BatchKeys.of(config), task).first())
     for keys in (config, LoadCheckKeys.of(config)):
         reference = Reference(keys, task.tokenizer, "cpu")
         model, memory = load_placed(config, reference=reference)
         replica = make_replica(config, model, b"", task.objective, memory)
-        replica.run_self_check(Batches(BatchKeys.of(config), task).first())
+        replica.run_self_check(Batches(config, task).first())
         reference.check(replica)
 
 

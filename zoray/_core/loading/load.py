@@ -1,7 +1,7 @@
 """Puts the parts of a run together: from its configuration to a replica. Every process gets the same bits.
 
 The steps are `load_model` or `load_placed`; `make_trainable_file`, once in a run; `make_replica`; and `make_batches`.
-They take the whole configuration, and each part gets the record of its own keys (`zoray._core.schema.replica_keys`).
+They take the whole configuration, and the model's parts get records of their keys (`zoray._core.schema.replica_keys`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGER
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import PlacementKeys
 from zoray._core.system.devices import Dtype, best_dtype, prepare_gpu
 from zoray._core.trainables import make_trainable
 
@@ -105,8 +104,7 @@ def load_placed(
     """
     config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
-    keys = PlacementKeys.of(config)
-    memory = keys.memory
+    memory = config.memory
 
     def on_loaded(checkpoint: Checkpoint) -> None:
         for note in checkpoint.notes:
@@ -115,17 +113,17 @@ def load_placed(
             return
         if memory.kind != "zero3":
             # Buffers and new weights follow the others. transformers' own `to` refuses some quantized models.
-            nn.Module.to(checkpoint.model, keys.device if memory.kind == "resident" else "cpu")
+            nn.Module.to(checkpoint.model, config.device if memory.kind == "resident" else "cpu")
         if reference is not None:
             reference.record(checkpoint.model)
 
-    if keys.device == "cuda":
-        prepare_gpu(keys.dtype)
-    if keys.device == "cuda" and keys.gpus_per_replica > 1:
+    if config.device == "cuda":
+        prepare_gpu(config.dtype)
+    if config.device == "cuda" and config.gpus_per_replica > 1:
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
-        _log.warning(text, keys.gpus_per_replica)
+        _log.warning(text, config.gpus_per_replica)
     with ExitStack() as stack:
-        for placing in _placings(keys, loaded_format(config.model_keys)):
+        for placing in _placings(config, loaded_format(config.model_keys)):
             stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
     if memory.kind == "zero3":
@@ -133,8 +131,8 @@ def load_placed(
 
         return model, _made_once(partial(Zero3, offload=memory.offload == "cpu"))
     if memory.kind == "streamed":
-        return model, _made_once(partial(Streamed, device=keys.device))
-    return model if keys.device == "cpu" else model.to(keys.device), Resident
+        return model, _made_once(partial(Streamed, device=config.device))
+    return model if config.device == "cpu" else model.to(config.device), Resident
 
 
 def _made_once(make: MakeMemory) -> MakeMemory:
@@ -151,7 +149,7 @@ def _made_once(make: MakeMemory) -> MakeMemory:
     return store_of
 
 
-def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContextManager[None]]:
+def _placings(config: RunConfig, kind: str | None) -> Iterator[AbstractContextManager[None]]:
     """Yield the contexts that take each weight to its place when it is read, in the order in which they act on it.
 
     The replica's device quantizes, wherever the weights then wait. So all stores hold the same bits.
@@ -159,7 +157,7 @@ def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContext
     Args:
         kind: The model's `loaded_format`.
     """
-    memory = keys.memory
+    memory = config.memory
     is_quantized = kind == BITSANDBYTES
     yield noting_progress()
     if is_quantized and memory.kind != "resident":
@@ -168,7 +166,7 @@ def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContext
     if memory.kind == "zero3":
         from zoray._core.memory.partitioning import partitioned_loading, partitioning_on_arrival
 
-        dtype = getattr(torch, keys.dtype)
+        dtype = getattr(torch, config.dtype)
         offload = memory.offload == "cpu"
         if is_quantized:
             yield partitioning_on_arrival(is_quantized_part, dtype, offload)
@@ -183,7 +181,7 @@ def _placings(keys: PlacementKeys, kind: str | None) -> Iterator[AbstractContext
         if memory.nvme_path:
             yield loading_to_disk(memory.nvme_path)
     elif not is_quantized:
-        yield loading_to_device(keys.device)
+        yield loading_to_device(config.device)
 
 
 def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory: MakeMemory | None = None) -> bytes:

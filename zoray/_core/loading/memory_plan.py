@@ -37,7 +37,7 @@ from zoray._core.models.source import about_teacher
 from zoray._core.optimizers.adamw import SlopeOptimizer
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
+from zoray._core.schema.replica_keys import EngineKeys, ModelKeys
 from zoray._core.schema.trainables import TrainableLora
 from zoray.errors import ResourceError, reason
 
@@ -325,7 +325,7 @@ def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int, shards: int = 1
     return ceil(sum(parameter_bytes(config, shapes, width).values()) / shards)
 
 
-def shortage_error(error: BaseException, config: PlacementKeys, who: str, loading: bool = False) -> ResourceError:
+def shortage_error(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:
     """Return an error with the sizes and with advice, for one that `out_of_memory` has recognized.
 
     Args:
@@ -347,7 +347,7 @@ def _request(error: BaseException) -> str:
     return f"{int(size[1]) / _GIB:.2f} GiB more were asked for" if size else reason(error)
 
 
-def _usage(config: PlacementKeys) -> str:
+def _usage(config: RunConfig) -> str:
     import torch
 
     resident = psutil.Process().memory_info().rss

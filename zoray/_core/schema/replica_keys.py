@@ -58,17 +58,6 @@ class ModelKeys(SourceKeys):
 
 
 @dataclass(frozen=True)
-class PlacementKeys(Keys):
-    """Where a replica keeps its weights, and which passes must fit beside them."""
-
-    memory: MemoryConfig
-    dtype: str
-    device: str
-    gpus_per_replica: float
-    plan: StepShape
-
-
-@dataclass(frozen=True)
 class TrainableKeys(ModelKeys):
     """What decides which of the model's parameters are trained, and which are added."""
 
@@ -95,17 +84,6 @@ class LoadCheckKeys(ModelKeys):
     """What the load check needs to run the plain model."""
 
     memory: MemoryConfig
-
-
-@dataclass(frozen=True)
-class BatchKeys(Keys):
-    """Which examples make a batch, and when it is split."""
-
-    plan: StepShape
-    memory: MemoryConfig
-    seed: int
-    rows_read: int
-    per_direction_batch_size: int
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import BatchKeys, TrainableKeys
+from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.rules import TrainableRules
 from zoray.errors import RunError
 
@@ -73,7 +73,7 @@ class Trainable(TrainableRules[RunConfig]):
         """Return the batches of the run, for the model that `attach` has returned."""
         from zoray._core.batches import Batches
 
-        return Batches(BatchKeys.of(self.config), task, device)
+        return Batches(self.config, task, device)
 
     def inner_model(self, model: nn.Module) -> nn.Module:
         """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import BatchKeys
 from zoray._core.schema.section import invalid
 from zoray._core.trainables.base import Logits, Trainable
 from zoray.errors import RunError
@@ -88,7 +87,7 @@ class Head(Trainable):
         from zoray._core.trainables.probe_whitening import make_probe_file
 
         model = runnable_model()
-        batches = Batches(BatchKeys.of(self.config), task, str(head_of(model).weight.device))
+        batches = Batches(self.config, task, str(head_of(model).weight.device))
         return make_probe_file(model, task, batches.of_linear_probe(), self.store or Sweeps())
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
@@ -108,10 +107,9 @@ class Head(Trainable):
         """Return the same examples in every step, as features."""
         from zoray._core.batches import CachedFeatures, StoredFeatures
 
-        keys = BatchKeys.of(self.config)
         if model.is_whitened:
-            return StoredFeatures(keys, task, device, model.examples, model.read_all)
-        return CachedFeatures(keys, task, device, model.read)
+            return StoredFeatures(self.config, task, device, model.examples, model.read_all)
+        return CachedFeatures(self.config, task, device, model.read)
 
     def inner_model(self, model: Any) -> nn.Module:
         frozen: nn.Module = model.model
@@ -172,4 +170,4 @@ class _PrivateHead(Head):
         """Return secret samples, as features."""
         from zoray._core.batches import PrivateFeatures
 
-        return PrivateFeatures(BatchKeys.of(self.config), task, device, model.read)
+        return PrivateFeatures(self.config, task, device, model.read)
