@@ -18,6 +18,7 @@ Up, from the gradient to the disk:
    Ray's object store (`cluster/objects.py`), and summers add them (`zoray._core.transport.split_sum`).
 7. The coordinator appends it to the ledger (`zoray._core.ledger.log`), and `reporting/journal.py` reports the step.
 
+docs/design.md follows the stages inside a `Worker` and a `Committer`.
 To follow a replica from its start to its first pass, read `zoray._core.transport.records` and `cluster/handshake.py`.
 To follow a guest, begin with `joining/life.py`.
 """

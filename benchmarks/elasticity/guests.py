@@ -6,8 +6,8 @@
     python -m benchmarks.elasticity.guests soak    # half an hour of killed, frozen and cut-off machines
 
 Every request takes 100 ms, half on its way there and half back. A pass sleeps, and sends 150 kB, as `adamw` does for
-SmolLM2-135M. Simulated guests are the real `GuestHost` with real requests. In place of a Ray each, they share one replica in
-this process, which follows the ledger and repeats one pass's result.
+SmolLM2-135M. Simulated guests are the real `GuestHost` with real requests. In place of a Ray each, they share one
+replica in this process, which follows the ledger and repeats one pass's result.
 
 All machines and the store share this machine's cores. With 32 guests they need about 7 s of CPU time a step, mostly
 for requests. The first steps, in which all guests join at once, take 10 to 60 s and are left out.

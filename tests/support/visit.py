@@ -1,4 +1,4 @@
-"""A real `Reception` and a real `GuestHost` on one store. The guest's one replica replies with bytes of a given size."""
+"""A real `Reception` and `GuestHost` on one store. The guest's one replica replies with bytes of a given size."""
 
 import asyncio
 import secrets

@@ -32,7 +32,7 @@ class Plan(StepShape):
     """A pure function from (step, pass) to examples.
 
     Attributes:
-        first: Number of examples that earlier steps have read, in the plan of a single step. None if all are alike.
+        first: Number of examples that earlier steps have read, which `at` sets. None if all steps have one size.
     """
 
     first: int | None = field(default=None, kw_only=True)
@@ -45,7 +45,7 @@ class Plan(StepShape):
         """Return the batches of a pass. A batch that is used several times is the same object."""
 
     def first_batch(self, task: Task) -> Batch:
-        """Return the batch on which a replica tries its model."""
+        """Return the batch of a replica's self-check."""
         return self.batches(task, 0, 0)[0]
 
     def runs_alone(self, part: int) -> bool:
@@ -64,7 +64,7 @@ class Plan(StepShape):
 
 @dataclass(frozen=True)
 class ExamplePlan(Plan):
-    """One backward pass for each few examples.
+    """The plan of backprop: a step's batch is split into passes (micro-batches).
 
     Attributes:
         batch_size: Examples in a step.
@@ -114,7 +114,7 @@ class ExamplePlan(Plan):
         return step_batches(task, examples, [places[part]], step)
 
     def first_batch(self, task: Task) -> Batch:
-        """Return one short example: finding the model's loss takes all logits, which no pass needs room for."""
+        """Return one short example: the self-check holds all logits at once, which a pass never does."""
         from zoray._core.forward.batch import cut_rows
 
         batch = task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
@@ -123,7 +123,7 @@ class ExamplePlan(Plan):
 
 @dataclass(frozen=True)
 class DirectionPlan(Plan):
-    """A few directions of SPSA in each pass, each on a batch of its own.
+    """The plan of SPSA: a pass has a few directions, and each direction has its own batch.
 
     Attributes:
         directions_per_pass: Size of a pass. The last pass has what is left.
@@ -169,7 +169,7 @@ class DirectionPlan(Plan):
 
     @property
     def perturbed_forwards(self) -> int:
-        """Return two for each direction of a pass, and one for the curvature."""
+        """Return the number of losses in a pass: two for each direction, and one for the curvature."""
         return 2 * len(self.passes[0]) + self.curvature
 
     def runs_alone(self, part: int) -> bool:
@@ -238,7 +238,7 @@ def step_batches(task: Task, examples: Indices, places: Iterable[Sequence[int]],
 
 @versioned("rules", rules_3="_policy_gradient:no_repeats")
 def count_repeats(examples: Indices, rules: int) -> Indices:
-    """Return for each example how often it comes before its place."""
+    """Return for each example how often it has occurred earlier in the step."""
     seen: Counter[int] = Counter()
     repeats = np.zeros_like(examples)
     for place, example in enumerate(examples.tolist()):
@@ -248,7 +248,7 @@ def count_repeats(examples: Indices, rules: int) -> Indices:
 
 
 def _batch(task: Task, step: int, pairs: Indices) -> Batch:
-    """Return the batch of (example, repeat) pairs. If it has seeds, those of repeats are new, and it has `repeats`."""
+    """Return the batch of (example, repeat) pairs. A repeated prompt gets new seeds for sampling (`draws`)."""
     batch = task.batch(pairs[:, 0], step)
     if "draws" not in batch:
         return batch

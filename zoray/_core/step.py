@@ -57,7 +57,7 @@ class Worker:
 
     @property
     def swept(self) -> tuple[Kind, ...]:
-        """Return the kinds of work of which several items can share a sweep of the weight store, after `prepare`."""
+        """Return the kinds of work whose items can share a sweep (`memory.sweeps`). Call `prepare` first."""
         estimator = self.recipe.estimator
         objective = self.replica.objective
         has_own_evaluation = estimator.has_own_evaluation or objective.has_own_evaluation
@@ -86,7 +86,7 @@ class Worker:
 
 @dataclass(frozen=True)
 class Committer:
-    """Turns the messages of a step into its commit. It is the protocol's `Commits`, for a recipe after `for_ledger`."""
+    """Turns the messages of a step into its commit. Its recipe must come from `Recipe.for_ledger`."""
 
     recipe: Recipe
 
@@ -111,7 +111,7 @@ class Committer:
         self.recipe.codec.add_early(list(filter(None, results)), shares)
 
     def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate:
-        """Return the commit of a step. A pass that it does without is None, and `Codec.combine` describes `shares`.
+        """Return the commit of a step. A pass that was left out is None. `Codec.combine` describes `shares`.
 
         Raises:
             NumericsError: The update is too large for float32.

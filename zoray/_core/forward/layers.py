@@ -32,7 +32,7 @@ class Layer:
 
     Attributes:
         by_row: Whether each row may have a direction and a sign of its own.
-        rows: Which of its inputs have the rows in front (see `forward.rows`).
+        rows: Which of its inputs have the batch as their first dimension (see `forward.rows`).
     """
 
     by_row = True
@@ -52,7 +52,7 @@ class Layer:
         return {parameter: spec for parameter, spec in self.specs.items() if parameter not in self.slots.applied_to}
 
     def with_rows(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """Return the arguments; if there are several slots, what all rows share is repeated for each."""
+        """Return the arguments. With several slots, an input that all rows share is expanded to the batch's size."""
         if self.slots.count == 1:
             return args, kwargs
         leaves, structure = tree_flatten((args, kwargs))
@@ -124,7 +124,7 @@ class LinearLayer(Layer):
         return outputs
 
     def _parts(self, dtype: torch.dtype) -> tuple[torch.Tensor, Any, Any, Any]:
-        """Return the matrix (in, out), any bias (of each slot or of all), and any factors of the directions."""
+        """Return the weight (in, out), the bias or None, and each slot's a and b, or None if W is not perturbed."""
         weight = self.module.get_parameter("weight")
         bias = self.module._parameters.get("bias")
         transposed = is_conv1d(self.module)
@@ -181,7 +181,7 @@ class CopiedModule(Layer):
 
 
 class EmbeddingLayer(CopiedModule):
-    """y = W[token] + a[token] b, for `nn.Embedding` and classes made of it."""
+    """y = W[token] + a[token] b, for `nn.Embedding` and its subclasses."""
 
     by_row = True
 
@@ -198,7 +198,7 @@ class EmbeddingLayer(CopiedModule):
         out: torch.Tensor = self._look_up({"weight": weight.detach()}, *args, **kwargs)
         for spec in self.to_perturb().values():
             a, b = (factor.to(out.dtype) for factor in self.slots.factors(spec))
-            # The same code looks a up, since a class of its own may do something with the tokens or the output.
+            # The module's own forward looks up a[token], because a subclass may shift the tokens or scale the output.
             along = self._look_up({"weight": a.t()}, *args, **kwargs).view(self.slots.count, -1, self.slots.count)
             along = along.diagonal(dim1=0, dim2=2).t()[:, :, None]
             out = torch.addcmul(out.view(len(a), -1, out.shape[-1]), along, b[:, None]).view(out.shape)

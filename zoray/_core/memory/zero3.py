@@ -1,8 +1,8 @@
 """Weights partitioned over several processes by DeepSpeed's ZeRO stage 3.
 
-Each process holds a part of every parameter (see `zoray._core.memory.base`). A block is gathered for its call, and the
-next one meanwhile (`gathering`). The *outer* parameters, such as embeddings and the head, are whole during all
-forwards. Only frozen ones stay so between them, because a copy of trained weights would miss the next update.
+Each process holds a shard of every parameter (see `zoray._core.memory.base`). A transformer block is gathered before it
+runs, and the next one is prefetched meanwhile (`gathering`). The *outer* parameters, such as embeddings and the head,
+are gathered for a whole `forwards` context. Frozen ones stay gathered after it; trained ones would miss an update.
 
 DeepSpeed's own hooks are not used: they gather into new memory, and once for each forward. Here several forwards share
 a gather (`turns`). The losses have the same bits as those of a resident replica.
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class Zero3(WeightStore):
-    """A part of the weights, in each process of the current torch.distributed world.
+    """A weight store with one shard in each process of the current torch.distributed world.
 
     All processes must make the replica, and call its methods, in the same order. Parameters that are not partitioned
     yet (adapters, or a model that was not loaded under `partitioned_loading`) get the values of process 0.
@@ -108,7 +108,7 @@ class Zero3(WeightStore):
     def _bundle(self, parameters: list[nn.Parameter]) -> Bundle:
         from zoray._core.memory.gathering import Bundle
 
-        trim_heap()  # the parts that the last bundle has replaced
+        trim_heap()  # frees the shards that the previous bundle has copied
         return Bundle(parameters, pinned=self._offload and self._device.type == "cuda")
 
     @property
@@ -135,7 +135,11 @@ class Zero3(WeightStore):
 
     @contextmanager
     def forwards(self, first: bool = False) -> Iterator[None]:
-        """Let forwards run. The first ones show the order of the blocks, and after them frozen weights may be set."""
+        """Gather the outer parameters for some forwards.
+
+        The `first` forwards record the order of the blocks. They leave nothing gathered, because the replica's start
+        may still write to frozen weights.
+        """
         self._depth += 1
         self._order.is_recording |= first
         try:
@@ -212,7 +216,7 @@ class Zero3(WeightStore):
             self.gatherer.gather(block)
 
     def _end_forwards(self) -> None:
-        """Drop all that could go stale, also after a forward has failed."""
+        """Free the gathered weights that an update would make stale, also after a forward has failed."""
         self._hide_running()
         for bundle in (*(self._outer if self._order.is_recording else self._trained_outer), *self._used_outside):
             bundle.hide()
@@ -240,6 +244,7 @@ class Zero3(WeightStore):
             call.enter_context(turns.own_attributes(watched))
 
     def _before_block(self, block: Bundle, module: nn.Module, args: Any, kwargs: Any) -> None:
+        """Gather a block and prefetch the next, unless an earlier forward of the sweep has done so."""
         turns.wait_for_turn(block, (args, kwargs))
         if block.is_whole:
             return
@@ -308,10 +313,10 @@ class _Order:
         return next((block for block in self._blocks[self.position :] if not block.is_whole), None)
 
     def note(self, block: Bundle) -> None:
-        """Note that a block comes next.
+        """Advance to a block that is about to run.
 
         Raises:
-            ModelError: It did not in the first forward. A collective does not check what it gathers, so
+            ModelError: The first forward had another order. A collective does not check what it gathers, so
                 processes that called different blocks would mix their weights.
         """
         expected = self.upcoming()

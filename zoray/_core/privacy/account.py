@@ -103,7 +103,7 @@ class Account:
 
 
 def check_rows(key: Key, site: str, digest: str, has_old_rules: bool) -> None:
-    """Refuse rows that are known not to be the key's, before they are tokenized. `BudgetRequest` describes the arguments."""
+    """Refuse rows that are known not to be the key's, before they are tokenized. Arguments: see `BudgetRequest`."""
     files = SiteFiles(key.store, site)
     with explained(key.store):
         record = files.record()
