@@ -16,7 +16,7 @@ from tests.support.thinking_functions import sample
 from zoray._core.data.chat.calls import CallParser
 from zoray._core.data.chat.completion import prompt_and_completion
 from zoray._core.data.chat.messages import prompt_chat
-from zoray._core.data.chat.renderer import Renderer, Source
+from zoray._core.data.chat.renderer import Renderer, TemplateSource
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.chat.thoughts import Thoughts
 from zoray.errors import ConfigError
@@ -165,7 +165,7 @@ def test_what_reset_returns_is_whole_and_a_cut_reply_names_its_key(tmp_path, cap
 
 def parser(name):
     tokenizer = real(name)
-    source = Source(tokenizer)
+    source = TemplateSource(tokenizer)
     schemas = [get_json_schema(sample)]
     renderer = Renderer(source, {"tools": schemas}, "")
     stops = tokenizer.convert_ids_to_tokens(ChatTemplate(tokenizer, "").stop_tokens)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.data import DataConfig
-from zoray._core.data.chat.renderer import Renderer, Source
+from zoray._core.data.chat.renderer import Renderer, TemplateSource
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
 from zoray._core.lookup.versions import versioned
@@ -113,7 +113,7 @@ def save_prompting(config: DataConfig, prompting: Prompting | None, tokenizer: A
         tokens = ", ".join(map(str, tokenizer.convert_ids_to_tokens(stops)))
         changes.append(f"the export's {_GENERATION_CONFIG} stops at {tokens}: eos_token_id={stops}")
     template: Any = own_template(config) or tokenizer.chat_template
-    if defaults := _effective(Source(tokenizer, own_template(config)), prompting["chat_template_kwargs"]):
+    if defaults := _effective(TemplateSource(tokenizer, own_template(config)), prompting["chat_template_kwargs"]):
         lines = "".join(
             f"{{% set {name} = {name} if {name} is defined else {value!r} %}}\n" for name, value in defaults.items()
         )
@@ -126,7 +126,7 @@ def save_prompting(config: DataConfig, prompting: Prompting | None, tokenizer: A
     return changes
 
 
-def _effective(source: Source, variables: Mapping[str, Any]) -> dict[str, Any]:
+def _effective(source: TemplateSource, variables: Mapping[str, Any]) -> dict[str, Any]:
     """Return the variables that a template reads, unless it is the usual switch and has that value by default."""
     read = {name: value for name, value in variables.items() if name.isidentifier() and name in source.text}
     question = [{"role": "user", "content": "a"}]

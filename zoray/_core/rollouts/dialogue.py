@@ -17,7 +17,7 @@ from zoray._core.data import DataConfig
 from zoray._core.data.chat.calls import CallParser
 from zoray._core.data.chat.completion import any_of
 from zoray._core.data.chat.messages import Chat
-from zoray._core.data.chat.renderer import OTHER_TEMPLATE, Renderer, Source
+from zoray._core.data.chat.renderer import OTHER_TEMPLATE, Renderer, TemplateSource
 from zoray._core.data.chat.replies import between_turns
 from zoray._core.data.chat.turns import Message, Turn
 from zoray._core.data.encoders.base import Encoder
@@ -71,7 +71,7 @@ class Dialogues:
         self.tokenizer = encoder.tokenizer
         self.schemas = self.task.toolbox.schemas()
         self._encoder = encoder
-        self._source = Source(self.tokenizer, own_template(config)) if encoder.has_template else None
+        self._source = TemplateSource(self.tokenizer, own_template(config)) if encoder.has_template else None
         # Tags such as Qwen's </tool_response> are tokens of their own, without being marked as special.
         template = self._source.text if self._source else ""
         added = self.tokenizer.added_tokens_decoder.values()

@@ -49,7 +49,7 @@ def with_function(owner: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {**owner, "function": {**owner["function"], **changes}}
 
 
-class Source:
+class TemplateSource:
     """A tokenizer's chat template, or another one in its place.
 
     Attributes:
@@ -125,7 +125,7 @@ class Renderer:
         empty_content: Content of a message that has nothing but tool calls.
     """
 
-    source: Source
+    source: TemplateSource
     options: Mapping[str, Any]
     place: str
     arguments_as_text: bool = False

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zoray._core.data.chat.checks import check_no_repr, check_prompt, check_turn, check_words, has_reply
 from zoray._core.data.chat.completion import Stops, any_of, prompt_and_completion
 from zoray._core.data.chat.messages import Chat
-from zoray._core.data.chat.renderer import Renderer, Source
+from zoray._core.data.chat.renderer import Renderer, TemplateSource
 from zoray._core.data.chat.turns import TAGS, Message, Span, Turn, excerpt, thinking_turns
 from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError, ModelError
@@ -166,7 +166,7 @@ class ChatTemplate:
                 advice="Use an instruct model; or name a Jinja file or an instruct model in task.chat_template; or put "
                 "the rows into words with task.prompt and task.text_column.",
             )
-        self._source = Source(tokenizer, source)
+        self._source = TemplateSource(tokenizer, source)
         self._variables = dict(variables or {})
         self._eos_tokens = eos_tokens
         self._rules = rules

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
-from zoray._core.data.chat.renderer import Renderer, Source
+from zoray._core.data.chat.renderer import Renderer, TemplateSource
 from zoray._core.data.chat.thoughts import CHANNEL, Thoughts
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.formatted import checking_first, of_prompt
@@ -138,7 +138,7 @@ class RewardEncoder(Encoder[RewardTask]):
         given = self.task.chat_template_kwargs or {}
         if _SWITCH in given or not self.has_template:
             return False
-        source = Source(self.tokenizer, own_template(self._config))
+        source = TemplateSource(self.tokenizer, own_template(self._config))
         place = "task.chat_template_kwargs"
         variants = (given, source.options(given, False, place))
         question = [{"role": "user", "content": "a"}]
