@@ -217,7 +217,7 @@ def _read_registry(source: Source, data_sets: _DataSets) -> tuple[Path, Mapping[
 RULES: dict[str, Rule] = {
     "dataset_name": by_name,
     "dataset_mixer": by_shares,
-    "datasets pretraining_dataset dataset_mixture": by_entries,
+    **dict.fromkeys(("datasets", "pretraining_dataset", "dataset_mixture"), by_entries),
     "test_datasets": partial(by_entries, key="eval"),
     "dataset": by_registry,
     "eval_dataset": partial(by_registry, key="eval"),
@@ -232,7 +232,7 @@ def has_held_out(source: Source) -> bool:
 def advised_task(source: Source) -> dict[str, Any]:
     """Return the section `task` once the advice on data sets is followed."""
     task = source.implied_task | dict(source.task)
-    for names, rule in RULES.items():
-        if (value := source.get(*names.split())) is not None:
+    for name, rule in RULES.items():
+        if (value := source.get(name)) is not None:
             task |= {name.removeprefix("task."): new for name, new in rule(value, source).write.items()}
     return task
