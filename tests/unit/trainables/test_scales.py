@@ -332,7 +332,7 @@ def test_experts_are_refused_before_any_weight_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        ({"quantization": {"bits": 8}}, "4 bits"),
+        ({"quantization": {"bits": 8}}, "8 bits"),
         ({"memory": {"kind": "zero3", "shards": 2}}, "zero3"),
         ({"trainable_tokens": ["the"]}, "rows"),
         ({"task": {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:valid_json", "engine": "vllm"}}, "vLLM"),
