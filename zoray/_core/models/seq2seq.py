@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, read_config
+from zoray._core.schema.conflicts import check_model_conflicts
+from zoray._core.schema.features import ENCODER_DECODER
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray.errors import ConfigError, ModelError
+from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     import torch
@@ -43,17 +45,7 @@ def is_seq2seq(config: ModelKeys) -> bool:
 
 def check_seq2seq(config: ModelKeys) -> None:
     """Raise ConfigError for what only works with a decoder-only model."""
-
-    def refuse(key: str, feature: str, advice: str) -> ConfigError:
-        what = f"{config.model} is an encoder-decoder model, and only decoder-only models work with {feature}."
-        return ConfigError(what, where=key, advice=advice)
-
-    if not config.task.has_targets:
-        raise refuse("task.kind", f"task.kind {config.task.kind}", "Use task.kind generation, with objective f1.")
-    if not config.trainable_rule.takes_seq2seq:
-        raise refuse("trainable", f"trainable {config.trainable_name}", "Set trainable to full, or to {lora: {r: 8}}.")
-    if config.layers is not None:
-        raise refuse("layers", "the key layers", "Leave it out.")
+    check_model_conflicts(config, ENCODER_DECODER)
 
 
 def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:

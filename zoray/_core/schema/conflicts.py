@@ -1,4 +1,4 @@
-"""The one table of what does not combine in a run. Validation and docs/combinations.md come from it.
+"""The one table of what does not combine in a run. Validation, the dry run and the manual's matrix come from it.
 
 `zoray._core.config.conflict_advice` adds the user's keys to a message, and the advice that works in the user's run.
 """
@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from pydantic_core import PydanticCustomError
 
 from zoray._core.schema import features as has
+from zoray.errors import ConfigError
 
 
 class Conflict(NamedTuple):
@@ -31,6 +32,7 @@ class Conflict(NamedTuple):
 _NAME_PROMPTS = "Set task.kind to reward, and name the prompts in task.prompts."
 _NO_REWARDS = "Write the wanted answers into the rows, and train on those in place of a reward."
 _NAME_PAIRS = "Name the columns chosen and rejected, and give the task only its files (docs/tasks.md)."
+_SCORE_BY_F1 = "Name a decoder-only model. Or compare with answers: task.kind generation, with objective f1."
 _SCHEDULE = "Replicas share a step without grow. For a larger batch, replace it by a schedule (docs/scaling.md)."
 _QUANTIZE_IN_VLLM = "Leave quantization out, and name a quantized model or give --quantization in task.engine_args."
 
@@ -100,6 +102,9 @@ CONFLICTS = (
     Conflict(has.DISTILLATION, has.BATCH_SCALING, "that would scale the teacher's term too"),
     Conflict(has.KL_TERM, has.NO_ADAPTER, "its reference shares the frozen base weights"),
     Conflict(has.KL_TERM, has.BATCH_SCALING, "that would scale the KL term too"),
+    Conflict(has.ENCODER_DECODER, has.NO_TARGETS, "only a decoder-only model is sampled for rewards", _SCORE_BY_F1),
+    Conflict(has.ENCODER_DECODER, has.FOR_DECODERS, "they are made for one stack of layers", "Set trainable to lora."),
+    Conflict(has.ENCODER_DECODER, has.FIRST_LAYERS, "it has two stacks of them", "To use all layers, leave it out."),
 )
 
 
@@ -110,9 +115,21 @@ def check_conflicts(config: Any, part: has.Feature | None = None) -> None:
         part: A feature whose conflicts alone are checked. A loss or an optimizer passes its own from its `check`, so a
             user's subclass inherits those conflicts, and can lift them.
     """
-    for index, conflict in enumerate(CONFLICTS):
-        first, second = conflict.first, conflict.second
-        has_first = first is part if part else first.applies and first.applies(config)
-        if has_first and second.applies and second.applies(config):
-            context = {"message": conflict.sentence, "index": index, "update_rule": config.update_rule}
-            raise PydanticCustomError("conflict", "{message}", context)
+    if conflict := _first_conflict(config, part):
+        context = {"message": conflict.sentence, "index": CONFLICTS.index(conflict), "update_rule": config.update_rule}
+        raise PydanticCustomError("conflict", "{message}", context)
+
+
+def check_model_conflicts(keys: Any, feature: has.Feature) -> None:
+    """Raise `ConfigError` if a run's `ModelKeys` conflict with a feature that only the model's files show."""
+    if conflict := _first_conflict(keys, feature):
+        what = f"{conflict.sentence} The model is {keys.model}."
+        raise ConfigError(what, where=conflict.second.keys.split()[0], advice=str(conflict.instead))
+
+
+def _first_conflict(config: Any, part: has.Feature | None) -> Conflict | None:
+    def applies(feature: has.Feature) -> bool:
+        return bool(feature.applies and feature.applies(config))
+
+    candidates = (row for row in CONFLICTS if (row.first is part if part else applies(row.first)))
+    return next((row for row in candidates if applies(row.second)), None)

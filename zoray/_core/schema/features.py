@@ -19,7 +19,7 @@ class Feature:
     Attributes:
         name: Its name in messages and in the manual.
         keys: The keys that can cause it, separated by spaces. A message names the first that the user wrote.
-        applies: Whether a `RunConfig` has it. None if a class says so, by passing it to `check_conflicts`.
+        applies: Whether a `RunConfig` has it. None if the code that knows passes the feature to the check.
         instead: The keys that replace it, where None removes a key; or advice in words. None if the feature is the
             purpose of a run, which no advice may give up.
     """
@@ -66,6 +66,12 @@ _LORA = {"trainable": "lora"}
 _ADAMW = {"estimator": None, "optimizer": "adamw"}
 _MEZO = {"method": "mezo"}
 _REWARD_KEYS = "task.reward task.judge task.environment task.tools teacher task.kind"
+
+# The model
+
+ENCODER_DECODER = Feature("an encoder-decoder model", "model", None)
+FIRST_LAYERS = _switch("using only the first layers", "layers")
+FOR_DECODERS = Feature("probes and subspace adapters", "trainable", lambda run: not run.trainable_rule.takes_seq2seq)
 
 # What is trained
 
@@ -134,7 +140,9 @@ BATCH_SCALING = Feature(
 )
 TOP_BLOCKS = _switch("a limit on the trained blocks", "backprop_blocks")
 SPSA_BELOW = _switch("SPSA in the lower blocks", "lower_blocks", "frozen")
-NO_TOP_BLOCKS = Lack("a number of top blocks", "", lambda run: not run.backprop_blocks, "Give it in backprop_blocks.")
+NO_TOP_BLOCKS = Lack(
+    "a number of top blocks", "backprop_blocks", lambda run: not run.backprop_blocks, "Give it in backprop_blocks."
+)
 ROBUST_MEAN = _switch("a trimmed mean or median", "aggregation", "mean")
 EPOCHS = Feature("a length in epochs", "num_train_epochs", lambda run: run.num_train_epochs, "Use max_steps instead.")
 
