@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
+from docs import combinations
 from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
@@ -25,6 +26,7 @@ _HEAD = """# Configuration
 
 A run is one YAML file. Change keys on the command line: `zoray train FILE key=value task.max_length=64`.
 Keys carry Hugging Face's names where it has one. Unknown keys are errors.
+[One table](#what-combines) says what combines.
 
 Keys marked **fixed** decide what is computed, so they cannot change when a run is resumed. Files marked
 **fixed content** may be moved, but not changed. With `lr_scheduler_type: constant` a run can be resumed
@@ -79,7 +81,7 @@ def markdown() -> str:
         parts.append(f"\n## {title}\n\n{_with_links(getdoc(section) or '')}\n\n")
         parts.append("| key | type | default | | meaning |\n|---|---|---|---|---|\n")
         parts.extend(_rows(section, prefix))
-    return "".join(parts)
+    return "".join(parts) + combinations.markdown()
 
 
 def _rows(section: type[BaseModel], prefix: str) -> Iterator[str]:
