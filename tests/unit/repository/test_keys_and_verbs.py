@@ -1,0 +1,64 @@
+"""All keys and verbs. Each is a promise to every later release, so adding one is a decision, which is made here.
+
+For a new key, also decide what it does not combine with (`zoray._core.schema.conflicts`), and whether random runs
+should draw it (`tests.support.random_runs`).
+"""
+
+import typer
+
+from launch.cli import app
+from zoray._core.lookup.registry import TASKS, TRAINABLES
+from zoray._core.schema import RunConfig
+from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.sites import SiteConfig
+
+KEYS = {
+    "": """
+        accelerator_type adam_beta1 adam_beta2 adam_epsilon aggregation backprop_blocks batch_size beta
+        bytes_per_step check_share compact coordinator_node data_rules delay directions directions_per_pass dtype
+        epsilon estimator eval_steps expected_examples find_rate from_adapter from_adapter_revision gpus_per_replica
+        gradient_checkpointing grow layers learning_rate load_best_model_at_end loss lower_blocks lr_scheduler_type
+        mask_truncated_completions max_batch_size max_eval_samples max_grad_norm max_steps memory method
+        metrics_port model model_rules num_train_epochs objective optimizer output_dir per_direction_batch_size
+        per_pass_batch_size privacy quantization replicas report_to revision run_name save_steps save_total_limit
+        scale_rewards seed site site_timeout sites slope_bits snapshot_dir task teacher teacher_revision
+        threads_per_replica trainable trainable_tokens trust_remote_code warmup_ratio warmup_steps weight_decay
+    """,
+    "memory": "kind max_tokens nvme_path offload shards",
+    "quantization": "bits type",
+    "privacy": "clip delta epsilon key parts pass_seconds public_eval unit",
+    "sites.NAME": "eval train weight",
+    "task": """
+        answer chat chat_template chat_template_kwargs choice_text choices engine engine_args environment eval
+        examples functions_dir judge kind label_column label_separator label_words labels max_length max_new_tokens
+        max_reply_tokens max_turns multi_label other_forms prompt response_template reward reward_timeout
+        reward_weights samples stop temperature template text_column text_pair_column tool_timeout tools train
+    """,
+    "trainable.lora": "freeze_a lora_alpha r target_modules",
+    "trainable.calibrated": "examples r",
+    "trainable.subspace": "bases file numbers",
+}
+
+VERBS = """
+    answers compact copy doctor download eval export init job join keygen list log logs migrate monitor plan plot
+    pod preview render resume scale serve status stop submit train tune upload verify watch
+"""
+
+
+def sections():
+    yield from {"": RunConfig, "memory": MemoryConfig, "quantization": QuantizationConfig}.items()
+    yield from {"privacy": PrivacyConfig, "sites.NAME": SiteConfig}.items()
+    yield from (("task", section) for section in TASKS.values())
+    for name, trainable in TRAINABLES.items():
+        if trainable.section:
+            yield f"trainable.{name}", trainable.section.model_fields[name].annotation
+
+
+def test_the_keys_are_those_listed():
+    declared = {(name, key) for name, section in sections() for key in section.model_fields}
+    assert declared == {(name, key) for name, keys in KEYS.items() for key in keys.split()}
+
+
+def test_the_verbs_are_those_listed():
+    assert set(typer.main.get_command(app).commands) == set(VERBS.split())
