@@ -59,6 +59,14 @@ def zoray(*words: str) -> Any:
     return CliRunner().invoke(app, words, catch_exceptions=False)
 
 
+HYBRID = LLAMA | {"model_type": "lfm2", "num_hidden_layers": 2, "layer_types": ["conv", "full_attention"]}
+
+
+@pytest.mark.parametrize("keys", [{"layers": 2}, {"layers": 1, "model_rules": 4}])
+def test_a_hybrid_model_may_be_cut_after_its_attention_and_anywhere_in_a_stored_run(write: Write, keys: Any) -> None:
+    assert dry_run(load(write(HYBRID, **keys))).trained
+
+
 def packed(**scheme: Any) -> dict[str, Any]:
     return {**LLAMA, "quantization_config": scheme}
 
@@ -73,6 +81,7 @@ def packed(**scheme: Any) -> dict[str, Any]:
         (LLAMA, {"estimator": "backprop", "bytes_per_step": 300}, "bytes_per_step"),
         (LLAMA, {"optimizer": "adamw", "backprop_blocks": 2}, "backprop_blocks"),
         ({"model_type": "bert"}, {}, "task.kind"),
+        (HYBRID, {"layers": 1}, "layers"),
         (packed(quant_method="eetq"), {}, "model"),
         (packed(quant_method="fp8"), {"optimizer": "adamw", "quantization": {"bits": 4}}, "model"),
     ],

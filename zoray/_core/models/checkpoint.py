@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,6 +33,8 @@ from zoray._core.models.scales import keep_packed, stays_packed
 from zoray._core.models.schemes import require_readable
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
+from zoray._core.schema.conflicts import check_model_conflicts
+from zoray._core.schema.features import LATE_ATTENTION
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
 from zoray.errors import ConfigError, ZorayError
@@ -296,5 +298,14 @@ def _settings(config: ModelKeys, source: Mapping[str, Any], labels: Mapping[str,
             raise ConfigError(what, where="layers", advice="Leave the key out to use all of them.")
         text.num_hidden_layers = config.layers
         if getattr(text, "layer_types", None):
+            _require_attention(config, text.layer_types)
             text.layer_types = text.layer_types[: config.layers]
     return settings
+
+
+@versioned("config.model_rules", rules_4="_layers:accept_any")
+def _require_attention(config: ModelKeys, layer_types: Sequence[str]) -> None:
+    """Refuse `layers` that end before the first attention layer, from which a cache takes its length."""
+    attends = [kind.endswith("attention") and kind != "linear_attention" for kind in layer_types]
+    if any(attends) and not any(attends[: config.layers]):
+        check_model_conflicts(config, LATE_ATTENTION)

@@ -33,6 +33,7 @@ _NAME_PROMPTS = "Set task.kind to reward, and name the prompts in task.prompts."
 _NO_REWARDS = "Write the wanted answers into the rows, and train on those in place of a reward."
 _NAME_PAIRS = "Name the columns chosen and rejected, and give the task only its files (docs/tasks.md)."
 _SCORE_BY_F1 = "Name a decoder-only model. Or compare with answers: task.kind generation, with objective f1."
+_MORE_LAYERS = "Raise layers, so that they include an attention layer: see layer_types in the model's config.json."
 _SCHEDULE = "Replicas share a step without grow. For a larger batch, replace it by a schedule (docs/scaling.md)."
 _QUANTIZE_IN_VLLM = "Leave quantization out, and name a quantized model or give --quantization in task.engine_args."
 
@@ -105,6 +106,7 @@ CONFLICTS = (
     Conflict(has.ENCODER_DECODER, has.NO_TARGETS, "only a decoder-only model is sampled for rewards", _SCORE_BY_F1),
     Conflict(has.ENCODER_DECODER, has.FOR_DECODERS, "they are made for one stack of layers", "Set trainable to lora."),
     Conflict(has.ENCODER_DECODER, has.FIRST_LAYERS, "it has two stacks of them", "To use all layers, leave it out."),
+    Conflict(has.LATE_ATTENTION, has.FIRST_LAYERS, "transformers cannot run it without attention", _MORE_LAYERS),
 )
 
 

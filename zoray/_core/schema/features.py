@@ -70,6 +70,7 @@ _REWARD_KEYS = "task.reward task.judge task.environment task.tools teacher task.
 # The model
 
 ENCODER_DECODER = Feature("an encoder-decoder model", "model", None)
+LATE_ATTENTION = Feature("a hybrid model whose attention comes later", "model", None)
 FIRST_LAYERS = _switch("using only the first layers", "layers")
 FOR_DECODERS = Feature("probes and subspace adapters", "trainable", lambda run: not run.trainable_rule.takes_seq2seq)
 
@@ -100,7 +101,6 @@ TOKENS = Feature("training tokens", "trainable_tokens", lambda run: run.trainabl
 NO_TOKEN_ROWS = Lack("plain LoRA or base weights", "trainable", lambda run: not run.trainable_rule.trains_tokens, _LORA)
 CONTINUED = Feature("continuing an adapter", "from_adapter model", lambda run: run.from_adapter)
 NO_LORA = Lack("plain LoRA", "trainable", lambda run: run.trainable_name != "lora", _LORA)
-FIRST_LAYERS = _switch("using only the first layers", "layers")
 
 # How it is trained
 
