@@ -39,7 +39,7 @@ def model_keys(form: str, folder: Path, kind: str = "llama", **sizes: Any) -> di
     plain = build_once(folder / "plain", f"bfloat16 {name}", lambda target: _in_bfloat16(kind, target, sizes))
     if form == "at load":
         return {"base": str(plain), "quantization": {"bits": 4}}
-    return {"base": str(build_once(folder / "stored", f"{form} {name}", lambda target: _quantize(plain, form, target)))}
+    return {"base": str(build_once(folder / "stored", f"{form} {name}", lambda target: quantize(plain, form, target)))}
 
 
 def _in_bfloat16(kind: str, target: Path, sizes: dict[str, Any]) -> None:
@@ -47,9 +47,9 @@ def _in_bfloat16(kind: str, target: Path, sizes: dict[str, Any]) -> None:
     _save(transformers.AutoModelForCausalLM.from_pretrained(made, dtype=torch.bfloat16), made, target)
 
 
-def _quantize(plain: Path, form: str, target: Path) -> None:
+def quantize(plain: Path, form: str, target: Path) -> None:
     if form.startswith("frozen "):
-        _quantize(plain, form.removeprefix("frozen "), target)
+        quantize(plain, form.removeprefix("frozen "), target)
         _change_scheme(target, quantization_status="frozen")
         return
     if form in SCHEMES:

@@ -2,13 +2,10 @@
 
 import asyncio
 import json
-import logging
 import math
 import pickle
 import random
 import struct
-import time
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,8 +16,8 @@ from actors._internal.cluster.server import ReplicaServer, Superseded
 from launch._internal.terminal.console import size
 from launch._internal.terminal.view import exchanged
 from tests.support.journal import CONFIG, journal_of
+from tests.support.without_ray import InProcess, ThreadLink
 from zoray._core.evaluation import CompletionReport
-from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.records import PassResult, PassSketches, Step
@@ -28,7 +25,7 @@ from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail
 from zoray._core.transport import records as r
-from zoray._core.transport.base import Link, Stage, Transport, explained
+from zoray._core.transport.base import Stage, explained
 from zoray.errors import DataError, EngineEnded, ModelError, ResourceError
 
 TERM = SimpleNamespace(job="job", epoch=1, guest="", supervised=False, check=lambda: None, holds=lambda: True)
@@ -163,35 +160,6 @@ def test_no_damage_to_a_reply_raises_another_error():
             r.read_reply(request, bytes(data))
         except r.MalformedRecord as error:
             assert type(request).__name__ in error.what
-
-
-class InProcess(Transport):
-    """Each replica is a `ReplicaServer` in a thread."""
-
-    async def look(self, config):
-        return NodesSeen((NodeView("here", 2),), time.monotonic())
-
-    def link(self, name, nodes, config, term):
-        return ThreadLink(name, nodes, config, term)
-
-
-class ThreadLink(Link):
-    thread = ThreadPoolExecutor(1)  # one for all, since loading a model changes what is global in torch
-
-    def start(self):
-        self.server = ReplicaServer()
-
-    def find(self):
-        return False
-
-    async def send(self, rank, request):
-        return await asyncio.wrap_future(self.post(request)[rank])
-
-    def post(self, request):
-        return [self.thread.submit(self.server.serve, self._term.epoch, request)]
-
-    def release(self, *, healthy):
-        logging.getLogger("zoray").removeHandler(self.server._warnings)
 
 
 @pytest.fixture
