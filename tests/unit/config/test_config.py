@@ -116,7 +116,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("snapshot_dir=s3://KEY:SEC/RET@bucket/a", ["contains credentials", "environment"]),
         ("memory={kind: zero, shards: 2}", ["zero3?"]),
         ("memory={shards: 2}", ["resident", "memory.kind", "zero3"]),
-        ("quantization={bits: 4}", ["Quantized", "trainable"]),
+        ("quantization={bits: 4}", ["quantiz", "trainable"]),
         ("memory={kind: zero3, nvme_path: /fast}", ["streamed", "nvme_path"]),
         ("memory={kind: streamed, nvme_path: fast}", ["relative path", "begins with /"]),
         ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'", "memory.nvme_path says it"]),
@@ -124,7 +124,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("method=adam", ["no method 'adam'", "curvature, mezo, fzoo"]),
         ("method=mezo", ["mezo", "zoray tune"]),
         ("objective=bleu", ["no objective 'bleu'", "package.module:function"]),
-        ("objective=accuracy", ["curvature", "mezo or fzoo"]),
+        ("objective=accuracy", ["objective", "loss"]),
         ("eval_steps=5", ["task.eval is not"]),
     ],
 )

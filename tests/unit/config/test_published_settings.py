@@ -2,10 +2,12 @@
 
 import json
 from operator import attrgetter
+from pathlib import Path
 
 import pytest
 
 from tests.support.advice import follow_all, loaded, problems, write_inputs
+from tests.support.local_run import LocalRun
 from zoray._core.config.conversion import convert
 from zoray._core.config.yaml12 import dump_yaml, parse
 from zoray._core.schema.prompt import render
@@ -93,6 +95,17 @@ def test_the_advice_and_a_conversion_lead_to_the_run_that_is_meant(name, folder)
     assert {key: attrgetter(key)(config) for key in arguments(meant)} == arguments(meant)
     (folder / "theirs.yaml").write_text(dump_yaml(theirs))
     assert loaded(folder, convert(folder / "theirs.yaml", folder).keys) == config
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["learning_rate=1e-6", "method=FZOO N=8 learning_rate=1e-4"])
+def test_the_advised_run_learns_at_a_published_rate(method, folder):
+    small = arguments(f"{method} max_steps=10 eval_steps=5 max_length=64 load_float16=false")
+    small["model_name"] = str(Path(__file__).parents[2] / "model")
+    run = LocalRun(loaded(folder, follow_all(folder, LARGE | small)))
+    before = run.evaluate().loss
+    list(run.steps())
+    assert run.evaluate().loss < 0.999 * before
 
 
 def test_the_absolute_sizes_of_qzo_are_not_taken_for_relative_ones(folder):

@@ -156,8 +156,8 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
         case "union_tag_not_found" if "prompts" in mapping(value):
             return "Nothing scores the completions of task.prompts.", where, "Give task.reward, or a teacher."
         case "model_type" if keys == ("task",) and isinstance(value, str):
-            advice = "Name the data in task.train, and a known data set's prompt in task.template."
-            return f"task is {value!r}; it must have keys.", where, advice
+            keys_to_give = "Name the data in task.train, and a known data set's prompt in task.template."
+            return f"task is {value!r}; it must have keys.", where, keys_to_give
         case "union_tag_not_found":
             return f"The key {name}.kind is missing.", where, f"Use one of {KINDS}."
         case "union_tag_invalid":

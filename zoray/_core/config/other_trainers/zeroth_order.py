@@ -35,7 +35,7 @@ _ALL_ROWS = "All rows of task.train are trained on, and those of task.eval are h
 
 
 def _is_qzo(source: Source) -> bool:
-    return source.get("trainer") == "qzo"
+    return str(source.get("trainer")).lower() == "qzo"
 
 
 def _method(source: Source) -> dict[str, Any]:
