@@ -10,7 +10,7 @@ from typing import Any
 
 from zoray._core.config.conversion import convert_document
 from zoray._core.config.other_trainers.rules import OTHER_BNB_SETTINGS, PACKED
-from zoray._core.config.other_trainers.source import Source, mapping
+from zoray._core.config.other_trainers.source import GivenKeys, mapping
 from zoray._core.config.yaml12 import Document
 from zoray.errors import ConfigError
 
@@ -96,7 +96,7 @@ def as_our_keys(keys: Mapping[str, Any], base: Mapping[str, Any]) -> dict[str, A
     # A trainer's script takes AdamW for granted, and a call without the key would be a run of SPSA.
     is_ported = any(name in (*_RENAMED, "peft_config", "quantization_config") for name, _, _ in moved)
     if is_ported and not base and "optimizer" not in ours:
-        optimizer = Source(ours | {"optim": "adamw"}, Path()).optimizer
+        optimizer = GivenKeys(ours | {"optim": "adamw"}, Path()).optimizer
         ours |= {"optimizer": optimizer.name} if optimizer.is_usual else {}
     return ours
 

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from tests.support.advice import follow_all, loaded, problems, ways_out, write_inputs
-from zoray._core.config.other_trainers.source import Source
+from zoray._core.config.other_trainers.source import GivenKeys
 from zoray._core.config.other_trainers.table import RULES, rule_for
 from zoray._core.schema import RunConfig
 from zoray._core.schema.names import meant
@@ -89,7 +89,7 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
     failed = {}
     seen = set()
     for name in names:
-        if rule_for(name)(True, Source({}, folder)).effect == "refused":
+        if rule_for(name)(True, GivenKeys({}, folder)).effect == "refused":
             continue  # of a method that Zoray lacks
         if name not in VALUES and rule_for(name) in seen:
             continue

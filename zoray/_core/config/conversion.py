@@ -15,7 +15,7 @@ from zoray._core.config.load import check_without_data, validate_keys
 from zoray._core.config.other_trainers import rules
 from zoray._core.config.other_trainers import source as theirs
 from zoray._core.config.other_trainers.data_sets import has_held_out
-from zoray._core.config.other_trainers.source import Advice, Rule, Source, is_on, items, mapping
+from zoray._core.config.other_trainers.source import Advice, GivenKeys, Rule, is_on, items, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, follow, rule_for, write
 from zoray._core.config.other_trainers.zeroth_order import rule_in_context
 from zoray._core.config.validation_errors import is_ours
@@ -65,7 +65,7 @@ def convert(path: Path, folder: Path) -> Conversion:
 
 def convert_document(document: Document, path: Path, folder: Path) -> Conversion:
     """Convert the keys of the file at `path`, as `convert` does."""
-    source = Source(document.data, path, is_converted=True)
+    source = GivenKeys(document.data, path, is_converted=True)
     asked = {keys: rule for keys in source.values if (rule := _rule(keys, source))}
     by_keys = advise(source, asked)
     for keys, advice in by_keys.items():
@@ -95,7 +95,7 @@ def convert_document(document: Document, path: Path, folder: Path) -> Conversion
     return Conversion(title, ordered, advised, defaults, _differences(data, source, document))
 
 
-def _rule(keys: Keys, source: Source) -> Rule | None:
+def _rule(keys: Keys, source: GivenKeys) -> Rule | None:
     """Return the rule for a key, or None if it stays as it is."""
     name = keys[-1]
     value = source.values[keys]
@@ -128,7 +128,7 @@ def _rule(keys: Keys, source: Source) -> Rule | None:
     return None
 
 
-def _unknown(value: object, source: Source) -> Advice:
+def _unknown(value: object, source: GivenKeys) -> Advice:
     return Advice({}, "Zoray does not know this, and leaves it out. See whether it matters.", "to do")
 
 
@@ -143,7 +143,7 @@ def _require_model_and_data(data: dict[str, Any], path: Path) -> None:
         raise ConfigError("The file names no training data.", where=str(path), advice=advice)
 
 
-def _unsaid(source: Source, data: dict[str, Any]) -> Iterator[tuple[str, Advice]]:
+def _unsaid(source: GivenKeys, data: dict[str, Any]) -> Iterator[tuple[str, Advice]]:
     """Yield the advice for keys that the file leaves to its trainer."""
     if "batch_size" not in data:
         yield "per_device_train_batch_size", rules.batch(None, source)
@@ -167,7 +167,7 @@ def _unsaid(source: Source, data: dict[str, Any]) -> Iterator[tuple[str, Advice]
         yield "lora_dropout (by default 0.05)", RULES["lora_dropout"](0.05, source)
 
 
-def _defaults(source: Source, data: dict[str, Any]) -> dict[str, Any]:
+def _defaults(source: GivenKeys, data: dict[str, Any]) -> dict[str, Any]:
     """Return the trainer's defaults by our keys."""
     trainer = source.trainer
     defaults: dict[str, Any] = {"task.max_length": trainer.max_length, "lr_scheduler_type": trainer.lr_scheduler_type}
@@ -216,7 +216,7 @@ def _has(data: dict[str, Any], dotted: str) -> bool:
 
 def _without_effect_there(data: dict[str, Any], path: Path) -> Iterator[tuple[str, Advice]]:
     """Yield the keys that other trainers ignore beside the file's other keys, where Zoray would refuse or warn."""
-    if "eval_steps" in data and not has_held_out(Source(data, path)):
+    if "eval_steps" in data and not has_held_out(GivenKeys(data, path)):
         yield "eval_steps", Advice({}, "There are no held-out data in task.eval.", "differs")
     if data.get("load_best_model_at_end") and "eval_steps" not in data:
         yield "load_best_model_at_end", Advice({}, "It needs task.eval and eval_steps.", "differs")
@@ -255,7 +255,7 @@ def _move_paths(data: dict[str, Any], old: Path, new: Path) -> None:
         task[name] = moved(task[name])
 
 
-def _can_grow(data: dict[str, Any], source: Source, document: Document) -> bool:
+def _can_grow(data: dict[str, Any], source: GivenKeys, document: Document) -> bool:
     try:
         _check(data | {"grow": "replicas"}, source, document)
     except ConfigError:
@@ -263,7 +263,7 @@ def _can_grow(data: dict[str, Any], source: Source, document: Document) -> bool:
     return True
 
 
-def _differences(data: dict[str, Any], source: Source, document: Document) -> list[Difference]:
+def _differences(data: dict[str, Any], source: GivenKeys, document: Document) -> list[Difference]:
     """Return the entries of the table that apply to the run, with any data that it may have."""
     calls_trl = source.trainer == theirs.TRL or (source.trainer == theirs.AXOLOTL and source.method is not theirs.SFT)
     if not (calls_trl and source.is_foreign):
@@ -274,7 +274,7 @@ def _differences(data: dict[str, Any], source: Source, document: Document) -> li
     return list(dict.fromkeys(difference for config in configs for difference in differences_to_show(config)))
 
 
-def _check(data: dict[str, Any], source: Source, document: Document) -> RunConfig | None:
+def _check(data: dict[str, Any], source: GivenKeys, document: Document) -> RunConfig | None:
     """Check the new keys, with stand-ins for what the data will tell. Errors name the lines of the old file.
 
     Returns:

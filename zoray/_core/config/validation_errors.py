@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
 from zoray._core.config.conflict_advice import explain_conflict
-from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Source, mapping
+from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, GivenKeys, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.other_trainers.zeroth_order import rule_in_context
 from zoray._core.config.recognize import KINDS
@@ -236,12 +236,12 @@ def _nearest_value(value: Any, expected: str) -> str | None:
     return f"Did you mean {close}?" if close else None
 
 
-def _source_of(document: Document) -> Source:
-    return Source(document.data, Path(document.source))
+def _source_of(document: Document) -> GivenKeys:
+    return GivenKeys(document.data, Path(document.source))
 
 
-def is_ours(keys: Keys, source: Source) -> bool:
-    """Return whether a key of `Source.values` may be right. Keys of a task of any kind count, until it is known."""
+def is_ours(keys: Keys, source: GivenKeys) -> bool:
+    """Return whether a key of `GivenKeys.values` may be right. Keys of a task of any kind count, until it is known."""
     *section, name = keys
     kind = source.task.get("kind")
     if not section:
@@ -283,12 +283,12 @@ def wrong_keys(document: Document) -> dict[Keys, WrongKey]:
     return wrong
 
 
-def _is_foreign(keys: Keys, source: Source) -> bool:
+def _is_foreign(keys: Keys, source: GivenKeys) -> bool:
     """Return whether the table is to advise on a key. A pattern of the table may also match a typo of one of ours."""
     return ".".join(keys) not in REMOVED_KEYS and (keys[-1] in RULES or not _meant_key(keys, source))
 
 
-def _value_advice(keys: Keys, source: Source) -> str | None:
+def _value_advice(keys: Keys, source: GivenKeys) -> str | None:
     """Return the advice for a wrong value of one of our keys, if other trainers have that key too."""
     value = source.data.get(keys[0])
     if keys[0] not in VALUE_RULES or value is None:
@@ -300,7 +300,7 @@ def _value_advice(keys: Keys, source: Source) -> str | None:
     return advice.words(None)
 
 
-def _key_advice(keys: Keys, source: Source) -> str:
+def _key_advice(keys: Keys, source: GivenKeys) -> str:
     """Return the advice for an unknown key that the table lacks: its right section, its right spelling, or a list."""
     *section, wrong = keys
     here = _keys_of(section, source)
@@ -323,7 +323,7 @@ def _key_advice(keys: Keys, source: Source) -> str:
     return f"{advice} The keys here are {', '.join(here)}." if here else advice
 
 
-def _meant_key(keys: Keys, source: Source) -> str | None:
+def _meant_key(keys: Keys, source: GivenKeys) -> str | None:
     """Return the key that has this name in another section, or the one here of which it is a misspelling."""
     *section, wrong = keys
     if section and section[0] in THEIR_SECTIONS:
@@ -341,7 +341,7 @@ def _meant_key(keys: Keys, source: Source) -> str | None:
     return ".".join([*section, spelled]) if spelled else None
 
 
-def _keys_of(section: list[str], source: Source) -> list[str]:
+def _keys_of(section: list[str], source: GivenKeys) -> list[str]:
     """Return the keys that a section may have."""
     if not section:
         return list(RunConfig.model_fields)
@@ -362,7 +362,7 @@ def _keys_of(section: list[str], source: Source) -> list[str]:
     return list(model.model_fields) if model else []
 
 
-def _keys_of_task(source: Source) -> list[str]:
+def _keys_of_task(source: GivenKeys) -> list[str]:
     task = dict(source.task)
     if task_tag(task) is not None or "template" in task:
         with suppress(ValueError):  # a wrong kind or template has an error of its own

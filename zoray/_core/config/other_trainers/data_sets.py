@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.other_trainers.row_formats import RowFormat, format_in_registry, format_of_entry
-from zoray._core.config.other_trainers.source import LLAMA_FACTORY, Advice, Rule, Source, is_on, items, mapping
+from zoray._core.config.other_trainers.source import LLAMA_FACTORY, Advice, GivenKeys, Rule, is_on, items, mapping
 from zoray._core.schema.prompt import columns, optional_columns, syntax_error
 from zoray.errors import reason
 
@@ -38,7 +38,7 @@ class _DataSets:
     changes: list[str] = field(default_factory=list)
     to_do: list[str] = field(default_factory=list)
 
-    def add(self, source: Source, name: object, subset: object = None, split: object = None) -> None:
+    def add(self, source: GivenKeys, name: object, subset: object = None, split: object = None) -> None:
         """Add a file, a folder, or a split of a data set of the hub."""
         path = str(name)
         if _is_local(path, source):
@@ -63,7 +63,7 @@ class _DataSets:
         self.changes += row_format.changes
         self.to_do += row_format.to_do
 
-    def advice(self, source: Source, key: str, **others: list[str]) -> Advice:
+    def advice(self, source: GivenKeys, key: str, **others: list[str]) -> Advice:
         """Return the advice to write the data sets as this key of the task, and the paths of `others` as theirs."""
         write: dict[str, Any] = {}
         for name, paths in ({key: self.paths} | others).items():
@@ -76,7 +76,7 @@ class _DataSets:
             return Advice(write, note, "to do")
         return Advice(write, note, "differs" if note else "same")
 
-    def _task_keys(self, source: Source) -> dict[str, Any]:
+    def _task_keys(self, source: GivenKeys) -> dict[str, Any]:
         """Return the keys that read each data set in its own form."""
         forms = [form for number, form in enumerate(self.forms) if form not in self.forms[:number]]
         if not any(forms):
@@ -103,12 +103,12 @@ def _columns_of(form: Mapping[str, Any]) -> frozenset[str]:
     return needed | {form["text_column"]} if "text_column" in form else needed
 
 
-def _is_local(path: str, source: Source) -> bool:
+def _is_local(path: str, source: GivenKeys) -> bool:
     is_here = any(os.path.exists(folder / path) for folder in (Path(), source.path.parent))
     return is_here or bool(_FILE.fullmatch(path)) or path.startswith(("/", ".", "~")) or "://" in path
 
 
-def by_name(value: Any, source: Source) -> Advice:
+def by_name(value: Any, source: GivenKeys) -> Advice:
     """Advise on TRL's `dataset_name`, with its subset and its splits."""
     subsets = items(source.get("dataset_config", "dataset_config_name", "dataset_configs"))
     training = _DataSets()
@@ -120,12 +120,12 @@ def by_name(value: Any, source: Source) -> Advice:
     return training.advice(source, "train", eval=held_out.paths)
 
 
-def _evaluates(source: Source) -> bool:
+def _evaluates(source: GivenKeys) -> bool:
     strategy = source.get("eval_strategy", "evaluation_strategy")
     return is_on(source.get("do_eval") if strategy is None else strategy)
 
 
-def by_shares(value: Any, source: Source) -> Advice:
+def by_shares(value: Any, source: GivenKeys) -> Advice:
     """Advise on the alignment handbook's `dataset_mixer`, which gives each data set a share."""
     splits = [str(split) for split in items(source.get("dataset_splits"))] or ["train", "test"]
     subsets = items(source.get("dataset_configs"))
@@ -143,7 +143,7 @@ def by_shares(value: Any, source: Source) -> Advice:
     return training.advice(source, "train", eval=held_out.paths)
 
 
-def by_entries(value: Any, source: Source, key: str = "train") -> Advice:
+def by_entries(value: Any, source: GivenKeys, key: str = "train") -> Advice:
     """Advise on a list of data sets of Axolotl or TRL, which becomes this key of the task."""
     data_sets = _listed(value, source)
     if key == "train":
@@ -153,14 +153,14 @@ def by_entries(value: Any, source: Source, key: str = "train") -> Advice:
     return data_sets.advice(source, key)
 
 
-def _listed(value: Any, source: Source) -> _DataSets:
+def _listed(value: Any, source: GivenKeys) -> _DataSets:
     data_sets = _DataSets()
     for entry in items(mapping(value).get("datasets", value)):
         _add_entry(data_sets, entry if isinstance(entry, dict) else {"path": entry}, source)
     return data_sets
 
 
-def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -> None:
+def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: GivenKeys) -> None:
     path = entry.get("path") or entry.get("id")
     files = entry.get("data_files")
     if isinstance(files, dict):
@@ -175,7 +175,7 @@ def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -
     data_sets.add_format(format_of_entry(entry, source))
 
 
-def by_registry(value: Any, source: Source, key: str = "train") -> Advice:
+def by_registry(value: Any, source: GivenKeys, key: str = "train") -> Advice:
     """Advise on the names of LLaMA-Factory's data sets, which become this key of the task."""
     data_sets = _registered(value, source)
     if key == "train":
@@ -183,7 +183,7 @@ def by_registry(value: Any, source: Source, key: str = "train") -> Advice:
     return data_sets.advice(source, key)
 
 
-def _registered(value: Any, source: Source) -> _DataSets:
+def _registered(value: Any, source: GivenKeys) -> _DataSets:
     data_sets = _DataSets()
     folder, registry = _read_registry(source, data_sets) if source.trainer == LLAMA_FACTORY else (Path(), {})
     for name in map(str, items(value)):
@@ -200,7 +200,7 @@ def _registered(value: Any, source: Source) -> _DataSets:
     return data_sets
 
 
-def _read_registry(source: Source, data_sets: _DataSets) -> tuple[Path, Mapping[str, Any]]:
+def _read_registry(source: GivenKeys, data_sets: _DataSets) -> tuple[Path, Mapping[str, Any]]:
     """Return the folder of the data sets, and their descriptions. Example files lie some folders below it."""
     name = str(source.get("dataset_dir") or "data")
     for parent in (Path(), *source.path.absolute().parents):
@@ -224,15 +224,15 @@ RULES: dict[str, Rule] = {
 }
 
 
-def has_held_out(source: Source) -> bool:
+def has_held_out(source: GivenKeys) -> bool:
     """Return whether the run has held-out data once all advice is followed."""
     return bool(advised_task(source).get("eval") or source.get("validation_file", "sites"))
 
 
-def advised_task(source: Source) -> dict[str, Any]:
+def advised_task(source: GivenKeys) -> dict[str, Any]:
     """Return the section `task` once the advice on data sets is followed."""
     task = source.implied_task | dict(source.task)
     for name, rule in RULES.items():
         if (value := source.get(name)) is not None:
-            task |= {name.removeprefix("task."): new for name, new in rule(value, source).write.items()}
+            task |= {key.removeprefix("task."): new for key, new in rule(value, source).write.items()}
     return task

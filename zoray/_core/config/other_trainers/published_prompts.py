@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from zoray._core.config.other_trainers import rules
-from zoray._core.config.other_trainers.source import Advice, Source, is_on, is_starred, plain_name
+from zoray._core.config.other_trainers.source import Advice, GivenKeys, is_on, is_starred, plain_name
 from zoray._core.schema.templates import TEMPLATES
 
 _SENTENCE = re.compile(r"(\+?)sent([lu]?)(-?)_([01])")
@@ -26,7 +26,7 @@ _COLUMNS = {
 """The columns of a task's texts on the hub, unless they are `sentence`, or `sentence1` and `sentence2`."""
 
 
-def task_name(value: Any, source: Source) -> Advice:
+def task_name(value: Any, source: GivenKeys) -> Advice:
     """Advise on the name of a data set, which stands for its rows and its prompt."""
     rows = "" if "train" in source.task else "The rows are not downloaded: name them in task.train and task.eval."
     if name := source.implied_task.get("template"):
@@ -37,7 +37,7 @@ def task_name(value: Any, source: Source) -> Advice:
     return Advice({}, f"{what} {rows}".strip(), "to do")
 
 
-def template(value: Any, source: Source) -> Advice:
+def template(value: Any, source: GivenKeys) -> Advice:
     """Advise on `template`: one of ours, a chat template, or a text such as `*cls**sent_0*_It_was*mask*.*sep+*`."""
     if plain_name(value) in TEMPLATES:
         return Advice({"task.template": plain_name(value)})
@@ -70,7 +70,7 @@ def _expression(sentence: re.Match[str], columns: tuple[str, ...]) -> str:
     return f" {text}" if space else text
 
 
-def label_words(value: Any, source: Source) -> Advice:
+def label_words(value: Any, source: GivenKeys) -> Advice:
     """Advise on `mapping`, which is a dict in Python's notation."""
     if source.get("few_shot_type") == "finetune":
         return Advice(note="few_shot_type asks for a head, without label words.")
@@ -81,7 +81,7 @@ def label_words(value: Any, source: Source) -> Advice:
     return Advice({}, "Give task.label_words, with a space after each colon: {0: terrible, 1: great}.", "refused")
 
 
-def as_classification(value: Any, source: Source) -> Advice:
+def as_classification(value: Any, source: GivenKeys) -> Advice:
     """Advise on `train_as_classification`, which follows from the kind of task here."""
     task = {**source.implied_task, **source.task}
     has_words = "label_words" in TEMPLATES.get(str(task.get("template")), {}) | task

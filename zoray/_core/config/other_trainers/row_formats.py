@@ -13,7 +13,7 @@ from string import Formatter
 from typing import Any
 
 from zoray._core.config.column_forms import identifier
-from zoray._core.config.other_trainers.source import AXOLOTL, Source, items, mapping
+from zoray._core.config.other_trainers.source import AXOLOTL, GivenKeys, items, mapping
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS
 from zoray._core.data.chat.turns import ROLES
 
@@ -102,7 +102,7 @@ class _Fields:
         return default if value in (None, "") else str(value)
 
 
-def format_of_entry(entry: Mapping[str, Any], source: Source) -> RowFormat:
+def format_of_entry(entry: Mapping[str, Any], source: GivenKeys) -> RowFormat:
     """Return the format of an entry of `datasets`, of Axolotl or TRL."""
     kind = entry.get("type")
     name = "user_defined" if isinstance(kind, dict) else str(kind or "").partition(":")[0]
@@ -122,7 +122,7 @@ def format_of_entry(entry: Mapping[str, Any], source: Source) -> RowFormat:
     return row_format
 
 
-def _texts(name: str, fields: _Fields, source: Source) -> RowFormat | None:
+def _texts(name: str, fields: _Fields, source: GivenKeys) -> RowFormat | None:
     """Return the format of documents, chats or instructions, or None if the type is unknown."""
     if name == "user_defined":
         return _own_instructions(fields)
@@ -253,7 +253,7 @@ def _described(name: str, value: Any) -> str:
     return f"{name!r} ({value!r})" if re.search("field|column|mappings|roles", str(name)) else repr(name)
 
 
-def format_in_registry(entry: Mapping[str, Any], source: Source) -> RowFormat:
+def format_in_registry(entry: Mapping[str, Any], source: GivenKeys) -> RowFormat:
     """Return the format of an entry of LLaMA-Factory's dataset_info.json."""
     columns = {str(part): str(name) for part, name in mapping(entry.get("columns")).items() if name}
     is_chat = entry.get("formatting") in ("sharegpt", "openai")

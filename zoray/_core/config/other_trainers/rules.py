@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from zoray._core.config.column_forms import CHATS, identifier
 from zoray._core.config.other_trainers.data_sets import advised_task, has_held_out
-from zoray._core.config.other_trainers.source import METHODS, Advice, Rule, Source, is_number, is_on, items, mapping
+from zoray._core.config.other_trainers.source import METHODS, Advice, GivenKeys, Rule, is_number, is_on, items, mapping
 from zoray._core.config.recognize import from_keys
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.keys import TrackerName
@@ -63,7 +63,7 @@ def always(what: str) -> Rule:
 def by_form(on_for_documents: bool, also: str = "") -> Rule:
     """Return the rule for a switch that the form of the rows decides here: plain documents, or prompts with answers."""
 
-    def rule(value: Any, source: Source) -> Advice:
+    def rule(value: Any, source: GivenKeys) -> Advice:
         asks_for_documents = is_on(value) == on_for_documents
         has_documents = _has_documents(source)
         if has_documents == asks_for_documents:
@@ -77,7 +77,7 @@ def by_form(on_for_documents: bool, also: str = "") -> Rule:
     return rule
 
 
-def _has_documents(source: Source) -> bool | None:
+def _has_documents(source: GivenKeys) -> bool | None:
     """Return whether the run packs plain texts, or None if only the data can tell."""
     task = advised_task(source)
     kind = (from_keys(task) | task).get("kind") or source.method.kind
@@ -87,13 +87,13 @@ def _has_documents(source: Source) -> bool | None:
     return True if column == "text" else None
 
 
-def part_of_data_set(value: Any, source: Source) -> Advice:
+def part_of_data_set(value: Any, source: GivenKeys) -> Advice:
     """Advise on a subset or a split. The advice on the data set's name has it, unless task.train names the data."""
     what = "task.train and task.eval name a file, or OWNER/NAME:SUBSET:SPLIT."
     return Advice(note=what, condition="task.train and task.eval say it" if "train" in source.task else "")
 
 
-def device(value: Any, source: Source, on_for_gpus: bool = True) -> Advice:
+def device(value: Any, source: GivenKeys, on_for_gpus: bool = True) -> Advice:
     """Advise on a key that chooses between CPUs and GPUs. Unlike other trainers, Zoray takes no GPU unasked."""
     wants_gpus = (is_on(value) and value != "cpu") == on_for_gpus
     if wants_gpus == bool(source.data.get("gpus_per_replica")):
@@ -101,7 +101,7 @@ def device(value: Any, source: Source, on_for_gpus: bool = True) -> Advice:
     return Advice({"gpus_per_replica": int(wants_gpus)})
 
 
-def kind_of_model(value: Any, source: Source) -> Advice:
+def kind_of_model(value: Any, source: GivenKeys) -> Advice:
     """Advise on the class of a model, or on peft's name for it."""
     if not re.search("_CLS|Classification|QUESTION_ANS|FEATURE", str(value)):
         return Advice()
@@ -125,13 +125,13 @@ def with_optimizer(ours: str) -> Rule:
     return lambda value, source: Advice({ours: value} | _unnamed_optimizer(source))
 
 
-def _unnamed_optimizer(source: Source) -> dict[str, Any]:
+def _unnamed_optimizer(source: GivenKeys) -> dict[str, Any]:
     """Return the optimizer that a file takes for granted. Without the key, it would become a run of SPSA."""
     is_unnamed = source.optimizer.is_usual and source.get("optim", "optimizer") is None
     return {"optimizer": source.optimizer.name} if is_unnamed else {}
 
 
-def method(value: Any, source: Source) -> Advice:
+def method(value: Any, source: GivenKeys) -> Advice:
     """Advise on Axolotl's `rl` and LLaMA-Factory's `stage`."""
     named = METHODS.get(str(value) if is_on(value) else "sft")
     if named is None:
@@ -140,7 +140,7 @@ def method(value: Any, source: Source) -> Advice:
     return Advice(write, named.caveat.format(value), "differs") if value in named.variants else Advice(write)
 
 
-def loss_type(value: Any, source: Source) -> Advice:
+def loss_type(value: Any, source: GivenKeys) -> Advice:
     """Advise on the variant of a loss."""
     if source.method.generates:
         what = "A policy gradient sums the tokens of each completion, as dr_grpo does, and clips nothing."
@@ -149,7 +149,7 @@ def loss_type(value: Any, source: Source) -> Advice:
     return lost(what, "sigmoid", ["sigmoid"], "nll", "chunked_nll")(value, source)
 
 
-def optimizer(value: Any, source: Source) -> Advice:
+def optimizer(value: Any, source: GivenKeys) -> Advice:
     """Advise on the name of an optimizer of transformers or Axolotl."""
     ours = source.optimizer
     write = {"optimizer": ours.name} if ours.name else {}
@@ -161,7 +161,7 @@ def optimizer(value: Any, source: Source) -> Advice:
     return Advice(write, what, "differs", replaces=True)
 
 
-def schedule(value: Any, source: Source) -> Advice:
+def schedule(value: Any, source: GivenKeys) -> Advice:
     """Advise on the name of a schedule of the learning rate."""
     name = meant(value, get_args(Schedule))
     if name or value == "polynomial":  # whose default power is 1
@@ -171,7 +171,7 @@ def schedule(value: Any, source: Source) -> Advice:
     return Advice({"lr_scheduler_type": nearest}, what, "differs")
 
 
-def dtype(value: Any, source: Source) -> Advice:
+def dtype(value: Any, source: GivenKeys) -> Advice:
     """Advise on the name of a data type."""
     name = str(value).lower().removeprefix("torch.")
     if known := _DTYPES.get(name) or meant(name, (*_DTYPES.values(), "auto")):
@@ -179,7 +179,7 @@ def dtype(value: Any, source: Source) -> Advice:
     return Advice({}, "Weights have 32 or 16 bits, or fewer with the key quantization.", "differs")
 
 
-def trackers(value: Any, source: Source) -> Advice:
+def trackers(value: Any, source: GivenKeys) -> Advice:
     """Advise on `report_to`."""
     names = {str(name): meant(name, (*get_args(TrackerName), "all")) for name in items(value) if is_on(name)}
     known = [name for name in names.values() if name]
@@ -189,7 +189,7 @@ def trackers(value: Any, source: Source) -> Advice:
     return Advice({"report_to": known[0]} if len(known) == 1 else write)
 
 
-def batch(value: Any, source: Source) -> Advice:
+def batch(value: Any, source: GivenKeys) -> Advice:
     """Advise on the size of a device's batch and on gradient accumulation, which together make a step."""
     rows = source.count("per_device_train_batch_size", "micro_batch_size") or source.trainer.rows_per_device
     devices = source.count("num_processes", "ray_num_workers", "num_workers")
@@ -216,7 +216,7 @@ def batch(value: Any, source: Source) -> Advice:
     return Advice(write, what, "to do")
 
 
-def _is_sharded(source: Source) -> bool:
+def _is_sharded(source: GivenKeys) -> bool:
     """Return whether the run gets `memory.kind: zero3`, by a key of ours or of theirs."""
     if "memory" in source.data:
         return mapping(source.data["memory"]).get("kind") == "zero3"
@@ -225,17 +225,17 @@ def _is_sharded(source: Source) -> bool:
     return any(advice.write for advice in advised)
 
 
-def eps(value: Any, source: Source) -> Advice:
+def eps(value: Any, source: GivenKeys) -> Advice:
     """Advise on `eps`, which is SPSA's perturbation in MeZO, and a part of AdamW in torch."""
     return Advice({"adam_epsilon" if source.optimizer.name else "epsilon": value})
 
 
-def epsilon(value: Any, source: Source) -> Advice:
+def epsilon(value: Any, source: GivenKeys) -> Advice:
     """Advise on `epsilon`, which is a clip range in GRPO, and the size of a perturbation in SPSA."""
     return Advice(note=NO_CLIPPING) if source.method.generates and source.optimizer.name else Advice({"epsilon": value})
 
 
-def max_length(value: Any, source: Source) -> Advice:
+def max_length(value: Any, source: GivenKeys) -> Advice:
     """Advise on the length of a sequence. With rewards, it must leave room for a prompt beside the completion."""
     completion = source.count("max_completion_length", "max_new_tokens")
     if source.method.generates and completion and is_number(value) and value <= completion:
@@ -243,7 +243,7 @@ def max_length(value: Any, source: Source) -> Advice:
     return Advice({"task.max_length": value})
 
 
-def prompt_length(value: Any, source: Source) -> Advice:
+def prompt_length(value: Any, source: GivenKeys) -> Advice:
     """Advise on `max_prompt_length`."""
     if source.method.generates and is_number(value):
         completion = source.count("max_completion_length", "max_new_tokens") or 512
@@ -251,14 +251,14 @@ def prompt_length(value: Any, source: Source) -> Advice:
     return Advice({}, "A prompt is cut only if it does not fit into task.max_length with its answer.", "differs")
 
 
-def completion_length(value: Any, source: Source) -> Advice:
+def completion_length(value: Any, source: GivenKeys) -> Advice:
     """Advise on `max_completion_length`, which limits the answers of DPO too."""
     if source.method.generates:
         return Advice({"task.max_new_tokens": value})
     return Advice({}, "An answer is cut only if it does not fit into task.max_length.", "differs")
 
 
-def chat_template(value: Any, source: Source) -> Advice:
+def chat_template(value: Any, source: GivenKeys) -> Advice:
     """Advise on a template's text, its file, or the name under which another trainer has it built in."""
     if isinstance(value, str) and (is_jinja(value) or re.search(r"/|\.(jinja2?|j2)$", value)):
         return Advice({"task.chat_template": value})
@@ -271,18 +271,18 @@ def chat_template(value: Any, source: Source) -> Advice:
     return Advice({}, what, "differs")
 
 
-def text_field(value: Any, source: Source) -> Advice:
+def text_field(value: Any, source: GivenKeys) -> Advice:
     """Advise on `dataset_text_field`."""
     what = "If the rows have 'messages', or 'prompt' and 'completion', TRL reads those instead: then name them."
     return Advice({"task.text_column": value}, what, "differs")
 
 
-def prompt_column(value: Any, source: Source) -> Advice:
+def prompt_column(value: Any, source: GivenKeys) -> Advice:
     """Advise on the column of a reward's prompts."""
     return Advice({"task.prompt": f"{{{identifier(str(value))}}}"} if source.method.generates else {})
 
 
-def reward_functions(value: Any, source: Source) -> Advice:
+def reward_functions(value: Any, source: GivenKeys) -> Advice:
     """Advise on `reward_funcs`: import paths, models, the names that TRL knows, or those of a script's own registry."""
     model = source.get("reward_model_name_or_path")  # TRL's script puts it first
     functions = [model if "/" in model else f"./{model}"] if isinstance(model, str) and model else []
@@ -306,12 +306,12 @@ def reward_functions(value: Any, source: Source) -> Advice:
     return Advice(write, what, "to do")
 
 
-def reward_model(value: Any, source: Source) -> Advice:
+def reward_model(value: Any, source: GivenKeys) -> Advice:
     """Advise on `reward_model_name_or_path`."""
     return reward_functions(source.get("reward_funcs"), source)
 
 
-def adapter(value: Any, source: Source) -> Advice:
+def adapter(value: Any, source: GivenKeys) -> Advice:
     """Advise on the keys that choose between LoRA and the model's own weights."""
     if source.asks_for_lora:
         has_rank = source.get("r", "lora_r", "lora_rank") is not None or source.continued_adapter
@@ -321,14 +321,14 @@ def adapter(value: Any, source: Source) -> Advice:
     return Advice({}, "The key trainable says what is trained; by default, all weights.")
 
 
-def lora_alpha(value: Any, source: Source) -> Advice:
+def lora_alpha(value: Any, source: GivenKeys) -> Advice:
     """Advise on `lora_alpha`."""
     alpha = source.lora_alpha if source.count("lora_alpha") else value
     note = "" if alpha == value else "That is multiplied by the root of r already, in place of use_rslora."
     return Advice({"trainable.lora.lora_alpha": alpha}, note)
 
 
-def rank_stabilized(value: Any, source: Source) -> Advice:
+def rank_stabilized(value: Any, source: GivenKeys) -> Advice:
     """Advise on `use_rslora`."""
     if not is_on(value):
         return Advice()
@@ -336,7 +336,7 @@ def rank_stabilized(value: Any, source: Source) -> Advice:
     return Advice(write, "lora_alpha times the root of r gives the adapters the same scale.", replaces=True)
 
 
-def target_modules(value: Any, source: Source) -> Advice:
+def target_modules(value: Any, source: GivenKeys) -> Advice:
     """Advise on the layers that get adapters."""
     is_pattern = isinstance(value, str) and not re.fullmatch(r"[\w., -]*", value)
     names = value if is_pattern else items(value)
@@ -345,7 +345,7 @@ def target_modules(value: Any, source: Source) -> Advice:
     return Advice({"trainable.lora.target_modules": names} if names else {})
 
 
-def quantization(value: Any, source: Source, bits: int | None = None) -> Advice:
+def quantization(value: Any, source: GivenKeys, bits: int | None = None) -> Advice:
     """Advise on a switch that quantizes to `bits`; without them, on a key whose value is the bits."""
     if not is_on(value):
         return Advice()
@@ -354,7 +354,7 @@ def quantization(value: Any, source: Source, bits: int | None = None) -> Advice:
     return _on_frozen_weights({"quantization.bits": bits or value}, source)
 
 
-def four_bit_type(value: Any, source: Source) -> Advice:
+def four_bit_type(value: Any, source: GivenKeys) -> Advice:
     """Advise on a key that chooses between NF4 and FP4."""
     bits = source.get("quantization_bit") or mapping(source.data.get("quantization")).get("bits")
     if not is_on(value) or not (is_on(source.get("load_in_4bit")) or bits == 4):
@@ -364,14 +364,14 @@ def four_bit_type(value: Any, source: Source) -> Advice:
     return _on_frozen_weights({"quantization.bits": 4, "quantization.type": value}, source)
 
 
-def bnb_settings(value: Any, source: Source) -> Advice:
+def bnb_settings(value: Any, source: GivenKeys) -> Advice:
     """Advise on a mapping of arguments for `BitsAndBytesConfig`."""
     others = dict(mapping(value))
     advice = four_bit_type(others.pop("bnb_4bit_quant_type", None), source)
     return Advice(advice.write, OTHER_BNB_SETTINGS, "differs") if any(map(is_on, others.values())) else advice
 
 
-def vllm(value: Any, source: Source) -> Advice:
+def vllm(value: Any, source: GivenKeys) -> Advice:
     """Advise on `use_vllm`."""
     if not is_on(value):
         return Advice()
@@ -380,7 +380,7 @@ def vllm(value: Any, source: Source) -> Advice:
     return _on_frozen_weights({"task.engine": "vllm"}, source, "Each replica starts a server (docs/reward.md).")
 
 
-def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") -> Advice:
+def _on_frozen_weights(write: dict[str, Any], source: GivenKeys, note: str = "") -> Advice:
     trainable = source.data.get("trainable")
     if (trainable == "scales" or source.get("trainer") == "qzo") and "quantization.bits" in write:
         return Advice(write, note)
@@ -392,12 +392,12 @@ def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") ->
     return Advice(write, note)
 
 
-def _is_quantized(source: Source) -> bool:
+def _is_quantized(source: GivenKeys) -> bool:
     switches = (source.get(name) for name in ("load_in_4bit", "load_in_8bit", "quantization_bit"))
     return any(map(is_on, switches)) or "bits" in mapping(source.data.get("quantization"))
 
 
-def deepspeed(value: Any, source: Source) -> Advice:
+def deepspeed(value: Any, source: GivenKeys) -> Advice:
     """Advise on a configuration of DeepSpeed, of which only the third stage shards the weights."""
     stage = mapping(mapping(value).get("zero_optimization")).get("stage")
     if stage == 3 or (isinstance(value, str) and re.search(r"(z|zero|stage|ds)[-_]?3", value.lower())):
@@ -405,7 +405,7 @@ def deepspeed(value: Any, source: Source) -> Advice:
     return Advice(note="Each replica has all weights. The key memory shards them, if they do not fit (docs/gpus.md).")
 
 
-def sharding(value: Any, source: Source) -> Advice:
+def sharding(value: Any, source: GivenKeys) -> Advice:
     """Advise on ZeRO-3 and FSDP."""
     if not is_on(value):
         return Advice()
@@ -416,7 +416,7 @@ def sharding(value: Any, source: Source) -> Advice:
     return Advice({"memory.kind": "zero3", "memory.shards": 2}, what, "to do")
 
 
-def evaluations_per_epoch(value: Any, source: Source) -> Advice:
+def evaluations_per_epoch(value: Any, source: GivenKeys) -> Advice:
     """Advise on `evals_per_epoch`."""
     if not is_number(value) or value * source.epochs <= 1:
         return Advice(note="A run is evaluated at its start and its end, and every eval_steps.")
@@ -427,7 +427,7 @@ def evaluations_per_epoch(value: Any, source: Source) -> Advice:
     return Advice({"eval_steps": share}, "Below 1, it is a share of all steps.")
 
 
-def evaluation_strategy(value: Any, source: Source) -> Advice:
+def evaluation_strategy(value: Any, source: GivenKeys) -> Advice:
     """Advise on `eval_strategy` and `do_eval`."""
     if is_on(value) and not has_held_out(source):
         return Advice({}, "There are no held-out data. Name some in task.eval, and set eval_steps.", "differs")

@@ -157,7 +157,7 @@ _BETAS = ("rl_beta", "dpo_beta", "pref_beta")
 
 
 @dataclass(frozen=True)
-class Source:
+class GivenKeys:
     """The keys of a file, none of which has been checked. They may be ours, another trainer's, or both.
 
     Attributes:
@@ -327,7 +327,7 @@ class Source:
         return True
 
 
-Rule = Callable[[Any, Source], Advice]
+Rule = Callable[[Any, GivenKeys], Advice]
 """A function from a key's value, which is not null, and its file to the advice."""
 
 

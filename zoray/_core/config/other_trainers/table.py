@@ -10,14 +10,14 @@ from typing import Any
 
 from zoray._core.config.other_trainers import data_sets, rules, zeroth_order
 from zoray._core.config.other_trainers.rules import always, lost, needless, renamed, switch, unsupported
-from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Rule, Source, is_on
+from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, GivenKeys, Rule, is_on
 from zoray._core.config.yaml12 import Keys, in_yaml
 
 _Table = dict[str, Rule]
 """Rules by the names of their keys, separated by spaces. `*` in a name stands for any text."""
 
 
-def _earlier_adapter(value: Any, source: Source) -> Advice:
+def _earlier_adapter(value: Any, source: GivenKeys) -> Advice:
     if source.continued_adapter:
         return Advice({"from_adapter": source.continued_adapter}, "The run continues it, with its own rank and layers.")
     what = (
@@ -285,7 +285,7 @@ def rule_for(name: str) -> Rule | None:
     return RULES.get(name) or next((rule for pattern, rule in RULES.items() if fnmatchcase(name, pattern)), None)
 
 
-def advise(source: Source, asked: Mapping[Keys, Rule], overridden: Collection[Keys] = ()) -> dict[Keys, Advice]:
+def advise(source: GivenKeys, asked: Mapping[Keys, Rule], overridden: Collection[Keys] = ()) -> dict[Keys, Advice]:
     """Return the advice for some keys of a file. All of it can be followed together.
 
     Args:

@@ -12,8 +12,8 @@ from zoray._core.config.other_trainers.source import (
     FIRST_ORDER,
     ZEROTH_ORDER,
     Advice,
+    GivenKeys,
     Rule,
-    Source,
     is_number,
     is_on,
     is_starred,
@@ -34,11 +34,11 @@ _RELATIVE = "QZO's value is absolute. Here a scale changes relative to its size,
 _ALL_ROWS = "All rows of task.train are trained on, and those of task.eval are held out: put a sample into each."
 
 
-def _is_qzo(source: Source) -> bool:
+def _is_qzo(source: GivenKeys) -> bool:
     return str(source.get("trainer")).lower() == "qzo"
 
 
-def _method(source: Source) -> dict[str, Any]:
+def _method(source: GivenKeys) -> dict[str, Any]:
     """Return the keys that choose the file's method. Without them, its learning rate would mean something else."""
     method = source.spsa_method
     if _is_qzo(source):
@@ -48,7 +48,7 @@ def _method(source: Source) -> dict[str, Any]:
     return {"method": method, "directions": _DIRECTIONS[method]}
 
 
-def _trainer(value: Any, source: Source) -> Advice:
+def _trainer(value: Any, source: GivenKeys) -> Advice:
     """Advise on a key that names the way to train."""
     name = str(value).lower()
     if source.spsa_method and name == "qzo":
@@ -64,20 +64,20 @@ def _trainer(value: Any, source: Source) -> Advice:
     return Advice({}, f"Zoray has no trainer {value!r}. {what}", "refused")
 
 
-def _epsilon(value: Any, source: Source) -> Advice:
+def _epsilon(value: Any, source: GivenKeys) -> Advice:
     if _is_qzo(source):
         return Advice({}, _RELATIVE, "differs")
     has_their_rate = source.get("learning_rate", "lr", "alpha") is not None and "method" not in source.data
     return Advice({"epsilon": value} | (_method(source) if has_their_rate else {}))
 
 
-def _population(value: Any, source: Source) -> Advice:
+def _population(value: Any, source: GivenKeys) -> Advice:
     if not is_number(value):
         return Advice({"directions": value})
     return Advice({"directions": max(1, int(value) // 2)} | _method(source), "A direction is tried with both signs.")
 
 
-def _one_byte(value: Any, source: Source) -> Advice:
+def _one_byte(value: Any, source: GivenKeys) -> Advice:
     """Advise on the directions of a machine in Just One Byte, whose defaults these numbers are."""
     rate = source.get("learning_rate") or 0.1
     epsilon = source.get("epsilon") or 1e-3
@@ -90,7 +90,7 @@ def _one_byte(value: Any, source: Source) -> Advice:
     return Advice(write, what, replaces=True)
 
 
-def _lora(value: Any, source: Source) -> Advice:
+def _lora(value: Any, source: GivenKeys) -> Advice:
     if isinstance(value, dict):
         return Advice({"trainable.lora": value})
     if not is_on(value):
@@ -99,12 +99,12 @@ def _lora(value: Any, source: Source) -> Advice:
     return Advice({"trainable.lora.r": source.count("lora_r", "lora_rank") or 8, "trainable.lora.lora_alpha": alpha})
 
 
-def _private(name: str, value: Any, source: Source) -> Advice:
+def _private(name: str, value: Any, source: GivenKeys) -> Advice:
     is_off = "dpzero" in source.data and not is_on(source.get("dpzero"))
     return Advice(note="dpzero is off.") if is_off else Advice({f"privacy.{name}": value})
 
 
-def _privacy(value: Any, source: Source) -> Advice:
+def _privacy(value: Any, source: GivenKeys) -> Advice:
     """Advise on a key that asks for privacy, without naming the budget."""
     budget = source.get("dp_epsilon", "target_epsilon")
     if not is_on(value) or "epsilon" in mapping(source.data.get("privacy")):
@@ -114,14 +114,14 @@ def _privacy(value: Any, source: Source) -> Advice:
     return Advice({"privacy.epsilon": budget} | _method(source))
 
 
-def _delta(value: Any, source: Source) -> Advice:
+def _delta(value: Any, source: GivenKeys) -> Advice:
     if source.method.generates:
         return Advice(note=rules.NO_CLIPPING)
     what = "For privacy, give privacy.epsilon and privacy.delta. The key epsilon alone is SPSA's perturbation."
     return Advice({}, what, "refused")
 
 
-def _soft_prompt(value: Any, source: Source) -> Advice:
+def _soft_prompt(value: Any, source: GivenKeys) -> Advice:
     what = "Zoray trains no prefixes or soft prompts. `trainable: calibrated` has few weights too, and its own rate."
     return Advice({}, what, "refused") if is_on(value) else Advice()
 
@@ -192,7 +192,7 @@ _OF_EVOLUTION: dict[str, Rule] = {
 }
 
 
-def rule_in_context(keys: Keys, source: Source) -> Rule | None:
+def rule_in_context(keys: Keys, source: GivenKeys) -> Rule | None:
     """Return the rule for a key that only its value or the file's method shows to be theirs. It may be ours too."""
     value = source.values[keys]
     if keys in (("task", "prompt"), ("task", "template")) and is_starred(value):
