@@ -97,7 +97,7 @@ def test_a_rate_of_another_method_is_warned_of():
 
 
 def test_calibrated_takes_more_directions_for_more_classes():
-    assert configured(trainable="calibrated").directions == 64
+    assert configured(trainable="calibrated").directions == 96
     assert configured(trainable="calibrated", data_rules=5).directions == 32
     assert configured(trainable="calibrated", task={"template": "sst2", "train": "t"}).directions == 32
 

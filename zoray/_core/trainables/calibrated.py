@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,9 +27,9 @@ _LORA_ALPHA = 16
 _FLOAT16_SCALING = 64
 """In float16, A is divided by this and `lora_alpha` multiplied. Otherwise A x would overflow."""
 
-_WITH_MANY_CLASSES: dict[str, Any] = {"directions": 64}
-_RATE_WITH_MANY_CLASSES = 1.8e-2
-"""Defaults with more than two label words, whose logits have more contrasts to learn."""
+_DIRECTIONS_PER_WORD = 16
+_MOST_DIRECTIONS = 128
+"""Default size of a step with more than two label words. Each word is one more contrast of the logits to learn."""
 
 _RATE_WITH_REWARDS = 2e-2
 
@@ -53,10 +54,11 @@ class Calibrated(Trainable):
         task = section_of(given.get("task"))
         defaults = GROUPED | task.defaults("calibrated")
         rate = RATE if task.has_targets else _RATE_WITH_REWARDS
-        has_own_size = any(given.get(key) is not None for key in ("per_direction_batch_size", "max_batch_size"))
-        if is_new_run(given) and not has_own_size and _count_label_words(given.get("task")) > 2:
-            defaults |= _WITH_MANY_CLASSES
-            rate = _RATE_WITH_MANY_CLASSES
+        has_own_size = any(map(given.get, ("directions", "per_direction_batch_size", "max_batch_size")))
+        words = _count_label_words(given.get("task"))
+        if is_new_run(given) and not has_own_size and words > 2:
+            defaults["directions"] = min(_DIRECTIONS_PER_WORD * words, _MOST_DIRECTIONS)
+            rate *= math.sqrt(defaults["directions"] / GROUPED["directions"])  # a step then adds as much noise
         rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
         return {**defaults, "learning_rate": rate}
 
