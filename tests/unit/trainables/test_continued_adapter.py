@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from actors._internal.joining.site_file import Site
 from actors._internal.joining.terms import Offer, accept
-from launch._internal.inputs import inputs_of
+from launch._internal.inputs import inputs_of, with_inputs_in_bucket
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.verify import verify
 from tests.support.adapters import save_adapter, with_adapter
@@ -186,6 +186,18 @@ def test_the_adapter_and_its_base_go_to_the_cluster(base, adapter, tmp_path):
     assert {Path(base, "model.safetensors"), Path(adapter, "adapter_model.safetensors")} <= files
     (tmp_path / "sent.yaml").write_text(dump(config))
     assert dump(load(tmp_path / "sent.yaml")) == dump(config)
+
+
+@pytest.mark.slow
+def test_a_guest_gets_both_from_the_runs_bucket(base, adapter, s3, tmp_path):
+    AutoTokenizer.from_pretrained(base, chat_template="{{ messages }}").save_pretrained(adapter)
+    expected = with_adapter(base, adapter)
+    config = with_inputs_in_bucket(load(write_config(tmp_path, base=adapter)), f"s3://{s3.bucket}/runs")
+    for folder in (base, adapter):
+        shutil.rmtree(folder)
+    for of_guest in (config, with_confined_models(config)):
+        assert_same(load_model(of_guest), expected)
+        assert load_tokenizer(of_guest.model_keys).chat_template == "{{ messages }}"
 
 
 def test_an_adapter_of_the_hub_is_pinned_and_brings_its_tokenizer(base, adapter, tmp_path, monkeypatch):

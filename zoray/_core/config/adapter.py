@@ -42,6 +42,8 @@ def follow_adapter(document: Document, folders: Sequence[Path]) -> None:
     try:
         find(keys, weights=False)
     except ModelError:
+        if data.get("model") is None:
+            raise
         return  # only the cluster may have it; otherwise the run reports it
     settings = adapter_settings(keys)
     _fill_in_base(document, settings, folders)
