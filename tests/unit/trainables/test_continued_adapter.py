@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, BitsAndBytesConfig
 
 from actors._internal.joining.site_file import Site
@@ -126,6 +127,15 @@ def test_zorays_own_exports_go_on(kind, base, tmp_path):
 
 
 @pytest.mark.slow
+def test_the_adapter_of_a_vision_tower_is_kept(tmp_path):
+    base = make_family("Gemma 3", tmp_path)
+    adapter = save_adapter(base, tmp_path / "sft", target_modules=["v_proj"])
+    result = exported(build_run(tmp_path, base=adapter, max_steps=1, **ADAMW), adapter=True)
+    old, new = (load_file(Path(folder, "adapter_model.safetensors")) for folder in (adapter, result))
+    assert {("vision" in name, torch.equal(old[name], new[name])) for name in old} == {(True, True), (False, False)}
+
+
+@pytest.mark.slow
 def test_a_classifier_gets_a_new_head_and_then_keeps_it(base, adapter, tmp_path):
     keys = {"kind": "classification", "max_steps": 1, **ADAMW}
     first = build_run(tmp_path / "first", base=adapter, **keys)
@@ -171,6 +181,15 @@ def test_what_cannot_be_continued_is_named(settings, said, adapter, tmp_path):
     edit(adapter, **settings)
     with pytest.raises((ModelError, ConfigError), match=said):
         dry_run(load(write_config(tmp_path, base=adapter)))
+
+
+def test_weights_that_are_cut_or_of_a_larger_vocabulary_are_refused(base, adapter, tmp_path):
+    larger = make_model("llama", tmp_path / "larger", vocab_size=999)
+    resized = save_adapter(larger, tmp_path / "resized", modules_to_save=["embed_tokens"])
+    Path(adapter, "adapter_model.safetensors").write_bytes(b"cut")
+    for folder, said in ((resized, "embed_tokens"), (adapter, "damaged")):
+        with pytest.raises(ModelError, match=said):
+            dry_run(load(write_config(tmp_path, base=base, from_adapter=folder)))
 
 
 def test_keys_that_contradict_the_adapter_are_refused(adapter, tmp_path):

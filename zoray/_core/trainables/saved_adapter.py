@@ -65,8 +65,9 @@ class SavedAdapter:
 
         adaptable = set(adaptable_layers(model).values())
         try:
+            settings = self._peft_config(task_type, heads)
             with literal_names(model):
-                wrapped = peft.get_peft_model(model, self._peft_config(task_type, heads), autocast_adapter_dtype=False)
+                wrapped: nn.Module = peft.get_peft_model(model, settings, autocast_adapter_dtype=False)
         except (TypeError, ValueError, RuntimeError, re.error) as error:
             raise self._misfit(reason(error)) from error
         has_values = not all(parameter.is_meta for parameter in model.parameters())
