@@ -134,7 +134,7 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
 
 def _from_chats(task: TaskKeys, rules: int) -> TaskKeys:
     """Return the prompt of a run that samples, if its rows are whole chats. Remote data are not fetched for that."""
-    paths = task.get("train", task.get("prompts", ""))
+    paths: Any = task.get("train", task.get("prompts"))
     if task.get("kind") != "reward" or "prompt" in task or not (_are_paths(paths) and _is_local(paths)):
         return {}
     from zoray._core.config.file_forms import prompt_of_chats
