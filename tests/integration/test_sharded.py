@@ -70,6 +70,17 @@ def test_all_stores_write_one_ledger_at_a_real_models_widths(inputs, launch, tin
         assert list(ran.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
 
 
+def test_a_linear_probe_writes_one_ledger_in_all_stores(inputs, launch):
+    data = {key: inputs.base["task"][key] for key in ("train", "eval", "max_length")}
+    words = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
+    keys = {"task": data | words, "trainable": "head", "per_direction_batch_size": 16, "max_steps": 3, "replicas": 1}
+    resident = launch(inputs.config(**keys))
+    for memory in (ZERO3, {"kind": "streamed"}):
+        ran = launch(inputs.config(**keys, memory=memory))
+        assert_same_result(ran, resident)
+        assert list(ran.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
+
+
 @pytest.mark.release
 def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     """Completions end at different tokens in the two processes."""

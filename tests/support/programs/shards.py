@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import signal
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -37,7 +39,7 @@ from tests.support.run_builder import write_config
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
-from zoray._core.loading.load import load_model, load_placed, make_replica, make_trainable_file
+from zoray._core.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.memory.partitioning import partitioned_loading
 from zoray._core.memory.process_group import join_process_group, peer_failed
@@ -277,6 +279,36 @@ def check_calibration(folder: Path, **keys: Any) -> None:
     assert repr(sharded.run_pass(0, RANK)) == repr(resident.worker.run_pass(0, RANK))
 
 
+def check_linear_probe(folder: Path, **keys: Any) -> None:
+    """The shards divide the reading, and have a resident replica's bits; also if they join, and if one is streamed."""
+    keys |= {"trainable": "head", "method": None, "per_direction_batch_size": 24, "max_steps": 2}
+    keys |= {"kind": "classification", "gpus_per_replica": int(DEVICE == "cuda")}
+    path = write_config(folder.parent / f"probe-{RANK}", base=str(folder), **keys)
+    resident = LocalRun(load_config(path), device=DEVICE)
+    task = resident.task
+    base_digest = resident.replica.base_digest()
+    commits = list(resident.steps())
+    for store, is_first in product([f"{{kind: zero3, shards: {SIZE}}}", "{kind: streamed}"], [True, False]):
+        config = load_config(path, [f"memory={store}"])
+        model, memory = load_placed(config, num_labels=task.num_labels, id2label=task.id2label)
+        if is_first:
+            assert make_trainable_file(config, model, task, memory) == resident.trainable_file
+        replica = make_replica(config, model, resident.trainable_file, task.objective, memory)
+        worker = Worker(make_recipe(config), replica, make_batches(config, task, replica.model, DEVICE))
+        worker.follow(worker.prepare())
+        assert replica.base_digest() == base_digest
+        replica.apply(commits)
+        assert replica.digest() == resident.replica.digest()
+        assert repr(worker.run_pass(2, 0)) == repr(resident.worker.run_pass(2, 0))
+        embeddings = model.get_input_embeddings()
+        with patch.object(embeddings, "forward", wraps=embeddings.forward) as forward:
+            for number in range(task.eval_batches):
+                expected = resident.worker.evaluate(resident.batches.of_evaluation(number))
+                assert worker.evaluate(worker.data.of_evaluation(number)) == expected
+        batches_read = sum(len(call.args[0]) > 2 for call in forward.call_args_list)  # trials have one or two rows
+        assert replica.memory.takes_turns and batches_read == math.ceil(task.eval_batches / replica.memory.size)
+
+
 def check_sweeps(folder: Path, **keys: Any) -> None:
     """Any number of passes take one gather of each block, and have a resident replica's bits."""
     path = write_config(folder.parent / f"sweeps-{RANK}", base=str(folder), directions=8, directions_per_pass=2, **keys)
@@ -491,6 +523,9 @@ def check_all(folder: Path) -> None:
     check_quantized(folder / "llama", 8, "adamw")
     check_calibration(folder / "llama", quantization={"bits": 4})
     check_calibration(folder / "gpt2", kind="classification")
+    words = {"prompt": "the film is good . " * 3 + "{text}", "label_words": {"bad": "bad", "good": "good"}}
+    check_linear_probe(folder / "llama", dtype="bfloat16", task={**words, "max_length": 32})
+    check_linear_probe(folder / "gpt2", dtype="float32")
     check_fault_of_one_process(folder / "gpt2")
     check_order_of_modules()
     if DEVICE == "cpu":

@@ -81,6 +81,9 @@ NO_ADAPTER = Lack("an adapter", "trainable", lambda run: not run.has_adapter, _L
 PROBE = Feature("a linear probe", "trainable", _is_probe, _LORA)
 PLAIN_PROBE = Feature("a probe without privacy", "trainable", lambda run: _is_probe(run) and not run.privacy, _LORA)
 PRIVATE_PROBE = Feature("a private linear probe", "trainable", lambda run: _is_probe(run) and run.privacy, _LORA)
+EARLIER_PROBE = Feature(
+    "a probe with `data_rules` below 6", "trainable", lambda run: _is_probe(run) and run.data_rules < 6, _LORA
+)
 NO_PROBE = Lack("a linear probe", "trainable", lambda run: not _is_probe(run))
 SUBSPACE = Feature("a subspace adapter", "trainable", lambda run: run.trainable_name == "subspace", _LORA)
 SCALES = Feature("training the scales", "trainable", lambda run: run.trainable_rule.trains_scales, _LORA)
