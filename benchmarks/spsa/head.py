@@ -26,7 +26,7 @@ import torch
 from torch.nn import functional
 
 from benchmarks.support.common import MODEL
-from benchmarks.support.figures import Figure, current_origin, record
+from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import LORA, lora_steps
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -62,12 +62,6 @@ def write_run(data: Path, name: str, folder: Path) -> Path:
     return path
 
 
-def scores(run: LocalRun) -> dict[str, float]:
-    """Return the held-out accuracy and loss."""
-    evaluation = run.evaluate()
-    return {"accuracy": evaluation.accuracy, "loss": evaluation.loss}
-
-
 def solved(features: torch.Tensor, labels: torch.Tensor, weight_decay: float) -> torch.nn.Linear:
     """Return the layer that minimizes the mean cross entropy plus weight_decay / 2 times its squared weights."""
     layer = torch.nn.Linear(features.shape[1], int(labels.max()) + 1, dtype=features.dtype)
@@ -83,7 +77,7 @@ def solved(features: torch.Tensor, labels: torch.Tensor, weight_decay: float) ->
     return layer.requires_grad_(False)
 
 
-def regression(run: LocalRun) -> dict[str, Any]:
+def regression(name: str, run: LocalRun) -> Figure:
     """Return the regression's scores at each weight decay, and the time of reading and of both solutions."""
     task = run.task
 
@@ -99,33 +93,35 @@ def regression(run: LocalRun) -> dict[str, Any]:
     seconds = time.process_time() - started
     hidden, labels = read([task.eval_batch(number) for number in range(task.eval_batches)])
     outputs = [layer((hidden - mean) / deviation) for layer in layers]
-    return {
-        "accuracy": [float((logits.argmax(1) == labels).double().mean()) for logits in outputs],
-        "loss": [float(functional.cross_entropy(logits, labels)) for logits in outputs],
-        "seconds": seconds,
-    }
+    accuracies = [float((logits.argmax(1) == labels).double().mean()) for logits in outputs]
+    losses = [float(functional.cross_entropy(logits, labels)) for logits in outputs]
+    return Figure(f"{name}-regression", accuracy=accuracies, loss=losses, seconds=seconds)
 
 
-def measure(path: Path, with_peft: bool) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the name and the values of each trainer."""
+def measure(name: str, path: Path) -> Iterator[Figure]:
+    """Yield the figure of each trainer on a task. `peft` runs on TREC alone."""
     config = load(path)
     task = load_task(config, load_tokenizer(config.model_keys))
     model = load_model(config)
     started = time.process_time()
     run = LocalRun(config, task, model)
     reading = time.process_time() - started
-    yield "untrained", scores(run)
+    result = run.evaluate()
+    yield Figure(f"{name}-untrained", accuracy=result.accuracy, loss=result.loss)
     started = time.process_time()
     list(run.steps())
     of_head = reading + time.process_time() - started
-    yield "head", scores(run) | {"seconds": of_head, "reading": reading}
-    yield "regression", regression(run)
-    if with_peft:
+    result = run.evaluate()
+    yield Figure(f"{name}-head", accuracy=result.accuracy, loss=result.loss, seconds=of_head, reading=reading)
+    yield regression(name, run)
+    if name == "trec":
         run = LocalRun(load(path, [LORA, f"max_steps={task.train_size // BATCH_SIZE}"]))
         started = time.process_time()
         list(lora_steps(run.config, run.model, run.task, PEFT_RATE, BATCH_SIZE, packed=True))
         seconds = time.process_time() - started
-        yield "peft", scores(run) | {"seconds": seconds, "share_of_head": of_head / seconds}
+        result = run.evaluate()
+        share = of_head / seconds
+        yield Figure(f"{name}-peft", accuracy=result.accuracy, loss=result.loss, seconds=seconds, share_of_head=share)
 
 
 def main() -> None:
@@ -136,11 +132,10 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    origin = current_origin()
     for name in args.tasks:
         with tempfile.TemporaryDirectory() as folder:
-            for trainer, values in measure(write_run(args.data, name, Path(folder)), with_peft=name == "trec"):
-                record(__file__, [Figure(f"{name}-{trainer}", origin, **values)])
+            for figure in measure(name, write_run(args.data, name, Path(folder))):
+                record(__file__, [figure])
 
 
 if __name__ == "__main__":
