@@ -193,7 +193,7 @@ def test_a_run_of_200_mb_is_fetched_in_the_memory_of_a_small_reply(apart: Apart)
 
 def test_a_run_of_plain_ray_job_submit_outlasts_its_upload_and_is_found(apart: Apart) -> None:
     apart.shell("zoray init spsa --to project && cp -r model project")
-    train = f"zoray train run.yaml run_name=plain replicas=1 {KEYS}"
+    train = f"zoray train run.yaml run_name=plain replicas=1 trainable=calibrated {KEYS}"
     apart.shell(f"ray job submit --address http://{apart.http} --no-wait --working-dir project -- {train}")
     jobs = JobServer(apart.http)
     until(lambda: "plain" in jobs.runs(), "the run among the jobs")
