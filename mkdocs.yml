@@ -28,7 +28,8 @@ nav:
       - Concepts: docs/concepts.md
       - Training from Python: docs/python.md
       - Coming from TRL, Axolotl or LLaMA-Factory: docs/trl.md
-      - Limits and security: docs/limits.md
+      - Limits: docs/limits.md
+      - Security: docs/security.md
   - Data:
       - Tasks and DPO: docs/tasks.md
       - Chats: docs/chats.md
@@ -56,6 +57,8 @@ nav:
       - Command line: docs/cli.md
       - Configuration: docs/configuration.md
       - Python API: docs/api.md
+      - Metrics and alerts: docs/metrics.md
+      - Differences from TRL: docs/differences.md
       - File formats and numerics: docs/formats.md
       - Benchmark results: benchmarks/RESULTS.md
       - Benchmark scripts: benchmarks/README.md

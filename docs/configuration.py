@@ -43,7 +43,7 @@ Some defaults of SPSA depend on [what is trained](trainable.md):
 
 | | `method` | `epsilon` | `directions` | `directions_per_pass` | `per_direction_batch_size` |
 |---|---|---|---|---|---|
-| `trainable: calibrated` | `grouped` | 0.001 | 32; 64 with `causal_lm` | 8 | 2; 1 with `causal_lm` |
+| `trainable: calibrated` | `grouped` | 0.001 | 32; 64 with `causal_lm`; 16 a label word | 8 | 2; 1 with `causal_lm` |
 | `trainable: head` | `bold_driver` | 0.001 | 512; 256 if you set the next | 64; 32 if you set `directions` | 256 |
 | `trainable: subspace` | `evolution` | 0.001 | 16 | 2; 8 with GPUs | 4 |
 | rewards | `evolution` | 0.001; 0.01 with `subspace`; 0.02 with LoRA | 32 | 8 | 4 |

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from docs import api, cli, configuration, differences, keys
+from docs import api, cli, configuration, differences, keys, metrics
 
 _DOCS = Path(__file__).parent
 
@@ -13,7 +13,8 @@ PAGES: dict[Path, Callable[[], str]] = {
     _DOCS / "api.md": api.markdown,
     _DOCS / "cli.md": cli.markdown,
     _DOCS / "configuration.md": configuration.markdown,
-    differences.PAGE: differences.markdown,
+    _DOCS / "differences.md": differences.markdown,
+    _DOCS / "metrics.md": metrics.markdown,
     _DOCS.parent / "launch" / "_internal" / "program" / "keys.py": keys.source,
 }
 """What makes the text of each page."""

@@ -11,27 +11,19 @@ import pytest
 import zoray
 from benchmarks.support import results
 from docs import api, generate
-from tests.support.manual import DOCS, PAGES, code_blocks, sections, table_rows
+from tests.support.manual import DOCS, PAGES, README, code_blocks, sections, table_rows
 from tests.support.paths import ROOT
 from zoray import Ledger
 from zoray._core.ledger.commits import SketchUpdate, make_commit
 
-README = ROOT / "README.md"
-
-SHARES = "; ".join(f"{{zeroth_order/{task}-TRAINER/share:.2g}}" for task in ("sst2", "trec", "e2e"))
-
 # For each row of the README's table "Measured": the values that its cells quote, as a chapter of RESULTS.md would.
 HEADLINES = [
-    "{supervised/e2e-300: adamw/score:.3f} {supervised/trec-roberta: adamw/score:.1%} "
-    "{supervised/e2e-300: peft/score:.3f} {supervised/trec-roberta: peft/score:.1%}",
-    " ".join(SHARES.replace("TRAINER", trainer) for trainer in ("calibrated", "fzoo", "adamw")),
-    "{real_length/row-time/ours:.2f} s {real_length/checkpointing/ours:,.0f} MiB "
-    "{real_length/row-time/baseline:.2f} s {real_length/checkpointing/baseline:,.0f} MiB",
-    "{real_length/completions-time/ours:.2f} s {real_length/completions-time/baseline:.2f} s",
-    "{slow_link/delay-1/ours:.1f} s {slow_link/delay-0/ours:.1f} s {slow_link/delay-1/baseline:.1f} s",
-    "{scaling/computing/ours:.2f} {scaling/computing/baseline:.2f}",
-    "{growth/trec-gain/loss:.3f} {growth/trec-fixed/loss:.3f}",
-    "{guests/lead-killed/seconds:.0f} s",
+    "{zeroth_order/e2e-calibrated/share:.2g} {zeroth_order/e2e-mezo/passes:,}",
+    "{shards/step/ours:.2f} s {shards/step/baseline:.2f} s",
+    "{supervised/e2e-300: adamw/score:.3f} {supervised/e2e-300: peft/score:.3f}",
+    "{real_length/row-time/ours:.1f} s {real_length/row-time/baseline:.1f} s",
+    "{scaling/computing/ours:.1f} {scaling/computing/baseline:.1f}",
+    "{slow_link/delay-0/ours:.1f} s {slow_link/delay-1/ours:.1f} s {slow_link/delay-1/baseline:.1f} s",
 ]
 
 
@@ -45,6 +37,21 @@ def test_a_generated_page_is_current(page: Path) -> None:
     assert page.read_text("utf-8") == generate.PAGES[page](), "run `make docs`"
 
 
+def test_the_readme_and_the_manual_stay_short() -> None:
+    assert len(README.read_text("utf-8").split()) <= 1_000
+    written = [page for page in DOCS.glob("*.md") if page not in generate.PAGES]
+    assert sum(len(page.read_text("utf-8").split()) for page in written) < 38_000
+
+
+def test_each_release_has_its_commit_highlights_and_one_list_of_actions() -> None:
+    releases = sections(ROOT / "CHANGELOG.md")
+    assert next(iter(releases)) == zoray.__version__
+    for version, text in releases.items():
+        assert re.findall(r"^### (.*)", text, re.MULTILINE)[:2] == ["Highlights", "What you must do"], version
+        # A commit cannot name itself, so the next version adds it.
+        assert version == zoray.__version__ or re.match(r"\s*Commit [0-9a-f]{7,}", text), version
+
+
 def test_the_readme_links_to_every_page() -> None:
     linked = set(re.findall(r"\(docs/([\w-]+\.md)\)", sections(README)["Manual"]))
     assert linked == {page.name for page in DOCS.glob("*.md")}
@@ -53,7 +60,7 @@ def test_the_readme_links_to_every_page() -> None:
 def test_the_headline_figures_are_those_that_were_measured() -> None:
     stored = results.stored_figures()
     _, *rows = table_rows(sections(README)["Measured"])
-    assert len(rows) <= 8
+    assert len(rows) <= 6
     for (headline, *cells), sources in zip(rows, HEADLINES, strict=True):
         assert figures(" ".join(cells)) == figures(results.filled(sources, stored)), headline
 

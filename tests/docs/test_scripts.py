@@ -28,7 +28,7 @@ def test_a_ported_script_has_valid_keys(method, row, loss, tmp_path, monkeypatch
     train = Mock()
     monkeypatch.setitem(vars(zoray), "train", train)
     names = {"MODEL": str(ROOT / "tests" / "model"), "rows": [row], "__name__": "__main__"}
-    exec(SCRIPTS["GRPO on both sides"] + SCRIPTS[f"{method} with Zoray"], names)
+    exec(SCRIPTS["GRPO's reward"] + SCRIPTS[f"{method} with Zoray"], names)
     overrides = as_arguments(train.call_args.kwargs, {}, None, tmp_path / "inputs").overrides
     config = RunFile(None, overrides).complete()
     assert (config.loss, config.trainable.lora.r, config.trainable.lora.lora_alpha) == (loss, 8, 16)

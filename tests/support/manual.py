@@ -1,4 +1,4 @@
-"""Reads the manual: its pages, and the files and commands of the tutorial."""
+"""Reads the manual: its pages, the commands of the README, and the files and commands of the tutorial."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "k8s" / "README.md", *sorted(DOCS.glob("*.md"))]
+README = ROOT / "README.md"
+PAGES = [README, ROOT / "CONTRIBUTING.md", ROOT / "k8s" / "README.md", *sorted(DOCS.glob("*.md"))]
 
 
 def code_blocks(text: str, language: str) -> list[str]:
@@ -31,6 +32,12 @@ def tutorial_commands(*headings: str) -> list[str]:
     """The shell commands under some headings of the tutorial."""
     texts = sections(DOCS / "tutorial.md")
     return [line for heading in headings for block in code_blocks(texts[heading], "sh") for line in block.splitlines()]
+
+
+def readme_commands() -> list[str]:
+    """The README's commands of Zoray, in their order and without comments."""
+    lines = "".join(code_blocks(README.read_text("utf-8"), "sh")).splitlines()
+    return [line.partition("#")[0].strip() for line in lines if line.startswith("zoray ")]
 
 
 def table_rows(text: str) -> list[list[str]]:

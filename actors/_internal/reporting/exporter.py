@@ -1,4 +1,4 @@
-"""The metrics of a run for Prometheus. `docs/monitoring.md` describes them, and `server` serves them."""
+"""The metrics of a run for Prometheus. `server` serves them, and `docs/metrics.md` is made of their help texts."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ _OF_COLUMNS = {
 """The gauge of each column that a step's row may have."""
 
 _GAUGES = {
-    "loss": "Mean loss of the last step's finite probes; none with rewards.",
+    "loss": "Mean training loss of the last step; none with rewards or privacy.",
     "eval_loss": "Held-out loss of the latest evaluation; none with rewards.",
-    "eval_accuracy_ratio": "Share of held-out examples classified right in the latest evaluation.",
-    "eval_score": "Mean score of the latest evaluation: F1 of generated text, or that of a function.",
+    "eval_accuracy_ratio": "Share of held-out examples classified right in the latest evaluation, once above 0.",
+    "eval_score": "Latest eval score: F1 of generated text, or that of a function. None before it is nonzero.",
     "reward": "Mean reward of the last step's completions.",
     "eval_reward": "Mean reward of held-out prompts in the latest evaluation.",
     "reward_spread": "Standard deviation of the rewards in a recent pass.",
@@ -72,13 +72,13 @@ _GAUGES = {
     "entropy": "Mean -log p of the tokens that the last step sampled, in nats.",
     "episode_turns": "Mean number of the model's turns in an episode of the last step.",
     "episode_tool_calls": "Mean number of tool calls in an episode of the last step.",
-    "episode_tool_errors": "Mean number of calls in such an episode that failed, hung or were malformed.",
-    "episode_tool_seconds": "Mean time that tools and the environment took in such an episode.",
-    "episode_cut_replies": "Mean number of replies in such an episode that were too long, and were cut.",
+    "episode_tool_errors": "Mean number of calls in an episode that failed, hung or were malformed.",
+    "episode_tool_seconds": "Mean time that tools and the environment took in an episode.",
+    "episode_cut_replies": "Mean number of replies in an episode that were too long, and were cut.",
     "privacy_epsilon": "Privacy budget that is spent; with sites, the most of any.",
     "learning_rate": "Learning rate of the last step.",
-    "projected_gradient_rms": "Root mean square of the last step's projected gradients.",
-    "gradient_noise_ratio": "Share of noise of the batches in the last step's projected gradients, squared.",
+    "projected_gradient_rms": "Root mean square of the last step's slopes; with adamw, of a pass's gradient.",
+    "gradient_noise_ratio": "Share of the batches' noise in the last step's squared slopes. Average it over steps.",
     "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
     "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
     "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
@@ -90,24 +90,24 @@ _GAUGES = {
     "max_steps": "Length of the run, in steps of its first size.",
     "progress_steps": "Progress in steps of the first size. The run is complete at max_steps.",
     "committed_steps": "Steps in the ledger.",
-    "remaining_seconds": "Estimated time that the remaining steps will take.",
+    "remaining_seconds": "Estimated time that the remaining steps will take, without evaluations.",
     "next_step_seconds": "Estimated time of the next step.",
-    "target_replicas": "Replicas there should be.",
+    "target_replicas": "Replicas there should be, with those of guests.",
     "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
     "coordinator_memory_bytes": "Memory of the coordinator.",
 }
 _TOTALS = {
     "tokens_total": "Training tokens.",
     "examples_total": "Training examples; with sites, of each.",
-    "directions_total": "Directions probed.",
-    "gathered_bytes_total": "Bytes of weights that the shards of a replica have received from each other.",
+    "directions_total": "Directions probed; with backprop, slopes committed.",
+    "gathered_bytes_total": "Bytes inside replicas: all weights that shards have gathered. Reported every 15 s.",
     "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
     "nonfinite_directions_total": "Directions left out because a loss was not finite.",
     "skipped_steps_total": "Steps without a finite probe.",
     "checks_total": "Passes that another replica has repeated, to check their slopes.",
-    "outlier_passes_total": "Backward passes that lay far from the others of their step, with robust aggregation.",
+    "outlier_passes_total": "Passes five times as far from a robust aggregate as the median pass.",
     "answers_total": "Completions generated.",
-    "answer_tokens_total": "Tokens of these completions.",
+    "answer_tokens_total": "Tokens of generated completions.",
     "failed_rewards_total": "Completions without a reward.",
 }
 
@@ -136,27 +136,40 @@ class Exporter:
         self._guest_passes = make(Counter, "guest_passes_total", "Committed passes of a guest.", "guest")
         info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
         info.labels(run, __version__, model, estimator).set(1)
-        self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
+        self._failure = make(
+            Gauge,
+            "failure_timestamp_seconds",
+            "When the run failed. The reason is numerics, storage or failed.",
+            "reason",
+        )
         # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
         self._gauges = {name: make(Gauge, name, text) for name, text in _GAUGES.items()}
         self._totals = {name: make(Counter, name, text).labels(run) for name, text in _TOTALS.items()}
         self._functions = make(Gauge, "function_reward", "Mean of a reward function in the last step.", "function")
-        self._samples = make(Gauge, "sample_reward", "Reward of a recent completion.", "rank", "completion")
+        self._samples = make(
+            Gauge,
+            "sample_reward",
+            "Reward of the best and the worst completion of a recent pass.",
+            "rank",
+            "completion",
+        )
         self._samples_updated = -_SAMPLE_INTERVAL
         self._noise_scale = make(Gauge, "noise_scale_examples", "Batch with as much noise as signal.", "bound")
-        self._useful_replicas = make(Gauge, "useful_replicas", "Replicas that the run can use, by its noise.", "bound")
-        self._replicas = make(Gauge, "replicas", "Replicas by state.", "state")
+        self._useful_replicas = make(Gauge, "useful_replicas", "Replicas the run can use: about, or at least.", "bound")
+        self._replicas = make(Gauge, "replicas", "Replicas that are starting, active or leaving, with guests.", "state")
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
-        self._memory = make(Gauge, "replica_memory_bytes", "Memory of a replica, by kind.", "replica", "kind")
+        self._memory = make(Gauge, "replica_memory_bytes", "Memory: resident, its peak, on GPUs.", "replica", "kind")
         self._host_memory = make(Gauge, "host_memory_bytes", "Memory of the replicas on a host.", "host", "kind")
-        self._replica_events = make(Counter, "replica_events_total", "Replicas by what became of them.", "event")
-        self._step_seconds = make(Histogram, "step_duration_seconds", "Duration of a step.").labels(run)
+        self._replica_events = make(Counter, "replica_events_total", "Replicas started, joined, left or lost.", "event")
+        self._step_seconds = make(
+            Histogram, "step_duration_seconds", "Duration of a step, without evaluations."
+        ).labels(run)
         self._append_seconds = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
         self._phase_seconds = make(
-            Counter, "step_phase_seconds_total", "Seconds of steps, by what they went to.", "phase"
+            Counter, "step_phase_seconds_total", "A replica's seconds in passes (probe), commit and wait.", "phase"
         )
-        self._bytes = make(Counter, "exchanged_bytes_total", "Bytes of requests (sent) and replies (received).", "flow")
-        self._faults_by_kind = make(Counter, "faults_total", "Faults met, by kind.", "kind")
+        self._bytes = make(Counter, "exchanged_bytes_total", "Bytes between replicas, also to summers.", "flow")
+        self._faults_by_kind = make(Counter, "faults_total", "Faults; docs/operations.md has the kinds.", "kind")
         for counter, values in (
             (self._replica_events, ("started", "joined", "left", "lost")),
             (self._bytes, ("sent", "received")),

@@ -192,7 +192,7 @@ class _Preview:
         for line in self._training.review():
             console.print(_printable(line))
         if differences := differences_to_show(self._config, has_chats):
-            console.print("unlike in TRL (docs/trl.md)", style="bold")
+            console.print("unlike in TRL (docs/differences.md)", style="bold")
             for difference in differences:
                 console.print(f"  {difference.zoray}")
 

@@ -21,7 +21,7 @@ from zoray._core.protocol.state import Member, Settings
 
 MEMBERS = Membership(2)
 STATE = initial_state(Settings(max_steps=7, committer=spsa(2), learning_rate=lambda step: 0.5), 0, bytes(32))
-PAGE = ROOT / "docs" / "monitoring.md"
+PAGE = ROOT / "docs" / "metrics.md"
 
 
 @pytest.fixture
