@@ -1,0 +1,101 @@
+"""The defaults that the manual states are those that the schema fills in."""
+
+from __future__ import annotations
+
+import re
+from functools import reduce
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.support.manual import DOCS, sections, table_rows
+from zoray._core.optimizers import adamw
+from zoray._core.schema import RunConfig
+
+ADAMW = {"optimizer": "adamw"}
+CLASSES = {"task": {"kind": "classification", "labels": ["no", "yes"]}}
+WORDS = {"task": {"kind": "classification", "prompt": "{text}", "label_words": {0: "no", 1: "yes"}}}
+REWARDS = {"task": {"kind": "reward", "reward": "zoray.rewards:exact"}}
+PRIVATE = CLASSES | {"privacy": {"epsilon": 3.0}}
+PRIVATE_SPSA = PRIVATE | {"trainable": "lora", "learning_rate": 0.01}
+
+# The run that each section's table "key | default" is about.
+TABLES = {
+    ("adamw.md", "LoRA with AdamW"): ADAMW,
+    ("adamw.md", "Sketches, for all weights"): {"optimizer": "muon"},
+    ("learning.md", "SPSA methods"): {"method": "curvature"},
+    ("reward.md", "Policy gradients"): ADAMW | REWARDS,
+}
+
+SPSA_ROWS = {
+    "`trainable: calibrated`": WORDS | {"trainable": "calibrated"},
+    "`trainable: head`": CLASSES | {"trainable": "head"},
+    "`trainable: subspace`": {"trainable": "subspace"},
+    "rewards": REWARDS,
+    "rewards, with `calibrated`": REWARDS | {"trainable": "calibrated"},
+}
+
+
+def default(name: str, keys: dict[str, Any]) -> Any:
+    """Return the value that a dotted key gets in a short run on CPUs with these keys."""
+    task = {"kind": "causal_lm", "train": "rows.jsonl"} | keys.get("task", {})
+    config = RunConfig.model_validate({"model": "model", "max_steps": 10} | keys | {"task": task})
+    return reduce(getattr, name.split("."), config)
+
+
+def first_value(cell: str) -> Any:
+    """Return the value that a cell begins with, before its exceptions."""
+    return yaml.safe_load(re.sub("[`,;]", "", cell.split()[0]))
+
+
+def prose(page: str) -> str:
+    return " ".join((DOCS / page).read_text("utf-8").split())
+
+
+def test_every_table_of_defaults() -> None:
+    checked = set()
+    for page in DOCS.glob("*.md"):
+        for heading, text in sections(page).items():
+            for table in re.findall(r"^\| key \| default \|.*\n((?:\|.*\n)+)", text, re.MULTILINE):
+                checked.add((page.name, heading))
+                for name, cell, _ in table_rows(table):
+                    assert first_value(cell) == default(name.strip("`"), TABLES[page.name, heading]), (page.name, name)
+    assert checked == set(TABLES)
+
+
+def test_the_defaults_of_spsa_by_what_is_trained() -> None:
+    introduction = (DOCS / "configuration.md").read_text("utf-8").partition("\n## ")[0]
+    (_, *names), *rows = table_rows(introduction)
+    for run, *cells in rows:
+        assert list(map(first_value, cells)) == [default(name.strip("`"), SPSA_ROWS[run]) for name in names], run
+
+
+@pytest.mark.parametrize(
+    ("page", "statement", "name", "keys"),
+    [
+        ("adamw.md", "`lora_alpha` {} ", "trainable.lora.lora_alpha", ADAMW),
+        ("adamw.md", "; {} with GPUs", "per_pass_batch_size", ADAMW | {"gpus_per_replica": 1}),
+        ("configuration.md", "`subspace` has {} ", "learning_rate", {"trainable": "subspace"}),
+        ("configuration.md", "With `privacy`: {:,}.", "batch_size", PRIVATE | ADAMW),
+        ("data.md", "`data_rules: {}`", "data_rules", {}),
+        ("formats.md", "{} in 16 bits", "epsilon", {"dtype": "bfloat16"}),
+        ("privacy.md", "`batch_size` near {:,}*", "batch_size", PRIVATE | ADAMW),
+        ("privacy.md", "`learning_rate` of {};", "learning_rate", PRIVATE | ADAMW),
+        ("privacy.md", "`slope_bits: {}`", "slope_bits", PRIVATE | ADAMW),
+        ("privacy.md", "`method: {}`", "method", PRIVATE_SPSA),
+        ("privacy.md", "`directions` ({})", "directions", PRIVATE_SPSA),
+        ("privacy.md", "rows ({})", "per_direction_batch_size", PRIVATE_SPSA),
+        ("reward.md", "`task.max_new_tokens` of {} ", "task.max_new_tokens", REWARDS),
+        ("trainable.md", "R: {} numbers", "trainable.subspace.numbers", {"trainable": "subspace"}),
+    ],
+)
+def test_a_default_in_the_text(page: str, statement: str, name: str, keys: dict[str, Any]) -> None:
+    assert statement.format(default(name, keys)) in prose(page)
+
+
+def test_the_rule_for_the_rate_of_adamw() -> None:
+    text = prose("adamw.md")
+    assert f"{adamw._RATE_TIMES_WIDTH} / hidden size, at most {adamw._HIGHEST_DEFAULT_RATE}." in text
+    assert f"({adamw._STEPS_AT_FULL_RATE} / `max_steps`)" in text
+    assert f"head by {adamw._WITH_A_HEAD}." in text
