@@ -130,6 +130,16 @@ def test_a_run_is_exported(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("family", ["llama", "mixtral"])
+def test_the_merged_export_of_fp8_is_dequantized(tmp_path: Path, family: str) -> None:
+    run = build_run(tmp_path, **model_keys("fp8", tmp_path, family), max_steps=2, **ADAMW)
+    trained = logits(run.model)
+    merged = exported(run)
+    assert load_file(merged / WEIGHTS).keys() == load_file(tmp_path / "plain" / WEIGHTS).keys()
+    torch.testing.assert_close(logits(load_plain(merged)), trained, atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["qweight", "qzeros", "scales", "g_idx"])
 @pytest.mark.parametrize("is_missing", [True, False])
 def test_a_damaged_layer_is_named(tmp_path: Path, part: str, is_missing: bool) -> None:

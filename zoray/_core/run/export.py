@@ -281,11 +281,13 @@ def _restore_settings(model: Any, config: ModelKeys) -> None:
     base = AutoConfig.from_pretrained(**find(config))
     if format_of(base) == "mxfp4" and not getattr(model, "is_quantized", False):
         model._weight_conversions = []  # or transformers saves the dequantized experts under the names of packed ones
-    if format_of(base) in ("bitsandbytes", COMPRESSED_TENSORS):  # transformers cannot reverse its reading of these
+    was_fp8 = format_of(base) in ("fp8", "mxfp8") and not getattr(model.config, "quantization_config", None)
+    # To save, transformers reverses its reading. That would quantize FP8 again, and it fails for the others.
+    if was_fp8 or format_of(base) in ("bitsandbytes", COMPRESSED_TENSORS):
         conversions = getattr(model, "_weight_conversions", None) or ()
         others = [entry for entry in conversions if not _reads_quantized(entry)]
         # With None, it splits the experts as it does those of an unquantized checkpoint.
-        has_experts = format_of(base) == COMPRESSED_TENSORS and fused_experts(model)
+        has_experts = format_of(base) != "bitsandbytes" and fused_experts(model)
         model._weight_conversions = None if has_experts else others
     for settings, original in ((model.config, base), (model.config.get_text_config(), base.get_text_config())):
         for name in ("use_cache", "output_router_logits"):
