@@ -127,7 +127,7 @@ def draw(seed: int) -> Draw:
 def _suits_its_model(run: Draw, config: RunConfig) -> bool:
     if run.stored and (config.quantization or not config.has_adapter):
         return False
-    if config.layers and (run.family == "LFM2" or run.from_adapter):
+    if config.layers and (run.family == "LFM2" or run.from_adapter or config.backprop_blocks):
         return False
     if config.trainable_name == "scales":
         return run.family not in ("Qwen3-MoE", "gpt-oss") and bool(config.quantization or run.stored in _WITH_SCALES)

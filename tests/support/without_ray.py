@@ -44,6 +44,12 @@ class ThreadLink(Link):
 
     def release(self, *, healthy):
         logging.getLogger("zoray").removeHandler(self.server._warnings)
+        self.thread.submit(self._unload)
+
+    def _unload(self):
+        """Drop the model, and the task with the processes of its reward functions."""
+        self.server._unload()
+        self.server.task = None
 
 
 class ShardsLink(Link):
