@@ -1,15 +1,33 @@
 name: test
 on:
   push:
+    branches: [main]
   pull_request:
   schedule:
     - cron: "17 3 * * 1"
   workflow_dispatch:
+permissions:
+  contents: read
+# A new commit of a pull request cancels the run of the one before.
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 env:
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 jobs:
-  test:
+  lint:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make lint
+
+  test:
+    needs: lint
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
@@ -30,7 +48,7 @@ jobs:
 
   # On Apple silicon: torch has no build for Intel's Macs. Most other tests need Linux themselves.
   macos:
-    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    needs: lint
     runs-on: macos-latest
     timeout-minutes: 45
     steps:

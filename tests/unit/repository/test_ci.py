@@ -59,6 +59,11 @@ def test_failed_tests_and_linters_are_named(tmp_path):
     assert status == 1 and "test_bad" in ending and "lint-mypy" in ending
 
 
+def test_the_linters_have_ended_before_any_test_begins(tmp_path):
+    recipes = dict.fromkeys(("test", "gpu", "test-slow", "kubernetes-short"), "test -e lint.done")
+    assert run_ci(tmp_path, recipes)[0] == 0
+
+
 @pytest.mark.parametrize("part", PARTS)
 def test_a_failed_part_is_named_and_the_others_run(part, tmp_path):
     status, ending = run_ci(tmp_path, {part: "false"})
