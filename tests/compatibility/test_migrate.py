@@ -12,10 +12,10 @@ from safetensors.torch import load_file, save_file
 
 from launch._internal.compat.legacy.config import translate
 from launch._internal.compat.migrate import migrate
+from launch._internal.compat.summary import summarize
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
-from launch._internal.stored.summary import summarize
 from launch._internal.terminal.outcome import outcome
 from tests.support.commands import ZORAY
 from tests.support.paths import MODEL
