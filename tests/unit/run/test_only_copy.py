@@ -313,25 +313,30 @@ def place(request, tmp_path):
     return request.getfixturevalue("s3").uri("runs") if is_bucket else str(tmp_path / "runs")
 
 
-def play(world, place, runs):
+def play(world, place, runs, events=12):
     chosen = settings(
-        max_examples=runs, stateful_step_count=12, phases=[Phase.generate], report_multiple_bugs=False, database=None
+        max_examples=runs,
+        stateful_step_count=events,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+        database=None,
     )
     run_state_machine_as_test(seed(runs)(lambda: Run(world, place)), settings=chosen)
 
 
 @pytest.mark.parametrize(
-    ("place", "runs"),
+    ("place", "runs", "events"),
     [
-        ("folder", 12),
-        ("bucket", 2),
-        pytest.param("folder", 60, marks=pytest.mark.release),
-        pytest.param("bucket", 4, marks=pytest.mark.release),
+        ("folder", 12, 12),
+        ("bucket", 2, 12),
+        pytest.param("folder", 60, 12, marks=pytest.mark.release),
+        # After each event all kept steps are downloaded, so the requests grow with the square of the events.
+        pytest.param("bucket", 4, 4, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],
     indirect=["place"],
 )
-def test_whatever_happens_each_kept_step_exports_with_its_digest(world, place, runs):
-    play(world, place, runs)
+def test_whatever_happens_each_kept_step_exports_with_its_digest(world, place, runs, events):
+    play(world, place, runs, events)
 
 
 BUGS = {
