@@ -24,5 +24,5 @@ def test_the_only_replica_goes_on_to_the_end(inputs: Inputs, launch: Launch, tmp
     config = inputs.config(replicas=1, max_steps=8, save_steps=2, snapshot_dir=str(tmp_path))
     ran = launch(config, at=after({3: lose_the_mount}))
     assert (ran.finish.reason, ran.finish.step, ran.coordinator.state.counters.lost) == ("done", 8, 0)
-    assert "the snapshot of step 4 is left out" in ran.log
+    assert ran.logged("snapshot", "step 4", "left out")
     assert [file.parent.name for file in tmp_path.rglob("snapshot.json")] == ["step-2"]

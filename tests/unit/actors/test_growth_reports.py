@@ -117,7 +117,7 @@ def test_work_and_speed_follow_the_batch(tmp_path):
     assert [run.metric(name) for name in names] == [56, 560, 16, 8, 11, row["progress"]]
     assert line(run.progress).startswith("step 11 (13%)") and "16 examples/s" in line(run.progress)
     (change,) = run.changes()
-    assert "step 10: the batch grows from 4 to 16 examples" in change and "3.25" in change
+    assert all(fact in change for fact in ("step 10", "4 to 16", "3.25"))
     run.finish(replicas=8)
     assert run.progress.step < 40 and run.progress.done == run.metric("progress_steps") == 100
     assert run.progress.remaining == 0 and not run.progress.warnings

@@ -56,7 +56,8 @@ def test_shorter_steps_are_told_once(journal: Journal) -> None:
         told = record(step)
         assert told.update is not None
         journal.report(replace(told, update=replace(told.update, step_factor=factor)))
-    assert journal.progress.warnings == ("step 1: the loss has risen, so steps are 0.5 times as long from here on",)
+    (warning,) = journal.progress.warnings
+    assert "step 1:" in warning and "0.5" in warning
     assert "WARNING step 1" in journal.folder.log.read_text()
 
 

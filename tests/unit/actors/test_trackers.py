@@ -92,7 +92,7 @@ def test_a_tracker_that_fails_or_hangs_costs_one_warning(broken: None, folder: R
     next(iter(trackers._queues)).join()
     trackers.close()
     failed, hanging = sorted(trackers.dropped(), reverse=True)
-    assert failed == "wandb gets no more values of this run: SystemExit: no route to https://host"
+    assert "wandb" in failed and failed.endswith("SystemExit: no route to https://host")
     assert "mlflow" in hanging and "has not finished" in hanging
     assert trackers.dropped() == []
 

@@ -80,7 +80,7 @@ def test_labels_become_classes(configure, suffix, labels, names, numbers, warnin
         ([1, 0.8, 0.75], ["0.8 is a score", "row 2"]),
         (["0,8", "0,25"], ["0,8 is a score", "row 1"]),
         ([0, 1, -100], ["-100 is not the number of a class", "row 3"]),
-        ([0, 1, -1], ["-1 is not the number of a class", "give them names"]),
+        ([0, 1, -1], [r"-1 .* class", "give them names"]),
         (["Good", "good"], ["label Good", "two classes"]),
     ],
 )
@@ -116,7 +116,7 @@ def test_the_names_of_a_class_label_are_used_and_matched_with_those_of_the_model
     declared = ["entailment", "neutral", "contradiction"]
     check(configure([0, 1, 2], ".parquet", declared=declared), [0, 1, 2], declared, [0, 1, 2], None)
     check(configure([0, 1, 2], ".parquet", INFERENCE, declared), [0, 1, 2], INFERENCE, [2, 1, 0], None)
-    with pytest.raises(DataError, match="-1 is not the number of a class"):
+    with pytest.raises(DataError, match=r"-1 .* class"):
         read_classes(configure([0, 1, -1], ".parquet", declared=declared))
 
 

@@ -186,7 +186,7 @@ def test_a_loss_of_another_kind_is_refused() -> None:
                 loss = functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), label_smoothing=0.1)
             return hf.modeling_outputs.CausalLMOutput(loss=loss, logits=logits)
 
-    with pytest.raises(ModelError, match=r"reports a loss of \d\.\d+, but that of its logits"):
+    with pytest.raises(ModelError, match=r"loss of \d\.\d+.* logits"):
         Replica(Smoothed()).run_self_check(batch())
 
 

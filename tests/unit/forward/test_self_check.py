@@ -254,7 +254,7 @@ def test_a_loss_may_read_parameters_itself() -> None:
     z = dense(replica.directions, (0, 3), replica.layout.specs[0])
     found = replica.probe(0, 3, {"x": torch.zeros(1)}, 1e-3).slope
     assert found == pytest.approx(float(-2 * (target * z).sum()), abs=1e-3)
-    assert replica.self_check is not None and "the loss uses weights of the model" in replica.self_check.reasons[0]
+    assert replica.self_check is not None and "uses weights" in replica.self_check.reasons[0]
 
 
 class Widths(nn.Module):

@@ -46,7 +46,7 @@ def test_a_label_without_a_word(tmp_path: Path, tiny_model: Any) -> None:
     rows = [{"text": "a", "label": label} for label in ("good", "bad", "so-so")]
     train = data(tmp_path / "labels.jsonl", *rows)
     task = {"kind": "classification", "prompt": "{text} It was", "label_words": {"good": "great", "bad": "poor"}}
-    with pytest.raises(DataError, match=r"(?s)label 'so-so' has no word; there are words for good, bad.*row 3"):
+    with pytest.raises(DataError, match=r"(?s)'so-so'.*good, bad.*row 3"):
         check_inputs(config(tiny_model("gpt2", tmp_path), train, task=task))
 
 

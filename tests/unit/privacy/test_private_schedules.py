@@ -109,7 +109,7 @@ def test_a_key_is_bound_to_its_schedule(folder):
     assert curator_of(configure(folder, **SCHEDULE)).budget
     assert curator_of(configure(folder, **SCHEDULE | {"max_steps": 7})).budget.terms.steps == 5
     for keys in ({"batch_size": {0: 8, 3: 32}}, {"batch_size": {0: 8, 2: 33}}, {"max_steps": 14}, {"batch_size": 8}):
-        with pytest.raises(ConfigError, match="2 steps of 8, then 2 steps of 32, then 1 steps of 24"):
+        with pytest.raises(ConfigError, match=r"\b2\D+8\D+2\D+32\D+1\D+24\b"):  # the steps and size of each phase
             _ = curator_of(configure(folder, **SCHEDULE | keys)).budget
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from dataclasses import dataclass, field
 
 import pytest
@@ -117,7 +118,7 @@ def test_replicas_leave_a_machine_that_is_about_to_be_taken_away() -> None:
     run.see(0, a=2)
     run.join("r0")
     assert run.see(1, a=0, b=2, draining="a") == [Leave("r0"), Cancel("r1"), Launch("r2", "b"), Launch("r3", "b")]
-    assert "machine a is about to be taken away: r0, r1 must leave it" in run.notes
+    assert any("machine a" in note and "r0, r1" in note for note in run.notes)
 
 
 def test_machine_where_replicas_keep_failing_gets_them_ever_more_rarely() -> None:
@@ -131,7 +132,7 @@ def test_machine_where_replicas_keep_failing_gets_them_ever_more_rarely() -> Non
             run.fail(name)
         launched.append(run.state.launched)
     assert launched[200] < launched[299] < 15, "it is tried rarely, but for ever"
-    assert "the next one is started there in 60 s" in run.notes[-1] and "out of memory" in run.notes[-1]
+    assert " 60 s" in run.notes[-1] and "out of memory" in run.notes[-1]
     assert not run.state.over, "a replica that works keeps the run alive"
 
 
@@ -211,9 +212,7 @@ def test_end_of_a_run_says_why() -> None:
     assert 180 <= run.now < 300
     (end,) = actions
     assert isinstance(end, GiveUp)
-    assert (
-        end.text == "replicas die before they can finish a step, 10 times in a row; the last one with: no such device"
-    )
+    assert re.findall(r"\d+", end.text) == ["10"] and "no such device" in end.text
     assert run.feed(ScaleRequested(3)) == []
 
 

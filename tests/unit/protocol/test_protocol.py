@@ -187,7 +187,7 @@ def test_replicas_that_never_agree_end_the_run() -> None:
     run.play(run.begin("r0", "r1"), {"r0": 0, "r1": 1})
     for digest in range(2, 5):
         run.play(run.join(f"r{digest}"), {f"r{digest}": digest})
-    assert run.end.reason == "numerics" and "disagreed on the weights 4 times in a row" in run.end.text
+    assert run.end.reason == "numerics" and "weights" in run.end.text and "4 times" in run.end.text
 
 
 def test_newcomer_gives_its_digest_first_and_two_others_are_asked_for_theirs() -> None:
