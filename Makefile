@@ -51,7 +51,7 @@ quickstart: .venv/.stamp ## train configs/quickstart/one-word.yaml, a reward for
 	@echo "training configs/quickstart/one-word.yaml"
 	@$(BIN)/python configs/quickstart/run.py
 
-test: .venv/.stamp ## the tests to run while you work: under three minutes on two cores
+test: .venv/.stamp ## the tests to run while you work: two to four minutes on two cores
 	$(PYTEST) $(IN_WORKERS) $(QUICK_WORKERS) -m "not (slow or release or gpu)"
 
 test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 30 minutes
@@ -88,7 +88,7 @@ newest: .venv/.stamp ## tests with the newest Python and versions that pyproject
 	.ci/newest $(EXTRAS)
 	$(NEWEST) -m "not (slow or release or gpu)" tests/integration tests/unit
 	$(NEWEST) -m "slow and not (release or gpu)" tests/integration/test_command.py tests/compatibility/test_releases.py \
-		$(foreach name,families kernel quantization quantized sharded,tests/unit/*/test_$(name).py)
+		$(foreach name,adamw export families kernel quantization quantized sharded verify,tests/unit/*/test_$(name).py)
 
 vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/
 

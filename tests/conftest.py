@@ -10,10 +10,12 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 from tests.support.s3 import S3
@@ -70,6 +72,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # the imported modules stay, and each full collection would walk them for seconds
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _command_line_built_once() -> Iterator[None]:
+    """Typer would read the signatures of all verbs for each command, which takes longer than most commands."""
+    get_command = cache(typer.main.get_command)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("typer.main.get_command", get_command)
+        patch.setattr("typer.testing._get_command", get_command, raising=False)
+        yield
 
 
 @pytest.fixture
@@ -136,7 +148,13 @@ def s3_server() -> Iterator[str]:
 
 
 @pytest.fixture
-def s3(s3_server: str) -> S3:
+def one_race(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each lock tests its bucket with one race of two uploads, not with many. For tests of other things."""
+    monkeypatch.setattr("zoray._core.store.objects._RACES", 1)
+
+
+@pytest.fixture
+def s3(s3_server: str, one_race: None) -> S3:
     """An empty bucket of a real server of the S3 protocol."""
     import boto3
     import s3fs

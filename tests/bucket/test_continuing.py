@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def output_dir(runs):
+def output_dir(runs, one_race):
     return runs
 
 

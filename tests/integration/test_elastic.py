@@ -59,9 +59,15 @@ def test_killed_replicas_are_replaced(undisturbed: Ran, inputs: Inputs, launch: 
     assert ran.coordinator.state.counters.lost >= 2
 
 
-@pytest.mark.parametrize("step", [1, 3, 5])
-def test_a_run_that_is_stopped_and_resumed_ends_in_the_same_ledger(step: int, inputs: Inputs, launch: Launch) -> None:
-    whole = launch(inputs.config(replicas=1))
+@pytest.fixture(scope="module")
+def whole(inputs: Inputs, launch: Launch) -> Ran:
+    return launch(inputs.config(replicas=1))
+
+
+@pytest.mark.parametrize("step", [3, *(pytest.param(step, marks=pytest.mark.slow) for step in (1, 5))])
+def test_a_run_that_is_stopped_and_resumed_ends_in_the_same_ledger(
+    step: int, whole: Ran, inputs: Inputs, launch: Launch
+) -> None:
     first = launch(inputs.config(replicas=2, save_steps=2), at=after({step: lambda run: run.stop()}))
     assert (first.finish.reason, first.finish.step) == ("stopped", step)
     assert whole.ledger.startswith(first.ledger)

@@ -1,5 +1,8 @@
 """A stored run, as a guest finds it."""
 
+import pickle
+from functools import cache
+
 import yaml
 
 from zoray._core.config.load import dump
@@ -12,14 +15,20 @@ TASK = {"kind": "causal_lm", "prompt": "Q:A"}
 LOSS = "import pathlib\npathlib.Path({flag!r}).touch()\nfrom zoray._core.gradients.losses import Likelihood as Mine\n"
 
 
+@cache
+def _dumped(pickled_keys):
+    """Most callers edit one configuration in hundreds of ways."""
+    return dump(RunConfig.model_validate(pickle.loads(pickled_keys)))
+
+
 def stored(folder, edit=None, **keys):
     """Return a run whose config.yaml has these keys, and then the unchecked `edit`."""
     task = TASK if "sites" in keys else TASK | {"train": "owner/data"}
-    text = yaml.safe_load(dump(RunConfig.model_validate({**BASE, "task": task, **keys})))
+    text = yaml.load(_dumped(pickle.dumps({**BASE, "task": task, **keys})), yaml.CSafeLoader)
     for name, value in (edit or {}).items():
         section, _, key = name.rpartition("/")
         (text[section] if section else text)[key] = value
     run = RunFolder(folder / "runs" / "first")
     run.path.mkdir(parents=True, exist_ok=True)
-    run.config_path.write_text(yaml.safe_dump(text))
+    run.config_path.write_text(yaml.dump(text, Dumper=yaml.CSafeDumper))
     return run

@@ -1,6 +1,7 @@
 """What the data have already is not added again. Runs with `data_rules: 3` keep the tokens that they had."""
 
 import json
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -38,6 +39,7 @@ def user(text):
     return {"role": "user", "content": text}
 
 
+@cache
 def make_tokenizer(frame="$A", template=CHATML):
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     markers = ["<|im_start|>", "<|im_end|>"]

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
 import pytest
 
+from launch._internal.kubernetes import templates
 from launch.cli import main
 from tests.support.cli import Said, Zoray
 from tests.support.job_server import Head
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _templates_parsed_once() -> Iterator[None]:
+    """`read_template` copies what it has parsed, so the tests can share that."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(templates, "parse_all", cache(templates.parse_all))
+        yield
 
 
 @pytest.fixture
