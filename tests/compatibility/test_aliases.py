@@ -76,6 +76,7 @@ def test_old_members_of_a_configuration():
     assert (config.has_core, config.in_vllm, config.trainable.core.numbers) == (True, True, 256)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["actors.status", "launch.summary", "launch.job_server"])
 def test_a_module_with_old_names_may_be_the_first_import(module):
     subprocess.run([sys.executable, "-c", f"import {module}"], check=True)

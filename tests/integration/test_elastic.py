@@ -303,6 +303,7 @@ def test_a_full_disk_ends_the_run_and_loses_nothing(undisturbed: Ran, inputs: In
     assert_same_result(launch(inputs.config(replicas=1, **LONG), ran.folder), undisturbed)
 
 
+@pytest.mark.slow
 def test_status_of_a_run_in_progress(inputs: Inputs, launch: Launch) -> None:
     seen: list[Any] = []
 

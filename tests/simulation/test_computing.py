@@ -56,6 +56,7 @@ def disturbed(simulation, kind, number, fault):
     return simulation.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [stop, stop_twice, die, freeze, lose_all_replicas])
 @pytest.mark.parametrize("kind", [m.Compute, m.AppendCommit])
 def test_a_fault_during_a_sum_or_a_write_changes_no_commit_and_loses_no_record(kind, fault):

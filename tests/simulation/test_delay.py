@@ -241,6 +241,7 @@ def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch):
         assert simulation.happened["wrong_slopes"] == 1
 
 
+@pytest.mark.slow
 def test_replicas_with_uneven_passes_hardly_wait():
     def busy_share(delay):
         simulation = Simulation(0, Problem(settings(8, 40, delay=delay)), Faults(8, longest_start=5.0))
@@ -251,6 +252,7 @@ def test_replicas_with_uneven_passes_hardly_wait():
     assert busy_share(0) < 0.7 < 0.87 < busy_share(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("passes", "own"), [(2, 0), (8, 0), (9, 1)])
 def test_the_round_trip_of_guests_takes_no_time(passes, own):
     guests = {"desk": 1.0, "cloud": 1.0}

@@ -129,6 +129,7 @@ def test_a_growing_batch_does_not_count_slow_replicas(own, guests):
     assert set(sizes[10:]) == {own.count(1.0)}
 
 
+@pytest.mark.slow
 def test_wrong_slopes_of_a_guest_are_found_and_it_is_avoided():
     faults = Faults(2, guests=("desk", "liar"), machines="ab", longest_start=5.0)
     for seed in range(5):

@@ -68,6 +68,7 @@ def test_seed_repeats_a_schedule() -> None:
     assert first.happened != other.happened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut", "torn", "full"])
 def test_any_system_call_of_the_ledger_may_fail(fault: str) -> None:
     for call in range(1, 1000):
@@ -84,7 +85,8 @@ def test_power_may_fail_before_any_action() -> None:
     assert 6 * 7 < action < 999
 
 
-@pytest.mark.parametrize("block", [0, *(pytest.param(block, marks=pytest.mark.slow) for block in (1, 2, 3))])
+@pytest.mark.slow
+@pytest.mark.parametrize("block", range(4))
 def test_replica_with_wrong_weights_is_found_and_its_steps_are_computed_again(block: int) -> None:
     rewinds = 0
     for seed in range(block * 30, block * 30 + 30):
@@ -99,7 +101,8 @@ def test_replica_with_wrong_weights_is_found_and_its_steps_are_computed_again(bl
     assert rewinds
 
 
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(20), range(20, 200)])
 def test_wrong_slopes_are_found_and_their_steps_are_computed_again(seeds):
     happened = sum((with_a_liar(seed).run().happened for seed in seeds), Counter())
     assert happened["wrong_slopes"] and happened["rewinds"] and happened["takeovers"]

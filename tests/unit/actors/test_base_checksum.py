@@ -25,6 +25,7 @@ def test_the_checksum_sees_one_bit_of_any_weight_or_buffer(dtype: torch.dtype) -
     assert len(checksums) == len(tensors) + 1
 
 
+@pytest.mark.slow
 def test_a_known_digest_is_taken_for_the_same_checksum_and_for_no_other(tmp_path: Path) -> None:
     config = load(write_config(tmp_path, threads_per_replica=torch.get_num_threads()))
 

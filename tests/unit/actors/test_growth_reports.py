@@ -123,6 +123,7 @@ def test_work_and_speed_follow_the_batch(tmp_path):
     assert run.progress.remaining == 0 and not run.progress.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts_examples", [False, True])
 @pytest.mark.parametrize("replicas", [1, 2, 16])
 @pytest.mark.parametrize("after", [12, 22, 28])

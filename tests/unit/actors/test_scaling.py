@@ -100,6 +100,7 @@ def test_a_coordinator_that_would_ignore_grow_is_not_scaled(make, monkeypatch):
     assert {request["path"] for request in asked} == {"/status"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("embedded", "limit", "user", "target"),
     [(False, "", 0, 8), (False, "6", 0, 6), (False, "", 3, 3), (True, "", 0, 1)],

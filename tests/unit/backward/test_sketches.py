@@ -109,6 +109,7 @@ def test_products_in_batches_as_on_a_gpu_give_the_same_sketches(kind, tmp_path, 
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5 * float(expected.abs().max()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_checkpointing_and_streaming_change_no_bit(dtype, tmp_path):
     models = [model_of("llama", tmp_path).to(dtype) for _ in range(2)]

@@ -63,6 +63,7 @@ def test_rows_at_the_limits_are_read(tmp_path):
     assert [cells for cells, _ in read_rows(find_files(str(tmp_path)), {"text": "value"})] == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start", "end"), [("[", "]"), ('{"version": 1.5, "data": [', '], "size": 3}')])
 def test_a_large_array_is_read_in_little_memory(tmp_path, start, end):
     row = json.dumps({"text": "word " * 2000})

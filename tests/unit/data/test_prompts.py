@@ -169,6 +169,7 @@ def likelihoods(text: str, answers: list[str]) -> torch.Tensor:
     return torch.stack(scores)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["x", "x1"], ["of", "the"]], ids=["tokens", "token"])
 def test_the_most_likely_label_word_counts(tmp_path: Path, words: list[str]) -> None:
     rows = [{"sentence": text, "label": i % 2} for i, text in enumerate(["an error", "the best", "the number", "dull"])]

@@ -110,6 +110,7 @@ def test_vllm_on_a_quantized_and_split_model_learns_the_same_as_transformers_on_
         assert adapter.R.weight.any() and torch.equal(adapter.R.weight, subspaces_of(second.model)[name].R.weight)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "mixtral"])
 def test_fp8_in_blocks_is_read_as_transformers_reads_it(architecture: str, tmp_path: Path) -> None:
     model = make_model(architecture, tmp_path, **SIZES, attention_bias=True)

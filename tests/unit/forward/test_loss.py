@@ -190,6 +190,7 @@ def test_a_loss_of_another_kind_is_refused() -> None:
         Replica(Smoothed()).run_self_check(batch())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_the_loss_of_a_model_in_half_precision_is_recognized(dtype: torch.dtype) -> None:
     torch.manual_seed(0)

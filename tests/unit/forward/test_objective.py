@@ -79,6 +79,7 @@ def test_candidates_by_hand() -> None:
     assert value.tolist() == [-1, 0], "candidate 1 of the second example is as likely as the best other one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer_only", [True, False])
 def test_one_row_with_words_gives_what_a_row_for_each_candidate_gives(answer_only: bool) -> None:
     model = make("gpt2")

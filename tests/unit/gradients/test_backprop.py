@@ -38,6 +38,7 @@ def learned(run):
     return run.evaluations[0].loss - run.evaluations[run.config.max_steps].loss
 
 
+@pytest.mark.slow
 def test_a_run_learns_verifies_and_exports(tmp_path, capsys):
     run = backprop_run(tmp_path, weight_decay=0.01)
     assert learned(run) > 0.05

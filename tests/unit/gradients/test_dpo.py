@@ -44,6 +44,7 @@ def test_loss_and_gradient_are_trls(form, tmp_path, monkeypatch):
     assert distance(ours / loss.targets, plain_gradient(run, trainer.model, theirs)) < 1e-3
 
 
+@pytest.mark.slow
 def test_it_starts_at_log_2_and_learns_the_preference(tmp_path):
     run = LocalRun(configure_pairs(tmp_path, optimizer="adamw", backprop_blocks=1))
     trained = [parameter.requires_grad for parameter in run.model.parameters()]

@@ -22,6 +22,7 @@ from zoray._core.step import Committer
 WITH_KL = {"temperature": 0.5, "beta": 0.5, "scale_rewards": True, "mask_truncated_completions": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, WITH_KL, {**WITH_KL, "data_rules": 3}])
 def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path):
     run = start_with_rewards(tmp_path, {"stop": ["."]}, **keys)
@@ -150,6 +151,7 @@ def test_another_engines_samples_count_by_a_capped_ratio(run, ratio, factor):
     assert distance(gradient(run, of_another)[1], factor * gradient(run, own)[1]) < 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregation", ["mean", "median"])
 def test_empty_passes_count_as_samples_and_not_as_votes(run, aggregation):
     results = [measure(run, part) for part in range(3)]
@@ -161,6 +163,7 @@ def test_empty_passes_count_as_samples_and_not_as_votes(run, aggregation):
     assert (sent.sketches, sent.statistics, sent.spread) == (empty.sketches, empty.statistics, empty.spread)
 
 
+@pytest.mark.slow
 def test_scale_rewards_batch_divides_by_the_deviation_of_all_passes(run):
     results = [measure(run, part) for part in range(3)]
     rewards = [samples_of(run, 0, *run.batches.of_pass(0, part)).rewards for part in range(3)]
@@ -169,6 +172,7 @@ def test_scale_rewards_batch_divides_by_the_deviation_of_all_passes(run):
     assert distance(committed(run, results, loss=scaled) * deviation, committed(run, results)) < 0.03
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 def test_equal_rewards_cost_no_backward_pass_and_change_no_weight(optimizer, tmp_path, monkeypatch):
     run = start_with_rewards(tmp_path, {"reward": f"{FUNCTIONS}:same"}, optimizer=optimizer)

@@ -76,6 +76,7 @@ def test_a_new_run_records_and_prints_its_threads(
     assert (f"threads_per_replica is not given: {threads}" in capsys.readouterr().out) == is_said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "threads"), [([], 3), (["threads_per_replica=2"], 2)])
 def test_a_run_that_is_started_again_keeps_its_threads(machine, keys, threads, tmp_path, monkeypatch):
     machine()

@@ -24,6 +24,7 @@ TEMPLATE = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_is_a_run_with_training_and_held_out_data(example: str, tmp_path: Path) -> None:
     init(example, tmp_path / "new")

@@ -339,6 +339,7 @@ def test_a_worker_has_memory_for_cuda(write: Write, model: str) -> None:
     assert gibibytes(0.5) > gibibytes(1.0) + 2  # two replicas share the pod
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"estimator": "backprop"}, {"optimizer": "adamw"}, {"trainable": "subspace"}])
 def test_a_default_rate_is_left_to_the_head_so_that_a_run_can_be_lengthened(write: Write, keys: dict[str, Any]) -> None:
     path = Path(write(model=str(ROOT / "tests" / "model"), **keys))

@@ -60,6 +60,7 @@ def ask(url: str, **body: Any) -> Any:
         return content.decode() if "event-stream" in answer.headers["Content-Type"] else json.loads(content)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("estimator", ["spsa", "backprop"])
 def test_completions_come_from_the_newest_weights(tmp_path: Path, estimator: str) -> None:
     run = Growing(build_run(tmp_path, estimator=estimator, max_steps=STEPS, learning_rate=1.0))
@@ -74,6 +75,7 @@ def test_completions_come_from_the_newest_weights(tmp_path: Path, estimator: str
         assert all(map(torch.equal, served.model.parameters(), run.built.model.parameters()))
 
 
+@pytest.mark.slow
 def test_the_handler_of_release_0_2_0_still_answers(tmp_path: Path) -> None:
     served = Served("tiny", build_run(tmp_path, max_steps=1).output_dir)
     with ThreadingHTTPServer(("127.0.0.1", 0), handler_for(served)) as server:
@@ -98,6 +100,7 @@ def test_the_command_follows_a_run(tmp_path: Path) -> None:
         assert process.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_bad_requests_are_refused_with_a_reason(tmp_path: Path) -> None:
     run = build_run(tmp_path, max_steps=1)
     with address_of(Served("tiny", run.output_dir)) as url:
@@ -117,6 +120,7 @@ def test_replicas_can_see_that_a_request_is_being_answered(tmp_path: Path) -> No
     assert seen[:2] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_classifier_is_not_served(tmp_path: Path) -> None:
     run = build_run(tmp_path, "bert", "classification", max_steps=1)
     with pytest.raises(RunError, match="classifier"):

@@ -195,6 +195,7 @@ def test_a_failure_while_generating_reaches_the_client(client: openai.OpenAI, se
         list(client.completions.create(prompt=PROMPT, stream=stream, **GREEDY))
 
 
+@pytest.mark.slow
 def test_requests_at_the_same_time_get_their_own_replies(client: openai.OpenAI, expected: str) -> None:
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(lambda _: texts(client), range(8))) == [[expected]] * 8

@@ -22,6 +22,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Cs"]), min_size=1))
 def test_a_configuration_survives_the_shell(tmp_path_factory: pytest.TempPathFactory, stop: str) -> None:

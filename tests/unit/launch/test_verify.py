@@ -23,6 +23,7 @@ def refused(folder: RunFolder, kind: type[ZorayError]) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "keys"),
     [

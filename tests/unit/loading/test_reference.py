@@ -59,6 +59,7 @@ def test_damage_that_the_rounding_of_a_loss_hides(base: str, tmp_path: Path, mon
         start_replica(tmp_path, base=base, dtype="bfloat16")
 
 
+@pytest.mark.slow
 def test_a_wrong_fast_path_stops_the_start(base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     right = model_loss._outputs_of
     monkeypatch.setattr(model_loss, "_outputs_of", lambda head: lambda x, row: right(head)(5 * x, row))
@@ -87,6 +88,7 @@ def test_8_bit_weights_start(base: str, tmp_path: Path) -> None:
     assert start_replica(tmp_path, base=base, trainable=LORA, quantization={"bits": 8}).trainable
 
 
+@pytest.mark.slow
 def test_weights_that_are_left_out_or_new_are_named(tmp_path: Path) -> None:
     base = str(make_model("bert", tmp_path))
     warnings = start_replica(tmp_path, base=base, kind="classification", layers=1, trainable="head").warnings

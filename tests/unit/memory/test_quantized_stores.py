@@ -57,6 +57,7 @@ def test_streamed_weights_give_the_ledger_of_resident_ones(
     assert checked_and_trained(quantized_config(tmp_path, base, memory=memory, **keys)) == resident
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_each_weight_and_its_scales_are_on_disk_before_the_next_is_read(tmp_path: Path, bits: int) -> None:
     memory = STREAMED | {"nvme_path": str(tmp_path / "disk")}
@@ -136,6 +137,7 @@ def test_quantizing_in_pieces_gives_the_bits_of_the_library(kind: str, dtype: to
         torch.testing.assert_close(our_state.as_dict(packed=True), expected, rtol=0, atol=0, equal_nan=True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize(("rules", "dtype", "error"), [(4, "float32", 1e-5), (4, "bfloat16", 0.01), (3, "bfloat16", 0)])
 def test_products_in_pieces_are_the_librarys_but_for_rounding(

@@ -48,6 +48,7 @@ def replicas(keeps_state=False):
     return Replica(Blocks(keeps_state)), streamed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keeps_state", "free", "sweeps"), [(False, 2**40, 1), (False, 0, 4), (True, 2**40, 4)])
 def test_passes_share_a_transfer_if_the_model_and_the_memory_allow_it(keeps_state, free, sweeps, caplog):
     resident, streamed = replicas(keeps_state)

@@ -39,6 +39,7 @@ def test_mezo_is_the_mean_over_directions_to_one_byte(slopes: list[float]) -> No
     assert max(map(abs, made.coefficients)) in (0, 127)
 
 
+@pytest.mark.slow
 @given(slopes, st.randoms())
 @pytest.mark.parametrize("method", METHODS)
 def test_order_of_arrival_does_not_matter(method: str, slopes: list[float], rng: random.Random) -> None:

@@ -37,6 +37,7 @@ def store(base: str, tensors: dict[str, torch.Tensor]) -> None:
     save_file({name: tensor.clone() for name, tensor in load_file(file).items()} | tensors, file, {"format": "pt"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trainable", [lora(USUAL), lora(".*_proj"), "q_proj", "bias_and_norm"])
 def test_names_mean_the_language_model(trainable: Any, tmp_path: Path) -> None:
     names = trained("Gemma 4", tmp_path, trainable=trainable)
@@ -49,6 +50,7 @@ def test_names_that_match_nothing_are_reported(tmp_path: Path, caplog: pytest.Lo
     assert "gate_up_proj, o_proj, qkv_proj" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [["router"], ["fc1"], "q_proj", "(q"])
 def test_targets_without_any_layer_are_refused(targets: Any, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as raised:

@@ -60,6 +60,7 @@ def test_a_causal_model_is_that_of_transformers(tmp_path: Path, tiny_model: Any,
     assert on_meta == {name: (parameter.shape, True) for name, parameter in plain.named_parameters()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
 @pytest.mark.parametrize("trainable", ["full", LORA], ids=["full", "lora"])
 def test_a_new_head_follows_from_the_seed_alone(tmp_path: Path, tiny_model: Any, kind: str, trainable: Any) -> None:

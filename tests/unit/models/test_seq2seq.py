@@ -44,6 +44,7 @@ def task(tmp_path: Path) -> dict[str, Any]:
     return {"train": str(path), "eval": str(path), **keys}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bart", "t5"])
 def test_losses_and_texts_are_those_of_transformers(models: dict[str, Path], task: Any, kind: str) -> None:
     run = model_config(models[kind], "generation", task=task)

@@ -81,6 +81,7 @@ def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch)
     assert (flat(run.model) - flat(plain)).norm() < 1e-4 * (flat(plain) - first).norm()
 
 
+@pytest.mark.slow
 def test_a_run_learns_verifies_and_exports_both_ways(tmp_path, capsys):
     import peft
 
@@ -101,6 +102,7 @@ def test_a_run_learns_verifies_and_exports_both_ways(tmp_path, capsys):
     assert row["terms"] == 128 * len(row["slope_scales"]) and len(set(row["coefficients"])) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 def test_a_commit_has_the_planned_size(bits, tmp_path):
     run = local_run(tmp_path, slope_bits=bits, trainable={"lora": {"r": 16}}, max_steps=1)
@@ -200,6 +202,7 @@ def test_a_model_that_mixes_tokens_outside_of_attention_is_not_packed(tmp_path, 
     assert not run.header["packed"] and "packing is off" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 8])
 def test_a_check_takes_other_rounding_and_finds_wrong_slopes(bits, tmp_path):
     run = local_run(tmp_path, slope_bits=bits)
@@ -227,6 +230,7 @@ def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     assert update.commit == expected and update.outliers == 1
 
 
+@pytest.mark.slow
 def test_the_doctor_times_a_step(tmp_path):
     run = local_run(tmp_path)
     assert float(time_worker(run.worker, 1e-3).split()[0]) > 0

@@ -242,6 +242,7 @@ def test_an_old_key_goes_on_with_what_it_has_spent(folder, site):
         budget(folder, site, **keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [3, 4])
 def test_the_sites_of_an_old_run_keep_their_own_budgets(folder, rules):
     files = {"north": "rows", "south": "others"}

@@ -206,6 +206,7 @@ def test_newcomer_gives_its_digest_first_and_two_others_are_asked_for_theirs() -
     assert run.state.members["e"].proven
 
 
+@pytest.mark.slow
 def test_comparing_all_digests_costs_at_most_one_percent() -> None:
     run = Run(max_steps=1000, directions=2)
     todo, compared = run.join("a", "b"), 0

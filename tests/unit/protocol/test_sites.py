@@ -29,6 +29,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "keys"),
     [

@@ -30,6 +30,7 @@ def run_ci(folder, recipes=None, sample="", node="true", heading="What did not r
     return done.returncode, done.stdout.partition(heading)[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reason", "expected"), [("needs two GPUs", 0), ("Prometheus is missing", 1)])
 def test_a_skip_is_named_and_passes_only_if_it_is_listed(reason, expected, tmp_path):
     status, ending = run_ci(tmp_path, {"test": PYTEST}, f"def test_other(): pytest.skip({reason!r})")
@@ -53,6 +54,7 @@ def test_a_skipped_module_fails(tmp_path):
     assert status == 1 and "absent_library" in ending
 
 
+@pytest.mark.slow
 def test_failed_tests_and_linters_are_named(tmp_path):
     recipes = {"test": PYTEST, "lint": "$(MAKE) lint-mypy", "lint-mypy": "false"}
     status, ending = run_ci(tmp_path, recipes, "def test_bad(): assert False")

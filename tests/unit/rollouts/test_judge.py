@@ -52,6 +52,7 @@ def sign(number):
     return (number > 0) - (number < 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("judge", ["longer", "by_length"])
 def test_the_reward_is_wins_less_losses_within_a_group(judge, tmp_path):
     groups = [["a", "bb", "bb", "cc", "dddd"], ["same"] * 5]
@@ -161,6 +162,7 @@ def test_spsa_orders_the_two_sides_of_a_direction(forwards, tmp_path, monkeypatc
     assert any(expected) and slopes(keys_of("longer"), [0, 1]) == expected
 
 
+@pytest.mark.slow
 def test_spsa_on_vllm_compares_with_an_adapter_of_zeros(tmp_path):
     class Server:
         folder = tmp_path

@@ -61,6 +61,7 @@ def test_a_missing_answer_is_not_the_word_none_and_nan_is_not_json():
     assert "-" not in REWARD.text(0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rules", "has_white_space"), [(3, True), (2, False)])
 def test_a_function_gets_the_text_as_generated_unless_the_run_began_otherwise(tmp_path, rules, has_white_space):
     config, task = opened(tmp_path, ROWS, {**TASK, "reward": f"{FUNCTIONS}:edges"}, data_rules=rules)
@@ -79,9 +80,8 @@ def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path)
         opened(tmp_path, ROWS, {**TASK, "reward": names, "reward_weights": [1]})
 
 
-@pytest.mark.parametrize(
-    "name", ["raises_at_b", "nan_at_b", "ends_at_b", pytest.param("hangs_at_b", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["raises_at_b", "nan_at_b", "ends_at_b", "hangs_at_b"])
 def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     keys = {"reward": [f"{FUNCTIONS}:same", f"{FUNCTIONS}:{name}"], "reward_timeout": 0.1}
     _, task = opened(tmp_path, ROWS, {**TASK, **keys})

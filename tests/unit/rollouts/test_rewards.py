@@ -96,6 +96,7 @@ def test_code_is_rated_by_its_tests(answer: str, reward: float) -> None:
     assert asyncio.run(rewards.tests([answer], ["['assert f(1) == 2', 'assert f(2) == 3']"])) == [reward]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "words"),
     [
@@ -110,6 +111,7 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
         RewardProcess(f"{FUNCTIONS}:{function.__name__}", 30.0)({"answers": ["a", "b", "c"]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "expected"),
     [
@@ -349,6 +351,7 @@ def test_an_adapter_never_has_the_name_of_an_earlier_one(monkeypatch: pytest.Mon
     assert len(loaded) == len(set(loaded)) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("python", "words"),
     [

@@ -49,6 +49,7 @@ def test_rows_keep_their_own_tokens_while_others_end_and_the_cache_grows(run):
         assert sorted(cache.rows) == sorted(tokens) and len(logits) == len(tokens)
 
 
+@pytest.mark.slow
 @torch.no_grad()
 def test_the_work_of_a_token_is_in_proportion_to_its_rows(run):
     def operations(prompts):
@@ -89,6 +90,7 @@ def test_adapters_are_merged_only_where_no_probability_changes(tmp_path, model, 
         assert completion.logprobs == pytest.approx(plain.tolist(), abs=1e-4 if dtype == "float32" else 0.05)
 
 
+@pytest.mark.slow
 def test_streamed_weights_give_the_same_samples_bit_for_bit(run):
     config = run.config
     model = load_model(config)

@@ -30,6 +30,7 @@ def seeds_of_a_step(folder, name, prompts, rules=4, **more):
     return [row for batch in of_passes for part in in_parts(batch, seeds) for row in part]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_only_the_repeats_of_a_prompt_get_new_seeds_however_a_pass_is_split(name, tmp_path):
     stored = seeds_of_a_step(tmp_path, name, 3, rules=3)

@@ -62,6 +62,7 @@ def test_the_weights_are_the_replicas(tmp_path: Path, model: str, kind: str, dty
         assert loaded.generation_config.use_cache and getattr(loaded.config, "use_cache", True)
 
 
+@pytest.mark.slow
 def test_an_earlier_step(built: BuiltRun, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     import transformers
 
@@ -71,6 +72,7 @@ def test_an_earlier_step(built: BuiltRun, tmp_path: Path, capsys: pytest.Capture
     same_bits(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "deep" / "er"), base)
 
 
+@pytest.mark.slow
 def test_lora_is_merged(lora: BuiltRun, tmp_path: Path) -> None:
     import transformers
 
@@ -155,6 +157,7 @@ def test_an_adapter_of_a_tied_head_leaves_the_embeddings(tied: BuiltRun, tmp_pat
     torch.testing.assert_close(logits(model), logits(tied.model), rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zoray._core.models.peft._untie_if_adapted", lambda model: None)
     with pytest.raises(NumericsError, match="logits"):
@@ -162,6 +165,7 @@ def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypa
     assert list((tmp_path / "out").iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [False, True])
 def test_a_wrong_file_leaves_no_export(
     lora: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: bool

@@ -76,6 +76,7 @@ def test_an_adapter_needs_no_base_weights(
         verify("tiny", run.output_dir, bare, check_base=True)
 
 
+@pytest.mark.slow
 def test_a_later_digest_proves_an_earlier_step(
     lora: BuiltRun, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -93,6 +94,7 @@ def test_other_first_weights_are_noticed(
     assert list((tmp_path / "out").iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [["q_proj"], ".*(_proj|lm_head)"])
 def test_peft_must_load_exactly_the_written_tensors(
     lora: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, targets: Any

@@ -73,6 +73,7 @@ def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
     assert done.stdout.count("as on the replicas") == len(runs), done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fused", [False, True])
 def test_old_adapters_of_either_kernel_are_found(tmp_path: Path, fused: bool, capsys: Any) -> None:
     with UniformKernel(fused):

@@ -131,6 +131,7 @@ def test_old_snapshots_are_deleted(folder: str, ledger: Ledger) -> None:
     assert stores.list_names(folder) == ["step-2", "step-3", "step-6"]
 
 
+@pytest.mark.slow
 def test_what_killed_replicas_left_is_deleted(folder: str, ledger: Ledger) -> None:
     save_all(ledger, folder, 1, 2)
     stores.remove(f"{folder}/step-1/snapshot.json")

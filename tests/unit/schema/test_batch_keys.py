@@ -267,6 +267,7 @@ def test_trials_have_the_first_batch() -> None:
     assert _load("run.yaml", ["task.eval=texts.jsonl"])[0] == again(plain, "task.eval=texts.jsonl", stored=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "steps", "said"),
     [

@@ -19,6 +19,7 @@ from zoray._core.update.apply import CommitGroup
 from zoray.errors import NumericsError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", "mixtral", "t5"])
 def test_a_forward_that_raises_in_the_middle_leaves_no_trace(name: str) -> None:
     model = make(name)

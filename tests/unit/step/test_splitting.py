@@ -59,6 +59,7 @@ def evaluate(run):
     return run.worker.evaluate(run.batches.of_evaluation(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

@@ -145,6 +145,7 @@ def test_the_common_prefix_of_the_prompts_is_cached(tmp_path: Path) -> None:
     assert sizes[0] < sizes[1] - 8 and not torch.allclose(cached[0], whole[0], atol=1e-3)
 
 
+@pytest.mark.slow
 def test_reading_keeps_the_keys_of_one_layer_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With long prompts, the keys and values of all layers can take as much memory as the weights."""
     run = probe_run(tmp_path, task=LONG_PROMPT, max_steps=1)
@@ -267,6 +268,7 @@ def test_examples_that_are_all_the_same_are_refused(rows: int, tmp_path: Path) -
         probe_run(tmp_path, task=task)
 
 
+@pytest.mark.slow
 def test_a_model_that_changes_its_logits_is_refused(tmp_path: Path, tiny_model: Any) -> None:
     run = probe_run(tmp_path)
     model = load_model(run.config)
@@ -275,6 +277,7 @@ def test_a_model_that_changes_its_logits_is_refused(tmp_path: Path, tiny_model: 
         measure_scale(model, load_task(run.config, load_tokenizer(run.config)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [Path.unlink, lambda path: path.write_bytes(path.read_bytes() + b" ")])
 def test_a_scale_that_is_not_the_runs_own_is_refused(change: Callable[[Path], Any], tmp_path: Path) -> None:
     run = probe_run(tmp_path)
@@ -283,6 +286,7 @@ def test_a_scale_that_is_not_the_runs_own_is_refused(change: Callable[[Path], An
         verify("tiny", run.output_dir)
 
 
+@pytest.mark.slow
 def test_lora_and_full_runs_have_no_scale_file(tmp_path: Path) -> None:
     for name, trainable in (("adapter", {"lora": {"r": 1}}), ("full", "full")):
         folder = build_run(tmp_path / name, trainable=trainable, max_steps=1).folder
