@@ -12,7 +12,7 @@ from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.training.train import resume, train
 from tests.support.four_bits import BITSANDBYTES
-from tests.support.random_runs import NEW_TOKENS, base_of, draw, write_run
+from tests.support.random_runs import NEW_TOKENS, Draw, base_of, draw, write_run
 from tests.support.without_ray import end_shards, without_ray
 from zoray._core.data.load import load_task
 from zoray._core.run.folder import RunFolder
@@ -36,6 +36,15 @@ def models(tmp_path_factory):
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_first_draw_of_a_kind(kind, models, tmp_path, s3):
     check(next(filter(KINDS[kind], map(draw, count()))), models, tmp_path, s3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", [{"kind": "zero3", "shards": 2}, {"kind": "streamed"}], ids=["zero3", "streamed"])
+def test_muon_measures_quantized_layers_in_any_store(memory, models, tmp_path, s3):
+    task = {"kind": "causal_lm", "max_length": 16, "train": "train.jsonl", "eval": "eval.jsonl"}
+    keys = {"optimizer": "muon", "trainable": "lora", "batch_size": 2, "max_steps": 5, "replicas": 1}
+    run = Draw("Llama 3", "gptq", from_adapter=False, in_bucket=False, keys=keys | {"task": task, "memory": memory})
+    check(run, models, tmp_path, s3)
 
 
 @pytest.mark.release

@@ -17,7 +17,7 @@ from torch.nn import functional
 from zoray._core.directions import ParamSpec, shape_of
 from zoray._core.forward.scaled import CHANGE
 from zoray._core.ledger.commits import BYTES_PER_SKETCH, MAX_SKETCH, Ranks
-from zoray._core.memory.base import WeightStore, own_part
+from zoray._core.memory.base import WeightStore, is_partitioned, own_part
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -109,12 +109,12 @@ def _magnitudes(replica: Replica) -> Mapping[str, float]:
             up = layer.lora_B[adapter].weight
             if down.weight in magnitudes and up in magnitudes:
                 through = layer.scaling[adapter] * magnitudes[down.weight] * math.sqrt(layer.r[adapter])
-                magnitudes[up] = _magnitude(memory, _adapted_weight(layer, up.dtype)) / through
+                magnitudes[up] = _magnitude(memory, _adapted_weight(memory, layer, up.dtype)) / through
                 magnitudes[down.weight] *= _LORA_A_FACTOR
     return {name: magnitudes[parameter] for name, parameter in memory.parameters.items()}
 
 
-def _adapted_weight(adapted: Any, dtype: torch.dtype) -> torch.Tensor:
+def _adapted_weight(memory: WeightStore, adapted: Any, dtype: torch.dtype) -> torch.Tensor:
     """Return the weight that a LoRA layer of `peft` adapts; of a quantized one, a sample of its columns."""
     layer = adapted.get_base_layer()
     weight = adapted.get_param() if hasattr(adapted, "get_param") else getattr(layer, "weight", None)
@@ -122,8 +122,8 @@ def _adapted_weight(adapted: Any, dtype: torch.dtype) -> torch.Tensor:
         return weight
     # Whatever its format, a linear layer's output for a unit vector is a column of its weight.
     inputs: Any = layer.in_features
-    device = next(iter(layer.state_dict().values())).device
-    with torch.no_grad():
+    with torch.no_grad(), memory.held(list(layer.parameters())):
+        device = next(iter(layer.state_dict().values())).device
         units = functional.one_hot(torch.arange(0, inputs, 1 + inputs // 64, device=device), inputs).to(dtype)
         return torch.sub(layer(units), layer(torch.zeros_like(units)))
 
@@ -137,4 +137,5 @@ def _magnitude(memory: WeightStore, tensor: torch.Tensor) -> float:
     stride = _STRIDE if count >= _SAMPLED_FROM else 1
     values, start = own_part(tensor)
     sample = values[-start % stride :: stride].double().abs().mul(2.0**32).long()
-    return memory.total(int(sample.sum())) / 2.0**32 / math.ceil(count / stride) or _USUAL_MAGNITUDE
+    total = memory.total(int(sample.sum())) if is_partitioned(tensor) else int(sample.sum())
+    return total / 2.0**32 / math.ceil(count / stride) or _USUAL_MAGNITUDE
