@@ -213,7 +213,7 @@ class RunKeys(TypedDict, total=False):
     """
     learning_rate: float | None
     """`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`.
-    `calibrated` has 0.014 and `find_rate` 0.024, and less in a run with more steps than a step has directions
+    `calibrated` and `find_rate` have 0.014, and less in a run with more steps than a step has directions
     (docs/trainable.md). `subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With
     `muon` it is the size of a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is
     torch's, and the default follows from the model's hidden size (docs/adamw.md).

@@ -74,7 +74,7 @@ def test_steps_are_shorter_in_a_steeper_model_and_do_not_grow_as_it_learns():
     assert list(lengths([50.0, 50.0])) == [1, 1]
     assert list(lengths([0.0, 5000.0])) == pytest.approx([0, 0.01])
     assert list(lengths([50.0] * 10 + [1.0] * 20))[-1] == 1
-    assert list(lengths([1e-6])) == [4]
+    assert list(lengths([1e-6])) == [2]
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ _SLOWER = 0.5
 _FINDING_STEPS = 10
 """Steps whose slopes decide a found rate. Later ones flatten as the model learns, and must not lengthen the steps."""
 
-_LARGEST_FOUND_FACTOR = 4.0
+_LARGEST_FOUND_FACTOR = 2.0
 """Limit of a found rate's factor. The loss is flat where a model is sure of its answers, and long steps wreck that."""
 
 

@@ -17,7 +17,7 @@ from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EstimatorName, Grow
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
 from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
-from zoray._core.schema.spsa import FOUND_RATE, RATE
+from zoray._core.schema.spsa import RATE
 from zoray._core.schema.tasks import TaskConfig
 from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.trainables import TrainableConfig
@@ -198,7 +198,7 @@ class TopLevelKeys(Section):
     learning_rate: float | None = key(
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
-        f"`calibrated` has {RATE} and `find_rate` {FOUND_RATE}, and less in a run with more steps than a step has "
+        f"`calibrated` and `find_rate` have {RATE}, and less in a run with more steps than a step has "
         "directions (docs/trainable.md). "
         "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
         "is the size of a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is "

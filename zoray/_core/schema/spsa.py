@@ -19,8 +19,7 @@ GROUPED: dict[str, Any] = {
 """The step of `calibrated`, and of a run on all weights that chooses nothing."""
 
 RATE = 1.4e-2
-FOUND_RATE = 2.4e-2
-"""Learning rates of `calibrated` and of `find_rate` at the slope `TARGET_SLOPE`, before `rate_for_length`."""
+"""Learning rate of `calibrated` and of `find_rate` at the slope `TARGET_SLOPE`, before `rate_for_length`."""
 
 _ADAPTER_FACTOR = 100
 
@@ -50,7 +49,7 @@ def found_rate_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     is_plain = given.get("trainable") in (None, "full") and given.get("estimator") in (None, "spsa")
     if given.get("find_rate") is not True and (has_chosen or not is_plain or not is_new_run(given)):
         return {}
-    rate = rate_for_length(FOUND_RATE, given.get("max_steps"), directions_of(given, GROUPED))
+    rate = rate_for_length(RATE, given.get("max_steps"), directions_of(given, GROUPED))
     return {**GROUPED, "find_rate": True, "learning_rate": rate}
 
 
