@@ -41,7 +41,7 @@ def reading_format(config: ModelKeys, settings: Any) -> Iterator[None]:
         with reading_integers(config, settings):
             yield
     elif kind == "fp8":
-        with rewriting(_rename_fp8_scales), on_arrival(partial(_convert, getattr(torch, config.dtype)), is_first=True):
+        with rewriting(_rename_fp8_scales), on_arrival(partial(_convert, config), is_first=True):
             yield
     else:
         yield
@@ -56,10 +56,11 @@ def _rename_fp8_scales(places: Places, tensors: dict[str, Any]) -> None:
             del tensors[name]
 
 
-def _convert(dtype: torch.dtype, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-    """Give an unquantized weight the run's dtype. transformers leaves it the 16 bits of its file."""
-    if name == "weight" and was_read(parameter) and parameter.dtype in (torch.bfloat16, torch.float16):
-        parameter.data = parameter.data.to(dtype)
+def _convert(config: ModelKeys, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    """Give an unquantized weight the run's dtype. transformers leaves it that of its file."""
+    is_wide = parameter.dtype == torch.float32 and corrects_library(config)
+    if name == "weight" and was_read(parameter) and (is_wide or parameter.dtype in (torch.bfloat16, torch.float16)):
+        parameter.data = parameter.data.to(getattr(torch, config.dtype))
 
 
 def is_finished_matrix(layer: nn.Module, name: str, parameter: nn.Parameter) -> bool:
