@@ -27,11 +27,12 @@ SLOW_WORKERS ?= 3
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
 test test-slow test-release test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
 
-.PHONY: help .venv install quickstart test test-slow test-release test-environments lowest newest vllm test-vllm \
+.PHONY: help .venv install quickstart quickstart-reward \
+	test test-slow test-release test-environments lowest newest vllm test-vllm \
 	other-rays cluster kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' Makefile
 
 .venv: install
 
@@ -46,7 +47,12 @@ install: .venv/.stamp ## the environment in .venv/, with the versions of constra
 	@$(BIN)/python .ci/bytecode.py
 	@touch $@
 
-quickstart: .venv/.stamp ## train configs/quickstart/one-word.yaml, a reward for one-word answers: four minutes on two cores
+quickstart: .venv/.stamp ## train configs/zero3.yaml: SPSA on ZeRO-3 shards, scaled up and down
+	@$(BIN)/python configs/quickstart/prepare.py
+	@echo "training configs/zero3.yaml"
+	@$(BIN)/python configs/quickstart/zero3.py
+
+quickstart-reward: .venv/.stamp ## train configs/quickstart/one-word.yaml: a reward, by backprop on whole replicas
 	@$(BIN)/python configs/quickstart/prepare.py
 	@echo "training configs/quickstart/one-word.yaml"
 	@$(BIN)/python configs/quickstart/run.py

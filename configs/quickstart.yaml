@@ -1,4 +1,4 @@
-# A second example with the quickstart's model and data. `make quickstart` runs quickstart/one-word.yaml instead.
+# A second example with the quickstart's model and data. `make quickstart` runs zero3.yaml instead.
 # A linear probe on a pretrained language model learns whether film critics liked a film.
 #   python configs/quickstart/prepare.py && zoray train configs/quickstart.yaml
 model: quickstart/model       # SmolLM2-135M-Instruct

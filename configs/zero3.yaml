@@ -1,6 +1,6 @@
 # All of Zoray in one run: SPSA on ZeRO-3 shards, submitted as a Ray job, scaled while it runs, and watched.
 # A language model learns whether critics liked a film. The replicas exchange one byte for each direction.
-# Its accuracy rises from 60% to 85%. On two CPU cores that takes two minutes, half of them before the first step.
+# `make quickstart` runs it on an embedded Ray. On a cluster:
 #   make install && . .venv/bin/activate    # has DeepSpeed, which is the extra `zero3`
 #   python configs/quickstart/prepare.py
 #   ray start --head --num-cpus 4        # or a cluster that has these paths; there, add gpus_per_replica=1
@@ -18,6 +18,5 @@ estimator: spsa                     # no backward pass
 trainable: calibrated
 memory: {kind: zero3, shards: 2}    # a replica is two processes, each with half of every weight
 replicas: 1
-max_steps: 12
-eval_steps: 4
+max_steps: 20
 max_eval_samples: 128

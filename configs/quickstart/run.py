@@ -1,4 +1,4 @@
-"""The quickstart: train on a reward, add a second replica meanwhile, and show completions and what it gained."""
+"""`make quickstart-reward`: train on a reward, add a second replica meanwhile, and show what that has gained."""
 
 from __future__ import annotations
 

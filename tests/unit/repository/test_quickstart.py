@@ -1,4 +1,4 @@
-"""What the quickstart says about its second replica."""
+"""What the two quickstarts choose, and say about their second replica."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from zoray._core.config.load import load
 from zoray._core.pacing.pace import Pacing
 
 QUICKSTART = runpy.run_path(str(ROOT / "configs" / "quickstart" / "run.py"))
+ON_SHARDS = runpy.run_path(str(ROOT / "configs" / "quickstart" / "zero3.py"))
 
 
 def steps(passes: int, *seconds: float) -> list[dict[str, float]]:
@@ -29,3 +30,12 @@ def test_the_steps_around_the_join_are_compared() -> None:
 
 def test_nothing_is_compared_without_a_second_replica() -> None:
     assert "before its second replica" in QUICKSTART["describe_gain"](steps(1, 4, 4))
+
+
+def test_without_deepspeed_it_says_so_and_takes_whole_replicas(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "deepspeed.py").write_text("raise OSError('no compiler')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    keys = [f"model={ROOT / 'tests' / 'model'}"]
+    assert load(ON_SHARDS["CONFIG"], keys).memory.shards == 2
+    assert load(ON_SHARDS["CONFIG"], [*keys, *ON_SHARDS["memory_keys"]()]).memory.kind == "resident"
+    assert "no compiler" in capsys.readouterr().out
