@@ -74,7 +74,7 @@ def test_scale_turns_growth_on_and_off_and_later_jobs_know(make):
             seen.append((coordinator.status().grow, scaled(folder, folder.config()).grow))
 
     _, sizes = train(folder, at)
-    assert sizes == [2, 2, 2, 4, 4, 2, 2, 2, 2, 2, 2, 2]  # the next step is open when one is reported
+    assert sizes == [2, 2, 2, 4, 4, *[2] * 8]  # the next step is open when one is reported
     assert seen == [(grow, grow) for grow in (None, "replicas", "replicas", None)]
 
 
