@@ -86,7 +86,7 @@ class _UserModuleFinder:
     def use(self, folder: str) -> None:
         """Find the modules of this folder, and forget those of another: a process may serve several runs."""
         if folder != self.folder:
-            for name in [name for name in sys.modules if name.partition(".")[0] in {*self._names, _PACKAGE}]:
+            for name in [name for name in list(sys.modules) if name.partition(".")[0] in {*self._names, _PACKAGE}]:
                 del sys.modules[name]
             self.folder = folder
             self._names.clear()
