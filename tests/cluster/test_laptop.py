@@ -18,7 +18,9 @@ from pathlib import Path
 import pytest
 
 from launch._internal.jobs.job_client import ENDED, JobServer
+from tests.support.chat_templates import ROLE_AND_COLON
 from tests.support.commands import TOKEN
+from tests.support.manual import readme_commands
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
 
@@ -115,17 +117,29 @@ def apart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Apart]:
         cluster.close()
 
 
-def test_five_commands_bring_an_adapter_home(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_readme_begins_with_a_trial_without_the_cluster(apart: Apart) -> None:
+    init, train, export = readme_commands()[:-5]
+    model = shutil.copytree(apart.model, apart.laptop / "chat-model")
+    (model / "chat_template.jinja").write_text(ROLE_AND_COLON)
+    for command in (init, f"{train} model=chat-model max_steps=2", export):
+        apart.shell(f"env -u ZORAY_ADDRESS {command}")
+    assert (apart.laptop / export.split()[-1] / "model.safetensors").exists()
+
+
+def test_the_readmes_five_commands_bring_an_adapter_home(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
+    init, submit, scale, watch, export = (
+        f"env -u ZORAY_ADDRESS {command}".replace("HEAD:8265", apart.http) for command in readme_commands()[-5:]
+    )
     jobs = JobServer(apart.http)
     worker = apart.add_worker("one")
     shutil.copytree(apart.model, apart.laptop / "model")
     settings = apart.laptop / "model/config.json"
     settings.write_text(json.dumps(json.loads(settings.read_text()) | {"n_layer": 1}))
-    apart.shell("zoray init zero3")
-    said = apart.shell(f"zoray submit run.yaml run_name=first {KEYS} --env HF_TOKEN --address {apart.http}")
+    apart.shell(init)
+    said = apart.shell(f"{submit} {KEYS} --env HF_TOKEN")
     assert any(all(name in line for name in ("model", "train.jsonl", "eval.jsonl")) for line in said.splitlines())
     apart.pass_step("first", 1)
-    apart.shell("zoray scale first 4")
+    apart.shell(scale)
     until(lambda: (status := jobs.run_status(jobs.run("first"))) and status.target == 4, "the new number of replicas")
 
     apart.kill(worker)
@@ -140,9 +154,9 @@ def test_five_commands_bring_an_adapter_home(apart: Apart, monkeypatch: pytest.M
     shutil.rmtree(next((apart.root / "two/ray").glob("ray/session_2*/runtime_resources/py_modules_files/*/zoray-*")))
     steps = json.loads(apart.shell("zoray status first --json"))["step"] + 3
     assert "uploading" not in apart.shell(f"zoray resume first max_steps={steps} replicas=1")
-    screen = apart.shell("TTY_COMPATIBLE=1 TERM=xterm zoray watch first")
+    screen = apart.shell(f"TTY_COMPATIBLE=1 TERM=xterm {watch}")
     assert "\x1b[" in screen and "r0" in screen and "zoray export" in screen
-    apart.shell("zoray export first --adapter --to adapter")
+    apart.shell(export)
 
     assert jobs.run("first")["runtime_env"]["env_vars"]["HF_TOKEN"] == SECRET
     stored = [path.read_bytes() for path in apart.runs.rglob("*") if path.is_file()]
