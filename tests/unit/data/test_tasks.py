@@ -147,12 +147,16 @@ def test_examples_of_equal_length_share_a_batch(tmp_path: Path, tiny_tokenizer: 
 def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tiny_tokenizer: Any) -> None:
     path = jsonl(tmp_path / "a.jsonl", [{"text": "a film", "label": i // 50} for i in range(100)])
     task = {"kind": "classification", "train": path, "eval": path}
-    loaded = load_task(task_config(task, max_eval_samples=20, seed=1), tiny_tokenizer("bert"))
+    loaded = load_task(
+        task_config(task, max_eval_samples=20, seed=1, per_direction_batch_size=4), tiny_tokenizer("bert")
+    )
     batches = [loaded.eval_batch(i)["labels"] for i in range(loaded.eval_batches)]
     assert [len(labels) for labels in batches] == [6, 7, 7], "at most the rows of the two signs of a direction"
     assert 5 <= int(torch.cat(batches).sum()) <= 15, "the file is sorted by label"
     again = load_task(task_config(task, max_eval_samples=20, seed=2, replicas=5), tiny_tokenizer("bert"))
-    assert torch.equal(torch.cat(batches), torch.cat([again.eval_batch(i)["labels"] for i in range(3)]))
+    assert torch.equal(
+        torch.cat(batches), torch.cat([again.eval_batch(i)["labels"] for i in range(again.eval_batches)])
+    )
     everything = task_config(task, max_eval_samples=20).model_copy(update={"max_eval_samples": None})
     assert load_task(everything, tiny_tokenizer("bert")).eval_size == 100
 

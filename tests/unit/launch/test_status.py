@@ -184,10 +184,12 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
             folder.write_state({"state": "stopped"})
         raise ResourceError("no answer")
 
+    from launch.watching.status import show_until_end
+
     monkeypatch.setattr(RunClient, "status", blocked)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
     with folder.store.lock(), Display(folder) as display:
-        commands.show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
+        show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
     assert calls == ["stop", "status", "status", "status"]
 
 
@@ -305,7 +307,8 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
 
 
 def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
-    from launch._internal.stored.summary import Summary, summarize, to_json
+    from launch.summary import Summary, summarize, to_json
+    from launch.watching.status import next_commands, show_summary
 
     folder.write_state({"state": "stopped", "step": 6, "text": "stopped at step 6"})
     summary = summarize(folder)
@@ -314,9 +317,9 @@ def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, caps
     assert json.loads(capsys.readouterr().out) == json.loads(to_json(summary))
     commands.show(folder.address, False, "runs")
     shown = capsys.readouterr().out
-    commands.show_summary(summary)
+    show_summary(summary)
     assert capsys.readouterr().out == shown
-    assert all(command in shown for command in commands.next_commands(summary))
+    assert all(command in shown for command in next_commands(summary))
 
 
 def test_a_program_gets_the_status_of_a_stored_run_with_its_history(folder: RunFolder) -> None:

@@ -30,7 +30,7 @@ from zoray.errors import LedgerError, RunError
 
 def config(**keys: Any) -> RunConfig:
     task = {"kind": "causal_lm", "train": "t"}
-    return RunConfig.model_validate({"model": "m", "max_steps": 9, "task": task, **keys})
+    return RunConfig.model_validate({"model": "m", "max_steps": 9, "task": task, "method": "curvature", **keys})
 
 
 def new_replica(change: float = 0.0) -> Replica:
