@@ -91,7 +91,9 @@ def test_a_signal_that_ends_the_coordinator_too_is_an_interruption(workplace: Pa
 def test_failures_have_an_exit_status_and_leave_no_folder_without_a_step(workplace: Path, shared_ray: None) -> None:
     diverging = zoray(workplace, "train", "run.yaml", "learning_rate=1e30", "task.eval=null")
     assert diverging.returncode == 8 and "learning_rate" in diverging.stderr, diverging.stdout + diverging.stderr
-    assert "error" in diverging.stdout and "learning_rate" not in diverging.stdout  # the advice comes once
+    before, _, after = diverging.stdout.partition("started at step 0")
+    assert "warning: learning_rate" in before
+    assert "error" in after and "learning_rate" not in after  # the advice comes once
     again = zoray(workplace, "train", "run.yaml")
     assert again.returncode == 6 and "runs/a" in again.stderr
     for key, status in (("model=/no/such/model", 4), ("trainable=no_such_layer", 2)):

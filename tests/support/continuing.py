@@ -102,7 +102,7 @@ def check_status_without_folder(run_file, output_dir, start):
 
 def check_status_of_refused_run(stopped, run_file, start):
     with pytest.raises(RunError, match="epsilon"):
-        zoray("train", "--or-resume", run_file, "epsilon=0.5")
+        zoray("train", "--or-resume", run_file, "epsilon=0.5", "find_rate=true")
     assert "would become 0.5" in zoray("status", stopped.address).stdout
     assert json.loads(zoray("status", stopped.address, "--json").stdout)["state"] == "stopped"
     start("resume", stopped.address)
