@@ -3,7 +3,8 @@
     python -m benchmarks.elasticity.delay FOLDER DATA [--parts e2e reward] [options]
 
 - `e2e`: `adamw` on E2E, 300 steps of 4 rows. DATA is the folder of data sets.
-- `reward`: the job of `make quickstart` on one replica, with three seeds. Run configs/quickstart/prepare.py first.
+- `reward`: the job of `make quickstart-reward` on one replica, with three seeds.
+  Run configs/quickstart/prepare.py first.
 
 Runs with and without a delay read the same examples with the same keys, and are evaluated once, at their end. Each
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the

@@ -16,7 +16,7 @@ The rules:
 - The loss to reach is the lowest of all MeZO's evaluations. MeZO's passes are those before that evaluation.
 - Another run reaches it where straight lines between its evaluations first do. It ends at the next evaluation, but
   not before a fifth of the budget. No rate of Zoray's is tuned here. The defaults of `calibrated` were chosen on these
-  three tasks, with other held-out rows.
+  three tasks. Those for all weights were chosen on SST-2 and TREC.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ BACKPROP = "adamw"
 TRAINERS = {
     RECIPE: ["trainable=calibrated"],
     "defaults": [],
+    "curvature": ["method=curvature"],
     "lora-1": ["trainable={lora: {r: 1, target_modules: all-linear}}"],
     "fzoo": ["method=fzoo", "learning_rate=0.007"],  # the middle of the best rates on other tasks
     BACKPROP: ["optimizer=adamw"],
@@ -67,6 +68,7 @@ TRAINERS = {
 TITLES = {
     RECIPE: "`trainable: calibrated`",
     "defaults": "SPSA's defaults, all weights",
+    "curvature": "`curvature`, all weights",
     "lora-1": "SPSA, LoRA of rank 1",
     "fzoo": "`fzoo` at 0.007, all weights",
     BACKPROP: "`adamw`, with a backward pass for each",
