@@ -89,7 +89,9 @@ class Prompts:
 
     @cached_property
     def _template(self) -> ChatTemplate:
-        return self._encoder.template if self._encoder else ChatTemplate(self._tokenizer, "the model")
+        if self._encoder:
+            return self._encoder.template
+        return ChatTemplate(self._tokenizer, "the model", rules=self._rules)
 
     def _encode(self, text: str) -> list[int]:
         """Return the tokens that training makes of a plain prompt."""
