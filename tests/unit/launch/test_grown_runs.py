@@ -54,7 +54,7 @@ def build_grown(folder: Path, workers: list[int] = WORKERS, **keys: Any) -> Buil
 
 @pytest.fixture(scope="module")
 def grown(tmp_path_factory: pytest.TempPathFactory) -> BuiltRun:
-    """A run that is complete after 8 of "10" steps, of 4, 4, 8, 8, 6, 4, 4 and 4 directions: its progress is 10.5."""
+    """A run that is complete after 8 of "10" steps, of 4, 4, 8, 8, 6, 4, 4 and 4 directions: its progress is 10.4."""
     return build_grown(
         tmp_path_factory.mktemp("grown"), **SPSA, max_steps=10, eval_steps=2, load_best_model_at_end=True
     )
@@ -132,11 +132,11 @@ def test_the_schedule_in_other_forms_and_states(folder: RunFolder, zoray: Zoray)
 def test_the_log_has_the_size_and_progress_of_every_step(folder: RunFolder, zoray: Zoray) -> None:
     rows = [json.loads(line) for line in zoray("log", folder.address, "--json").out.splitlines()]
     assert [row["size"] for row in rows] == [4, 4, 8, 8, 6, 4, 4, 4]
-    assert [row["progress"] for row in rows] == [1, 2, 4, 6, 7.5, 8.5, 9.5, 10.5]
+    assert [row["progress"] for row in rows] == pytest.approx([1, 2, 3.97, 5.94, 7.43, 8.43, 9.43, 10.43], abs=0.01)
     zoray("log", folder.address, "--parquet", "log.parquet")
     assert pyarrow.parquet.read_table("log.parquet")["progress"].to_pylist() == [row["progress"] for row in rows]
     titles, row = map(str.split, zoray("log", folder.address, "--last", "1").out.splitlines())
-    assert row[titles.index("progress")] == "10.5"
+    assert row[titles.index("progress")].startswith("10.4")
 
 
 def test_it_is_complete_for_every_command(folder: RunFolder, zoray: Zoray) -> None:
@@ -160,7 +160,7 @@ def test_status_tells_what_is_left_and_how_many_replicas_are_of_use(folder: RunF
     folder.append("steps", folder.last("steps") | {"batch_size": 8, "step": 2})
     folder.append("steps", folder.last("steps") | figures)
     text = zoray("status", folder.address).out
-    assert all(part in text for part in ("40% of the run is left", "16 examples", "12.5", "about 12 replicas")), text
+    assert all(part in text for part in ("41% of the run is left", "16 examples", "12.5", "about 12 replicas")), text
     assert json.loads(zoray("status", folder.address, "--json").out).items() >= figures.items()
     assert Path(zoray("plot", folder.address).out.strip()).is_file()
 

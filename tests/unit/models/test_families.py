@@ -29,7 +29,7 @@ LAYER_GROUPS = {"attention": ["q_proj", "k_proj", "v_proj", "o_proj"], "MLP": ["
 
 def documented_layers() -> dict[str, set[str]]:
     """Return the layers that `all-linear` adapts in each family, by the table of docs/models.md."""
-    section = sections(DOCS / "models.md")["Families"]
+    section = sections(DOCS / "models.md")["Families"].partition("\n### ")[0]
     _, *rows = re.findall(r"^\| (.+?) \| (.+?) \|$", section, re.MULTILINE)
     return {
         family: {layer for name in names.split(", ") for layer in LAYER_GROUPS.get(name, [name])}
