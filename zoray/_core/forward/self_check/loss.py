@@ -75,7 +75,9 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     if not math.isfinite(reported):
         raise explain_loss(plain, batch, reported)
     best = min(losses, key=lambda shifted: abs(losses[shifted] - reported))
-    allowed = max(1e-4, 2 * torch.finfo(loss.dtype).eps) * max(abs(reported), 1.0)
+    # With labels that are numbers, torch computes in the logits' dtype, and returns that of the labels.
+    dtype = logits.dtype if batch["labels"].is_floating_point() else loss.dtype
+    allowed = max(1e-4, 2 * torch.finfo(dtype).eps, 2 * torch.finfo(loss.dtype).eps) * max(abs(reported), 1.0)
     if not abs(losses[best] - reported) <= allowed:
         what = f"{name} reports a loss of {reported:.4f}, but that of its logits and the labels is {losses[best]:.4f}."
         raise ModelError(what, advice=OWN_LOSS)
