@@ -127,6 +127,8 @@ def draw(seed: int) -> Draw:
 def _suits_its_model(run: Draw, config: RunConfig) -> bool:
     if run.stored and (config.quantization or not config.has_adapter):
         return False
+    if run.family in ("LFM2", "Command A") and config.task.architecture == "classifier":  # transformers has none
+        return False
     if config.layers and (run.family == "LFM2" or run.from_adapter or config.backprop_blocks):
         return False
     if config.trainable_name == "scales":

@@ -1,8 +1,8 @@
 """Any valid run file trains, stops, compacts, resumes and verifies, and its exports have the loss that it reported."""
 
+from contextlib import chdir
 from itertools import count
 
-import peft
 import pytest
 import torch
 import transformers
@@ -12,7 +12,7 @@ from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.training.train import resume, train
 from tests.support.four_bits import BITSANDBYTES
-from tests.support.random_runs import NEW_TOKENS, Draw, base_of, draw, write_run
+from tests.support.random_runs import NEW_TOKENS, Draw, draw, write_run
 from tests.support.without_ray import end_shards, without_ray
 from zoray._core.data.load import load_task
 from zoray._core.run.folder import RunFolder
@@ -45,6 +45,14 @@ def test_muon_measures_quantized_layers_in_any_store(memory, models, tmp_path, s
     keys = {"optimizer": "muon", "trainable": "lora", "batch_size": 2, "max_steps": 5, "replicas": 1}
     run = Draw("Llama 3", "gptq", from_adapter=False, in_bucket=False, keys=keys | {"task": task, "memory": memory})
     check(run, models, tmp_path, s3)
+
+
+@pytest.mark.slow
+def test_a_new_head_takes_several_labels_in_16_bits_on_a_quantized_checkpoint(models, tmp_path, s3):
+    task = {"label_column": "tags", "multi_label": True, "train": "train.jsonl", "eval": "eval.jsonl"}
+    keys = {"optimizer": "adamw", "dtype": "bfloat16", "batch_size": 2, "max_steps": 5, "replicas": 1}
+    keys["task"] = {"kind": "classification", **task}
+    check(Draw("Qwen3", "nf4", from_adapter=False, in_bucket=False, keys=keys), models, tmp_path, s3)
 
 
 @pytest.mark.release
@@ -85,14 +93,18 @@ def check(run, models, folder, s3):
     reference = load_merged(exported("reference", step=0)) if config.loss == "dpo" else None
     task = load_task(config, transformers.AutoTokenizer.from_pretrained(folder / "merged"))
     assert plain_loss(merged, reference, task) == expected
-    if config.trainable_rule.lora_rank and not config.layers and run.stored in (None, *BITSANDBYTES):
-        keys = {"dtype": config.dtype, "id2label": merged.config.id2label}
-        if config.quantization:
-            bits = {f"load_in_{config.quantization.bits}bit": True}
-            keys["quantization_config"] = transformers.BitsAndBytesConfig(**bits, bnb_4bit_quant_type="nf4")
-        base = type(merged).from_pretrained(base_of(run, models), **keys)
-        adapted = peft.PeftModel.from_pretrained(base, exported("adapter", adapter=True))
-        assert plain_loss(adapted, reference, task) == expected
+    has_rounded_experts = config.quantization and run.family in ("Qwen3-MoE", "gpt-oss")  # transformers leaves them
+    is_same_base = not (config.layers or has_rounded_experts) and run.stored in (None, *BITSANDBYTES)
+    if config.trainable_rule.lora_rank and is_same_base:
+        assert plain_loss(load_as_its_card_says(exported("adapter", adapter=True)), reference, task) == expected
+
+
+def load_as_its_card_says(folder):
+    code = (folder / "README.md").read_text().partition("```python")[2].partition("```")[0]
+    names = {}
+    with chdir(folder):
+        exec(code, names)
+    return names["model"]
 
 
 def result_of(folder):

@@ -49,7 +49,7 @@ def quantization_arguments(config: ModelKeys, device: str) -> dict[str, Any]:
         load_in_8bit=config.quantization.bits == 8,
         bnb_4bit_quant_type=four_bit_type(config) or "fp4",  # 8 bits do not use it
         bnb_4bit_compute_dtype=getattr(torch, config.dtype),
-        llm_int8_skip_modules=_unquantized_modules(config),  # applies to 4 bits too
+        llm_int8_skip_modules=unquantized_modules(config),  # applies to 4 bits too
     )
     return {"quantization_config": settings, **placement}
 
@@ -68,7 +68,7 @@ def _default_4_bit_type(config: ModelKeys) -> str:
 
 
 @versioned("config.model_rules", rules_1="_models:unquantized_modules")
-def _unquantized_modules(config: ModelKeys) -> list[str] | None:
+def unquantized_modules(config: ModelKeys) -> list[str] | None:
     """Return the modules to keep unquantized. None leaves the choice to transformers, which skips the output layer."""
     return _HEADS if config.task.architecture == "classifier" else None
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.uploads import as_submitted
-from zoray._core.models.bnb import four_bit_type, quantization_arguments
+from zoray._core.models.bnb import four_bit_type, quantization_arguments, unquantized_modules
 from zoray._core.models.checkpoint import AUTO, model_kind
 from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
 from zoray._core.models.source import find, load_tokenizer, padding_id
@@ -98,9 +98,19 @@ def write_adapter_card(
         keys["ignore_mismatched_sizes"] = True  # the adapter has the head
         padding = {"pad_token_id": padding_id(load_tokenizer(config))}
         keys |= padding if base.config.get_text_config() is base.config else {"text_config": padding}
-    arguments = [repr(shown(name)), *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
     model_class = _class_name(config, base)
     imports = f"AutoTokenizer, {model_class}"
+    arguments = _arguments(name, keys)
+    stored = stored_scheme(config)
+    if config.task.architecture == "classifier" and stored.get("quant_method") == "bitsandbytes":
+        # The checkpoint's settings win over an argument, and would quantize the new head.
+        skipped = [*(stored.get("llm_int8_skip_modules") or ()), *(unquantized_modules(config) or ())]
+        del keys["dtype"]  # only the head would get it: the other weights keep that of their files
+        of_weights = {key: keys.get(key) for key in ("revision", "trust_remote_code")}
+        of_weights["ignore_mismatched_sizes"] = keys.pop("ignore_mismatched_sizes")
+        of_config = _arguments(name, keys | {"quantization_config": {**stored, "llm_int8_skip_modules": skipped}})
+        arguments = [*_arguments(name, of_weights), f"config=AutoConfig.from_pretrained({', '.join(of_config)})"]
+        imports = f"AutoConfig, {imports}"
     if quantization:
         arguments.append(f"quantization_config={quantization}")
         imports += f", {quantization.partition('(')[0]}"
@@ -109,6 +119,11 @@ def write_adapter_card(
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
     code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
     _write(config, folder, "peft", "A LoRA adapter", code, notes)
+
+
+def _arguments(name: str, keys: dict[str, Any]) -> list[str]:
+    """Return the arguments of a `from_pretrained`, as code."""
+    return [repr(shown(name)), *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
 
 
 def _class_name(config: ModelKeys, model: Any) -> str:
