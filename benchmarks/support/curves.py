@@ -178,7 +178,7 @@ class ZorayTrainer:
         self._run = LocalRun(config, task, model)
         self.model = self._run.model
         self.passes = self._rows
-        if not config.trainable_rule.is_linear_probe:  # whose steps run the model only for new examples
+        if not config.trainable_rule.is_linear_probe:  # whose steps do not run the model
             steps = max(1, (budget - self.passes) // passes_per_step(config))
             self._run.config = configure([f"max_steps={steps}"])
 
@@ -273,9 +273,11 @@ def _evaluations(trainer: Trainer, journal: Journal, schedule: Schedule) -> Iter
 
     last = schedule.first._replace(passes=trainer.passes) if schedule.first else point()
     yield last
+    is_evaluated = True
     for _ in trainer.steps(journal):
-        if any(last.passes < mark <= trainer.passes for mark in schedule.marks):
+        is_evaluated = any(last.passes < mark <= trainer.passes for mark in schedule.marks)
+        if is_evaluated:
             last = point()
             yield last
-    if last.passes < trainer.passes:
+    if not is_evaluated:
         yield point()
