@@ -155,6 +155,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     computing["activations"] = max(activations, logits, head_slice_bytes(config, shapes))
     if isinstance(config.trainable, TrainableLora):
         computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
+    if config.from_adapter:
+        computing["the adapter as it was"] = width * trained_weights(config, shapes)
     if config.trainable_rule.trains_scales:
         (need.host if offloaded else computing)["changes of the scales"] = 4 * trained_weights(config, shapes)
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
