@@ -141,7 +141,8 @@ def check_port(port: int, where: str = "metrics_port") -> None:
             probe.bind(("", port))
         except OSError as error:
             advice = "choose another port, or 0 for any free one"
-            raise ResourceError(f"Port {port} is already in use.", where=where, advice=advice) from error
+            fault = "not allowed for this user" if isinstance(error, PermissionError) else "already in use"
+            raise ResourceError(f"Port {port} is {fault}.", where=where, advice=advice) from error
 
 
 def _check_disk(config: RunConfig, shapes: Shapes) -> None:

@@ -48,5 +48,6 @@ def test_any_error_of_the_first_forward_is_explained(error, kind, text, tmp_path
         raise error
 
     monkeypatch.setattr(transformers.LlamaModel, "forward", fail)
-    with pytest.raises(kind, match=text):
+    with pytest.raises(kind, match=text) as raised:
         start(tmp_path, model="llama")
+    assert "images" not in raised.value.advice and "float32" not in raised.value.advice

@@ -43,7 +43,7 @@ from zoray.errors import ModelError, reason, shorten
 _KEPT_PER_FEATURE = 2
 """Upper estimate of the numbers that autograd keeps for each input and output feature of a block's matrices."""
 
-_USE_SPSA = "set estimator to spsa, which needs forward passes only"
+_USE_SPSA = "choose another model. On labels, texts or a reward function, `estimator: spsa` needs no backward pass"
 
 _T = TypeVar("_T")
 _REFUSAL = " does not have a deterministic implementation"

@@ -11,6 +11,7 @@ from torch import nn
 
 from zoray._core import __version__
 from zoray._core.data.base import Task, Unopened
+from zoray._core.data.encoders import is_built_in
 from zoray._core.data.examples import fingerprint
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation, preparing
@@ -55,10 +56,9 @@ def load_task(
     """
     rows = _allowed_rows(config, tokenizer) if for_training and config.privacy and config.site else None
     section = config.task
-    # A user's task or encoder may read any key.
-    is_built_in = all(str(name).startswith("zoray._core.") for name in (section.implementation, section.encoder))
+    keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
     with preparing(None if config.hides_data else preparation):
-        task: Task = class_of(section.implementation)(config.data_keys if is_built_in else config, tokenizer)
+        task: Task = class_of(section.implementation)(keys, tokenizer)
         if rows is not None and isinstance(task.train_split, PrivateSplit):
             task.train_split.known_rows = rows
         return _as_trained(config, task, is_of_run) if is_of_run else task

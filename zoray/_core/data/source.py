@@ -270,6 +270,10 @@ def _reading(file: File) -> Iterator[None]:
         raise
     except Exception as error:
         advice = "Check that it is complete, and of the format that its suffix says."
+        if isinstance(error, stores.StoreError):
+            advice = error.advice
+        elif isinstance(error, PermissionError):
+            advice = "Let the user who runs Zoray read it, on every machine."
         raise DataError(f"The file cannot be read: {reason(error)}.", where=file.path, advice=advice) from error
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from filelock import FileLock
 
+from zoray._core.models.diagnosis import advice_for_folder
 from zoray._core.system import files as stores
 from zoray.errors import ModelError, shorten
 
@@ -75,6 +76,6 @@ def require_config(names: list[str], folder: str) -> None:
     """Raise ModelError if the names of a folder's files are neither those of a model nor of an adapter."""
     if "config.json" in names or ADAPTER_CONFIG in names:
         return
-    advice = "Name a folder made by save_pretrained."
+    advice = advice_for_folder(names)
     what = f"The folder {folder} has no config.json; it has {shorten(names) if names else 'nothing'}."
     raise ModelError(what, where="model", advice=advice)

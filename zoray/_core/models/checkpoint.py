@@ -97,7 +97,7 @@ def load_checkpoint(
                 output_loading_info=True,
             )
     new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
-    require_weights(config, model, sorted(new))
+    require_weights(config, model, sorted(new), report["unexpected_keys"])
     if replaces_head:
         new.update(output_parameters(model))
     use_dtype(model, config)

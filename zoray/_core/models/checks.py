@@ -9,10 +9,11 @@ from typing import Any
 
 from torch import nn
 
+from zoray._core.models.diagnosis import advice_for_missing, cause_in_model
 from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray.errors import ConfigError, ModelError, reason, shorten
+from zoray.errors import ConfigError, ModelError, shorten
 
 _MAX_LISTED_MODULES = 12
 
@@ -50,7 +51,7 @@ def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
         )
 
 
-def require_weights(config: ModelKeys, model: Any, missing: list[str]) -> None:
+def require_weights(config: ModelKeys, model: Any, missing: list[str], unexpected: Collection[str] = ()) -> None:
     """Refuse a checkpoint with missing weights. A classifier may lack its head and its pooler."""
     backbone = f"{model.base_model_prefix}."
     if config.task.architecture == "classifier":
@@ -61,8 +62,7 @@ def require_weights(config: ModelKeys, model: Any, missing: list[str]) -> None:
         raise ModelError(what, where="model", advice=advice)
     if missing:
         what = f"The checkpoint {config.model} has no weights for {shorten(missing)}."
-        advice = "It is damaged, or of another architecture than its config.json says."
-        raise ModelError(what, where="model", advice=advice)
+        raise ModelError(what, where="model", advice=advice_for_missing(missing, unexpected))
 
 
 def check_lengths(config: ModelKeys, model: nn.Module) -> None:
@@ -116,16 +116,5 @@ def _list_modules(parameter_names: Collection[str]) -> str:
 
 def loading_error(config: ModelKeys, error: Exception) -> ModelError:
     """Return the error for the user when `transformers` cannot load a model."""
-    if "SafetensorError" in type(error).__name__:
-        what = f"A weight file is damaged: {reason(error)}"
-        advice = "Copy or download the model again."
-    elif "trust_remote_code" in str(error):
-        what = "The model comes with its own Python code"
-        advice = "Read that code, and set trust_remote_code: true if you trust it."
-    elif "ignore_mismatched_sizes" in str(error):
-        what = "The checkpoint's weights have other shapes than the task needs"
-        advice = "Use a checkpoint without a head, or one for as many classes as the data have."
-    else:
-        what = reason(error)
-        advice = "Check that `transformers` can load this model."
+    what, advice = cause_in_model(config.model, error)
     return ModelError(f"The model {config.model} cannot be loaded. {what}.", where="model", advice=advice)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, local_name, require_config
+from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
@@ -73,6 +74,9 @@ def check_folder(folder: Path) -> None:
     """Raise ModelError if a local folder has no model or adapter, or has files that this user cannot read."""
     files = sorted(folder.iterdir())
     require_config([file.name for file in files], str(folder))
+    if dangling := [file.name for file in files if os.path.islink(file) and not os.path.exists(file)]:
+        what = f"The folder {folder} has links to files that cannot be reached: {shorten(dangling)}."
+        raise ModelError(what, where="model", advice="Copy the model with the files behind its links: `cp -rL`.")
     unreadable = [file.name for file in files if not os.access(file, os.R_OK)]
     if unreadable:
         what = f"The folder {folder} has unreadable files: {shorten(unreadable)}."
@@ -167,10 +171,19 @@ def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
                 source["config"] = AutoConfig.from_pretrained(**find(config, weights=False))
             tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(**source)
     except Exception as error:
-        what = f"The tokenizer of {origin.model} cannot be loaded: {reason(error)}."
-        advice = "Save the tokenizer into the folder of the model (tokenizer.save_pretrained)."
-        raise ModelError(what, where="model", advice=advice) from error
+        cause = cause_in_tokenizer(source["pretrained_model_name_or_path"], error)
+        what = f"The tokenizer of {origin.model} cannot be loaded. {cause.what}."
+        raise ModelError(what, where="model", advice=cause.advice) from error
     return tokenizer
+
+
+def require_vocabulary(name: str, tokenizer: PreTrainedTokenizerBase) -> None:
+    """Refuse the tokenizer that transformers makes for a model without one. It knows no word."""
+    if len(tokenizer) >= 256:  # listing a real vocabulary takes long
+        return
+    ordinary = tokenizer.get_vocab().keys() - tokenizer.all_special_tokens
+    if len(ordinary) <= 1:  # T5's has its space
+        raise ModelError(f"{name} has no tokenizer, or one without words.", where="model", advice=SAVE_TOKENIZER)
 
 
 def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
@@ -351,7 +364,10 @@ def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
     if _is_busy(error):
         what = f"The Hugging Face hub does not answer, and this machine does not have {name}: {reason(error)}."
         return ModelError(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")
-    if revision is not None and _status(error) == 404:
+    if type(error).__name__ == "GatedRepoError":
+        advice = "Ask for access on the model's page, and set HF_TOKEN on every machine to a token of that account."
+        return ModelError(f"{name} is gated, and this machine has no access to it.", where="model", advice=advice)
+    if revision is not None and _status(error) == 404 and type(error).__name__ != "RepositoryNotFoundError":
         what = f"The Hugging Face hub has no revision {revision} of {name}."
         return ModelError(what, where="model and revision", advice="Name a branch, a tag or a commit of that model.")
     model = name if revision is None else f"{name} (revision {revision})"

@@ -12,17 +12,18 @@ import torch
 
 from zoray._core.data.tasks.reward import Reward
 from zoray._core.memory.arrival import loading_to_device
+from zoray._core.models.diagnosis import cause_in_model
 from zoray._core.models.hub_kernels import from_pretrained
 from zoray._core.models.quiet import quiet
-from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config
+from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config, require_vocabulary
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.reward_function import weighted_rewards
 from zoray._core.rollouts.scorer import Group, Result, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
-from zoray._core.system.devices import best_dtype
+from zoray._core.system.devices import best_dtype, out_of_memory
 from zoray._core.user_code.functions import is_model, short_name
-from zoray.errors import ModelError, reason
+from zoray.errors import ModelError, ZorayError
 
 _ADVICE = "Name a model for sequence classification with one label, or write a function that asks this one."
 
@@ -47,6 +48,8 @@ class RewardModel(Scorer):
         with _about_reward():
             check_reward_model(model)
             self._tokenizer: Any = load_tokenizer(self._keys)
+            if config.data_rules >= 6:
+                require_vocabulary(model, self._tokenizer)
 
     @classmethod
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
@@ -75,8 +78,12 @@ class RewardModel(Scorer):
                     dtype=dtype,
                     output_loading_info=True,
                 )
-            except (OSError, ValueError, RuntimeError, ImportError) as error:
-                raise ModelError(f"{self._keys.model} cannot be loaded: {reason(error)}.", advice=_ADVICE) from error
+            except Exception as error:
+                if isinstance(error, ZorayError) or out_of_memory(error):
+                    raise
+                what, advice = cause_in_model(source["pretrained_model_name_or_path"], error)
+                advice = _ADVICE if "trust_remote_code" in advice else advice  # a reward model has no such key
+                raise ModelError(f"{self._keys.model} cannot be loaded. {what}.", advice=advice) from error
             if missing := sorted(loading["missing_keys"]):
                 raise ModelError(f"{self._keys.model} lacks {missing[0]}, which would be random.", advice=_ADVICE)
         # As in TRL. A decoder scores the last token that is not this one.

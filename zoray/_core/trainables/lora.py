@@ -150,7 +150,8 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
     except ValueError as error:
         matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
         what = f"LoRA adapters cannot be added: {reason(error)}."
-        advice = f"Name endings of modules such as {shorten(matrices)}; or use all-linear."
+        advice = f"Name endings of modules such as {shorten(matrices)}"
+        advice += "." if lora.target_modules == "all-linear" else "; or use all-linear."
         raise ConfigError(what, where="trainable.lora.target_modules", advice=advice) from error
 
 

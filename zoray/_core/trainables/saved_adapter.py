@@ -15,6 +15,7 @@ from torch import nn
 from zoray._core.directions import shape_of
 from zoray._core.memory.base import gathered
 from zoray._core.models.adapter_source import MERGE, adapter_settings, read_json, refusal, weight_file
+from zoray._core.models.diagnosis import Cause, lfs_pointers
 from zoray._core.models.first_weights import begin_with
 from zoray._core.models.heads import default_names
 from zoray._core.models.peft import literal_names
@@ -47,7 +48,8 @@ class SavedAdapter:
                 stored = torch.load(path, "cpu", weights_only=True) if path.suffix == ".bin" else load_file(path)
             return {name.removeprefix(_PREFIX): tensor.detach() for name, tensor in stored.items()}
         except Exception as error:  # both readers have many classes for it
-            raise refusal(self._keys, f"{path.name} is damaged: {reason(error)}", "Copy it again.") from error
+            cause = lfs_pointers([path]) or Cause(f"{path.name} is damaged: {reason(error)}", "Copy it again.")
+            raise refusal(self._keys, *cause) from error
 
     @property
     def whole_weights(self) -> list[str]:

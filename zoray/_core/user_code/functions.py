@@ -11,6 +11,7 @@ import inspect
 import json
 import multiprocessing
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Callable, Mapping, Sequence
@@ -226,12 +227,19 @@ def import_name(name: str, where: str, folder: str | None) -> Any:
     except Exception as error:
         what = f"{name} cannot be imported: {type(error).__name__}: {error}"
         advice = "correct the name, or the code of the module"
-        if isinstance(error, ModuleNotFoundError):
+        if isinstance(error, ModuleNotFoundError) and _is_dependency(error.name, name):
+            advice = f"it imports {error.name}: install that on every machine, or put it beside the module"
+        elif isinstance(error, ModuleNotFoundError):
             advice = (
                 "every machine needs the module: put it beside the run file, name its folder in task.functions_dir, "
                 "or submit with --working-dir"
             )
         raise ConfigError(what, where=where, advice=advice) from error
+
+
+def _is_dependency(missing: str | None, name: str) -> bool:
+    """Return whether a missing module is outside of the package that `package.module:name` names."""
+    return missing is not None and missing.partition(".")[0] not in (_PACKAGE, re.split("[.:]", name)[0])
 
 
 def class_of(named: str | type) -> Any:

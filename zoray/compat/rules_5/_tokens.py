@@ -102,3 +102,7 @@ def _module_digests(*classes: type) -> list[str]:
             with suppress(KeyError, OSError, TypeError):
                 digests.add(hashlib.sha256(source_of(sys.modules[name]).encode()).hexdigest())
     return sorted(digests)
+
+
+def any_tokenizer(config: object, tokenizer: object) -> None:
+    """Accept also a tokenizer without a vocabulary."""

@@ -8,6 +8,7 @@ rounding can explain (`rounding_limit`).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -57,10 +58,18 @@ def first_forward(model: nn.Module, inputs: str) -> Iterator[None]:
         if isinstance(error, ZorayError) or is_hardware_error(error):
             raise
         base = getattr(model, "get_base_model", None)  # peft's wrapper says nothing to the user
-        name = type(base() if base else model).__name__
-        raise ModelError(
-            f"{name} fails on {inputs}, with {type(error).__name__}: {reason(error)}.",
-            where="model",
-            advice="A model that needs images, audio or other inputs beside its tokens cannot be trained: choose "
-            "another one. If the error names a data type, try dtype: float32.",
-        ) from error
+        model = base() if base else model
+        what = f"{type(model).__name__} fails on {inputs}, with {type(error).__name__}: {reason(error)}."
+        raise ModelError(what, where="model", advice=_advice_for_forward(model, error)) from error
+
+
+def _advice_for_forward(model: nn.Module, error: Exception) -> str:
+    if is_low_precision(model) and re.search("dtype|scalar type|BFloat16|Half", str(error)):
+        return "Set dtype to float32."
+    if type(model).__module__.startswith("transformers_modules."):
+        return "Its own code may be for another version of transformers. Try trust_remote_code: false."
+    settings = getattr(model, "config", None)
+    has_towers = any(hasattr(settings, name) for name in ("vision_config", "audio_config"))
+    if has_towers or getattr(model, "main_input_name", "input_ids") != "input_ids":
+        return "A model that needs images or audio beside its tokens cannot be trained: choose another one."
+    return "Check that `transformers` can run this model on tokens alone."
