@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -30,10 +31,26 @@ def outputs(processes: list[subprocess.Popen[str]]) -> list[str]:
 
 
 def run_checks(tiny_model: TinyModel, folder: Path, size: int, device: str) -> None:
-    """Let the processes of a sharded replica check themselves."""
+    """Let the processes of a sharded replica check themselves, and report each check that fails.
+
+    A failure leaves the processes out of step, so new ones go on with the next check.
+    """
     for kind in ("gpt2", "llama", "mixtral"):
         tiny_model(kind, folder)
+    failures = []
+    first = 0
+    while texts := _failed_outputs(folder, size, device, first):
+        begun = re.findall(r"^check (\d+): (.*)", texts[0], re.MULTILINE)
+        number, name = begun[-1] if begun else (None, "the start")
+        failures.append("\n".join([f"FAILED {name}", *(text[-3000:] for text in texts)]))
+        if number is None:
+            break
+        first = int(number) + 1
+    assert not failures, "\n\n".join(failures)
+
+
+def _failed_outputs(folder: Path, size: int, device: str, first: int) -> list[str]:
     rendezvous = Rendezvous("127.0.0.1")
     command = ("-m", "tests.support.programs.shards")
-    for text in outputs([start(*command, rank, size, rendezvous.address, folder, device) for rank in range(size)]):
-        assert "all checks passed" in text, text[-6000:]
+    processes = [start(*command, rank, size, rendezvous.address, folder, device, first) for rank in range(size)]
+    return [text for text in outputs(processes) if "all checks passed" not in text]

@@ -1,6 +1,6 @@
 """What a sharded replica must do, in each of its processes.
 
-    python -m tests.support.programs.shards RANK SIZE PLACE FOLDER DEVICE
+    python -m tests.support.programs.shards RANK SIZE PLACE FOLDER DEVICE FIRST_CHECK
 
 `test_sharded.py` starts the processes. Each compares with a resident replica of its own.
 """
@@ -498,38 +498,38 @@ def check_death_of_a_peer() -> None:
         assert peer_failed(error) and not peer_failed(ValueError(str(error)))
 
 
-def check_all(folder: Path) -> None:
-    check_run(folder / "gpt2", "float32", offload=False)
-    check_run(folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
-    check_run(folder / "mixtral", "float32", offload=False)
-    check_sweeps(folder / "llama", method="fzoo")
-    check_sweeps(folder / "llama", method=None, trainable={"calibrated": {"examples": 8}})
-    check_weights_read_outside_of_their_block()
-    check_backprop(folder / "gpt2", "float32", MUON)
-    check_backprop(folder / "llama", "bfloat16", MUON, trainable={"lora": {"r": 2}})
-    check_backprop(folder / "llama", "float32", HYBRID)
-    check_without_checkpointing(folder / "llama", optimizer="adamw", dtype="bfloat16")
-    check_without_checkpointing(folder / "llama", optimizer="adamw", quantization={"bits": 4})
-    check_without_checkpointing(folder / "gpt2", optimizer="muon")
-    check_without_checkpointing(folder / "mixtral", optimizer="muon")
-    check_policy_gradient(folder / "llama", gradient_checkpointing=False)
-    check_token_rows(folder / "gpt2")
-    check_token_rows(folder / "llama")
-    check_policy_gradient(folder / "llama")
-    check_delay(folder / "llama", optimizer="adamw", dtype="bfloat16")
-    check_delay(folder / "gpt2", trainable="lora", directions_per_pass=2)
-    check_quantized(folder / "llama", 4, "adamw")
-    check_quantized(folder / "gpt2", 4, "spsa")
-    check_quantized(folder / "llama", 8, "adamw")
-    check_calibration(folder / "llama", quantization={"bits": 4})
-    check_calibration(folder / "gpt2", kind="classification")
+def all_checks(folder: Path) -> Iterator[partial[None]]:
+    yield partial(check_run, folder / "gpt2", "float32", offload=False)
+    yield partial(check_run, folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
+    yield partial(check_run, folder / "mixtral", "float32", offload=False)
+    yield partial(check_sweeps, folder / "llama", method="fzoo")
+    yield partial(check_sweeps, folder / "llama", method=None, trainable={"calibrated": {"examples": 8}})
+    yield partial(check_weights_read_outside_of_their_block)
+    yield partial(check_backprop, folder / "gpt2", "float32", MUON)
+    yield partial(check_backprop, folder / "llama", "bfloat16", MUON, trainable={"lora": {"r": 2}})
+    yield partial(check_backprop, folder / "llama", "float32", HYBRID)
+    yield partial(check_without_checkpointing, folder / "llama", optimizer="adamw", dtype="bfloat16")
+    yield partial(check_without_checkpointing, folder / "llama", optimizer="adamw", quantization={"bits": 4})
+    yield partial(check_without_checkpointing, folder / "gpt2", optimizer="muon")
+    yield partial(check_without_checkpointing, folder / "mixtral", optimizer="muon")
+    yield partial(check_policy_gradient, folder / "llama", gradient_checkpointing=False)
+    yield partial(check_token_rows, folder / "gpt2")
+    yield partial(check_token_rows, folder / "llama")
+    yield partial(check_policy_gradient, folder / "llama")
+    yield partial(check_delay, folder / "llama", optimizer="adamw", dtype="bfloat16")
+    yield partial(check_delay, folder / "gpt2", trainable="lora", directions_per_pass=2)
+    yield partial(check_quantized, folder / "llama", 4, "adamw")
+    yield partial(check_quantized, folder / "gpt2", 4, "spsa")
+    yield partial(check_quantized, folder / "llama", 8, "adamw")
+    yield partial(check_calibration, folder / "llama", quantization={"bits": 4})
+    yield partial(check_calibration, folder / "gpt2", kind="classification")
     words = {"prompt": "the film is good . " * 3 + "{text}", "label_words": {"bad": "bad", "good": "good"}}
-    check_linear_probe(folder / "llama", dtype="bfloat16", task={**words, "max_length": 32})
-    check_linear_probe(folder / "gpt2", dtype="float32")
-    check_fault_of_one_process(folder / "gpt2")
-    check_order_of_modules()
+    yield partial(check_linear_probe, folder / "llama", dtype="bfloat16", task={**words, "max_length": 32})
+    yield partial(check_linear_probe, folder / "gpt2", dtype="float32")
+    yield partial(check_fault_of_one_process, folder / "gpt2")
+    yield partial(check_order_of_modules)
     if DEVICE == "cpu":
-        check_death_of_a_peer()
+        yield partial(check_death_of_a_peer)
 
 
 def main() -> None:
@@ -537,8 +537,16 @@ def main() -> None:
     torch.set_num_threads(1)
     os.environ["DS_ACCELERATOR"] = DEVICE
     join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
-    (check_families if folder.name == "families" else check_all)(folder)
-    print("all checks passed", flush=True)
+    checks = [partial(check_families, folder)] if folder.name == "families" else list(all_checks(folder))
+    try:
+        for number in range(int(sys.argv[6]), len(checks)):
+            distributed.barrier()  # so that all processes blame the same check
+            check = checks[number]
+            print(f"\ncheck {number}: {check.func.__name__}", *check.args, check.keywords, flush=True)
+            check()
+        print("all checks passed", flush=True)
+    except BaseException:  # also the failure of a `pytest.raises`
+        print(traceback.format_exc(), flush=True)
     # The threads of torch and DeepSpeed do not always end with the interpreter.
     os._exit(0)
 
