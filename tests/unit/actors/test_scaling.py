@@ -11,6 +11,7 @@ from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.storage.scaling import idle_warning, scaled
 from actors.coordinator import Coordinator
 from launch.control import Run
+from tests.support.coordinator_loop import start_with_one_replica
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages as m
 from zoray._core.run.folder import RunFolder
@@ -41,17 +42,7 @@ def train(folder, at=lambda coordinator, step: None, embedded=False):
 
     async def run(ledger):
         coordinator = Observed(folder.config(), str(folder.path), embedded=embedded)
-
-        def assign(replica, items, commits, extent):
-            (item,) = items
-            payload = m.PassResult((1,), 1.0, 1.0) if item.kind is m.Kind.PASS else m.DigestValue(7)
-            coordinator.events.put_nowait(m.Reply(replica, item, payload))
-
-        coordinator.term = coordinator.lock.acquire().term
-        coordinator.fleet.assign = assign
-        coordinator.ledger = ledger
-        coordinator.state = coordinator._first_state(ledger, 0, None)
-        coordinator.events.put_nowait(m.ReplicaReady("r0", 0))
+        start_with_one_replica(coordinator, ledger)
         try:
             await coordinator._loop(time.monotonic)
         finally:
