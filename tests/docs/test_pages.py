@@ -23,7 +23,7 @@ HEADLINES = [
     "{supervised/e2e-300: adamw/score:.3f} {supervised/e2e-300: peft/score:.3f}",
     "{real_length/row-time/ours:.1f} s {real_length/row-time/baseline:.1f} s",
     "{scaling/computing/ours:.1f} {scaling/computing/baseline:.1f}",
-    "{slow_link/delay-0/ours:.1f} s {slow_link/delay-1/ours:.1f} s {slow_link/delay-1/baseline:.1f} s",
+    "{slow_link/delay-0/ours:.1f} s {slow_link/delay-0/baseline:.1f} s",
 ]
 
 
