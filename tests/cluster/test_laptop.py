@@ -23,6 +23,7 @@ from tests.support.commands import TOKEN
 from tests.support.manual import readme_commands
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
+from zoray._core.run.folder import RunFolder
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 
@@ -169,6 +170,16 @@ def test_the_readmes_five_commands_bring_an_adapter_home(apart: Apart, monkeypat
     monkeypatch.chdir(apart.laptop)
     model = AutoPeftModelForCausalLM.from_pretrained("adapter")
     assert any(weight.any() for name, weight in model.named_parameters() if "lora_B" in name)
+
+
+def test_that_adapter_goes_up_again_and_is_continued(apart: Apart) -> None:
+    keys = "model=adapter trainable=lora task.train=moved.jsonl max_eval_samples=4 max_steps=1 grow=null directions=2"
+    apart.shell(f"zoray submit run.yaml run_name=second {keys} --follow")
+    first, second = (list(RunFolder(apart.runs / run).rows("evaluations")) for run in ("first", "second"))
+    assert second[0]["loss"] == pytest.approx(first[-1]["loss"], abs=1e-4) != first[0]["loss"]
+    apart.shell("zoray export second --adapter --to continued")
+    settings = json.loads((apart.laptop / "continued/adapter_config.json").read_text())
+    assert apart.laptop / settings["base_model_name_or_path"] == apart.laptop / "model"
 
 
 def test_code_and_a_runtime_environment_reach_the_workers_also_after_a_resume(apart: Apart) -> None:
