@@ -61,6 +61,7 @@ FAULTS = {
     "cut tokenizer": (files({"tokenizer.json": '{"a'}), "again"),
     "gguf": (files({WEIGHTS: None, "q4.gguf": ""}), "safetensors"),
     "output of a Trainer": (files({"config.json": None, "checkpoint-500": ""}), "checkpoint"),
+    "a run": (files({"config.json": None, "config.yaml": "", "ledger": ""}), "zoray export"),
     "copied snapshot": (dangle, "cp -rL"),
     "newer type": (settings(model_type="llama99"), "Upgrade"),
     "other vocabulary": (settings(vocab_size=5000), "vocab_size"),

@@ -4,10 +4,11 @@ import json
 import math
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, BitsAndBytesConfig
 
 from actors._internal.joining.site_file import Site
@@ -26,10 +27,11 @@ from zoray._core.config.load import RunFile, dump, load
 from zoray._core.loading.check import Reference
 from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.load import load_model, load_placed, make_replica
+from zoray._core.models.adapter_source import is_adapter
 from zoray._core.models.confined import with_confined_models
 from zoray._core.models.source import load_tokenizer, pin_revision
 from zoray._core.rollouts.source import as_reference, reference_losses
-from zoray._core.schema.replica_keys import LoadCheckKeys
+from zoray._core.schema.replica_keys import LoadCheckKeys, SourceKeys
 from zoray.errors import ConfigError, LedgerError, ModelError, RunError
 
 ADAMW = {"optimizer": "adamw", "learning_rate": 0.01}
@@ -190,6 +192,35 @@ def test_weights_that_are_cut_or_of_a_larger_vocabulary_are_refused(base, adapte
     for folder, said in ((resized, "embed_tokens"), (adapter, "damaged")):
         with pytest.raises(ModelError, match=said):
             dry_run(load(write_config(tmp_path, base=base, from_adapter=folder)))
+
+
+@pytest.mark.parametrize(
+    ("changed", "advised"),
+    [
+        (lambda name, tensor: (name, tensor.new_zeros(0)), "ZeRO-3"),
+        (lambda name, tensor: (f"_orig_mod.{name}", tensor.clone()), "save_pretrained"),
+        (lambda name, tensor: (name.replace(".weight", ".default.weight"), tensor.clone()), "save_pretrained"),
+    ],
+)
+def test_no_merge_is_advised_of_weights_that_peft_would_skip(changed, advised, adapter, tmp_path):
+    path = Path(adapter, "adapter_model.safetensors")
+    save_file(dict(changed(*item) for item in load_file(path).items()), path)
+    with pytest.raises(ModelError) as raised:
+        dry_run(load(write_config(tmp_path, base=adapter)))
+    assert advised in raised.value.advice and "merge_and_unload" not in raised.value.advice
+
+
+def test_an_adapter_beside_whole_weights_is_not_dropped(base, adapter, tmp_path, monkeypatch):
+    shutil.copytree(base, adapter, dirs_exist_ok=True)
+    config = load(write_config(tmp_path, base=adapter, **ADAMW))
+    for start in (dry_run, load_model):
+        with pytest.raises(ModelError, match="from_adapter"):
+            start(config)
+    named_apart = load(write_config(tmp_path, base=base, from_adapter=adapter))
+    assert_same(load_model(named_apart), with_adapter(base, adapter))
+    files = [SimpleNamespace(rfilename=path.name) for path in Path(adapter).iterdir()]
+    monkeypatch.setattr("huggingface_hub.HfApi.model_info", lambda *_, **__: SimpleNamespace(siblings=files))
+    assert is_adapter(SourceKeys("some/both", None, trust_remote_code=False))
 
 
 def test_keys_that_contradict_the_adapter_are_refused(adapter, tmp_path):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.loading.shapes import ModelShapes, described, shapes_of
+from zoray._core.models.adapter_source import require_no_adapter
 from zoray._core.models.source import about_teacher, find, has_remote_code
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
@@ -45,6 +46,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
     """
     keys = config.model_keys
     find(keys, weights=False)  # a missing model is reported without importing torch
+    require_no_adapter(keys)
     import torch
 
     from zoray._core.directions import make_layout, trainable_parameters

@@ -26,6 +26,7 @@ from zoray._core.memory.arrival import loading_to_device, loading_to_host, notin
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.memory.streamed import Streamed
+from zoray._core.models.adapter_source import require_no_adapter
 from zoray._core.models.bnb_layers import freeze_scales, is_quantized_part, scales_as_parameters
 from zoray._core.models.checkpoint import Checkpoint, align
 from zoray._core.models.hub_kernels import DEQUANTIZED
@@ -253,6 +254,7 @@ def _with_own_dtype(config: RunConfig) -> RunConfig:
 
 def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Checkpoint], None]) -> nn.Module:
     """Load as `load_model` does. `on_loaded` sees the model before anything is done to it."""
+    require_no_adapter(config.model_keys)
     require_scales(config.model_keys)
     engine = make_engine(config)
     with torch.random.fork_rng(devices=[]), quiet():

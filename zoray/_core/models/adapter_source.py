@@ -13,8 +13,9 @@ from typing import Any
 from pydantic import BaseModel, Field, PositiveInt, ValidationError
 
 from zoray._core.models.bucket import ADAPTER_CONFIG
+from zoray._core.models.schemes import corrects_library
 from zoray._core.models.source import WEIGHTS, about, digest_of, find, model_file, needs_download
-from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
+from zoray._core.schema.replica_keys import AdapterKeys, ModelKeys, SourceKeys
 from zoray.errors import ModelError, reason
 
 MERGE = "Merge it into its base model (peft's merge_and_unload), save that with its tokenizer, and name it as model."
@@ -57,21 +58,36 @@ class AdapterSettings(BaseModel):
 
 
 def is_adapter(keys: SourceKeys) -> bool:
-    """Return whether a folder or a repository of the hub has an adapter, and no whole model."""
+    """Return whether a folder has only an adapter, or a repository of the hub has one.
+
+    Of such a repository, transformers too loads the adapter's base, and no weights that lie beside the adapter.
+    """
     if not needs_download(keys):
         folder = Path(keys.model).expanduser()
         return os.path.exists(folder / ADAPTER_CONFIG) and not any(os.path.exists(folder / name) for name in WEIGHTS)
     from huggingface_hub import HfApi, try_to_load_from_cache
 
-    names = []
+    is_cached = False
     try:
-        if isinstance(try_to_load_from_cache(keys.model, ADAPTER_CONFIG, revision=keys.revision), str):
-            names = [ADAPTER_CONFIG]
+        is_cached = isinstance(try_to_load_from_cache(keys.model, ADAPTER_CONFIG, revision=keys.revision), str)
         files = HfApi().model_info(keys.model, revision=keys.revision, timeout=5).siblings
     except Exception:  # perhaps only the cluster reaches the hub; if not, loading the model says why
-        return bool(names)
-    names = [file.rfilename for file in files or ()]
-    return ADAPTER_CONFIG in names and set(names).isdisjoint(WEIGHTS)
+        return is_cached
+    return any(file.rfilename == ADAPTER_CONFIG for file in files or ())
+
+
+def require_no_adapter(keys: ModelKeys) -> None:
+    """Refuse a base model with an adapter beside its weights: transformers would load it, and a new one replace it."""
+    if not corrects_library(keys):
+        return
+    source = find(keys, weights=False)
+    if all(model_file(source, name) for name in (ADAPTER_CONFIG, "config.json")):
+        what = f"{keys.model} has both a model and an adapter, and nothing tells whether its weights are merged."
+        advice = (
+            f"Name a copy without {ADAPTER_CONFIG} as model. If the weights are not merged, also continue the adapter: "
+            f"from_adapter={keys.model}."
+        )
+        raise ModelError(what, where="model", advice=advice)
 
 
 def adapter_file(keys: AdapterKeys, name: str) -> Path | None:

@@ -80,6 +80,8 @@ def advice_for_folder(names: Collection[str]) -> str:
     """Return what to name instead of a folder that has these entries, and no config.json."""
     if any(name.startswith("checkpoint-") for name in names):
         return "Name one of its checkpoint folders."
+    if "config.yaml" in names and "ledger" in names:
+        return "It is a run: name the folder that `zoray export RUN --to FOLDER` writes."
     if "snapshots" in names and "blobs" in names:
         return "Name a folder below its snapshots/, or the model on the hub."
     if any(name.endswith(".gguf") for name in names):

@@ -48,7 +48,7 @@ def loaded_format(config: ModelKeys) -> str | None:
 
 @versioned("config.model_rules", rules_4="_quantized:corrects_nothing")
 def corrects_library(config: ModelKeys) -> bool:
-    """Return whether the run steps in where transformers cannot read a quantized checkpoint, or misreads it."""
+    """Return whether the run steps in where transformers cannot read a checkpoint, or misreads it."""
     return True
 
 

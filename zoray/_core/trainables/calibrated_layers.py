@@ -48,7 +48,7 @@ def output_projections(model: Any) -> dict[str, Target]:
                 targets[layers[projections[-1]]] = Target(projections[-1], block)
     if not targets:
         what = f"{type(model).__name__} has no transformer block with an output projection that can be adapted."
-        raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
+        raise ModelError(what, where="trainable", advice="Use trainable: lora.")
     return targets
 
 

@@ -159,6 +159,12 @@ class SavedAdapter:
             _log.warning("the outputs of the adapter's head are taken as %s; task.labels sets the order", shorten(own))
 
     def _misfit(self, fault: str) -> ModelError:
+        # `peft` only warns of weights that it does not find, so a merge of these would lose the training.
+        if not self._tensors or any(not tensor.numel() for tensor in self._tensors.values()):
+            return refusal(self._keys, fault, "It was saved without its values. With ZeRO-3, gather them first.")
+        if any(_PREFIX in name or re.search(r"\.lora_[AB]\.\w+\.weight", name) for name in self._tensors):
+            advice = "Its names are not peft's. Call save_pretrained of the PeftModel, without torch.compile or DDP."
+            return refusal(self._keys, fault, advice)
         advice = (
             "It needs the base model and the kind of head that it was trained with. If it has added tokens, save the "
             f"base model with resized embeddings, and name both: model=BASE from_adapter=ADAPTER. Otherwise: {MERGE}"
