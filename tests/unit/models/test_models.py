@@ -158,7 +158,7 @@ def test_nothing_to_train(tmp_path: Path, tiny_model: Any) -> None:
 # ---- models that cannot be used ----
 
 
-def test_places_without_a_model(tmp_path: Path, tiny_model: Any) -> None:
+def test_places_without_a_model(tmp_path: Path, tiny_model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert f"{tmp_path}/no" in refused(model_config(tmp_path / "no"))
     message = refused(model_config("no-such/model"))
     assert "no-such/model" in message and "Hugging Face hub" in message
@@ -168,8 +168,9 @@ def test_places_without_a_model(tmp_path: Path, tiny_model: Any) -> None:
     assert "merge_and_unload" in refused(model_config(tmp_path / "empty"))
     (tmp_path / "closed").mkdir()
     (tmp_path / "closed" / "config.json").write_text("{}")
-    # Nobody can read what a link to nowhere names, not even root, as whom tests may run.
-    (tmp_path / "closed" / "model.safetensors").symlink_to(tmp_path / "nowhere")
+    (tmp_path / "closed" / "model.safetensors").touch()
+    # Root, as whom tests may run, can read a file of any mode.
+    monkeypatch.setattr("os.access", lambda path, *_, **__: Path(path) != tmp_path / "closed" / "model.safetensors")
     assert "unreadable files: model.safetensors" in refused(model_config(tmp_path / "closed"))
 
 

@@ -117,4 +117,8 @@ def _list_modules(parameter_names: Collection[str]) -> str:
 def loading_error(config: ModelKeys, error: Exception) -> ModelError:
     """Return the error for the user when `transformers` cannot load a model."""
     what, advice = cause_in_model(config.model, error)
+    keeps_any_head = config.model_rules == 1 and config.task.architecture == "classifier"
+    if keeps_any_head and "ignore_mismatched_sizes" in str(error):
+        what = "The checkpoint's weights have other shapes than the task needs"
+        advice = "Use a checkpoint without a head, or one for as many classes as the data have."
     return ModelError(f"The model {config.model} cannot be loaded. {what}.", where="model", advice=advice)
