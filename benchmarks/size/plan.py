@@ -4,7 +4,7 @@
 
 MODEL is the folder of a causal language model, which is trained with SPSA in several ways. `--experts` measures narrow
 mixtures of experts with random weights, each with AdamW on a row of 8,192 tokens. RESULTS.md has a folder named
-OPT-125M.
+SmolLM2-135M.
 
 Each case is a replica in fresh processes. They load the model, check the first batch and run a pass. With SPSA they
 also evaluate, apply commits and compute a digest. What counts is anonymous and shared memory: the kernel can drop pages

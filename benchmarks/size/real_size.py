@@ -13,8 +13,7 @@ Private memory is the peak of a process's anonymous and shared pages (RssAnon + 
 files do not count, since the kernel can drop them. Of a command's processes the largest counts: in a run, the replica.
 Only the full size is written to RESULTS.md.
 
-The plan for streaming was fitted on a model of two such layers. The times of `verify` and of the adapter's export do
-not include the check of the base weights.
+The plan for streaming was fitted on a model of two such layers.
 """
 
 from __future__ import annotations
