@@ -244,14 +244,14 @@ def test_a_run_keeps_the_delay_that_it_began_with(begun, edited, tmp_path):
     [
         ({"trainable": "full"}, "base weights"),
         ({"trainable": ".*norm.*", **ADAMW}, "base weights"),
-        ({"privacy": {"epsilon": 8, "delta": 1e-5}, **ADAMW}, "private"),
+        ({"privacy": {"epsilon": 8, "public_eval": True}, **ADAMW}, "noised"),
         ({"trainable": "head", "kind": "classification", "task": WORDS}, "linear probe"),
     ],
 )
 def test_what_cannot_have_a_delay_is_refused(keys, reason, tmp_path):
     with pytest.raises(ConfigError, match=reason) as refusal:
         load(write_config(tmp_path, "llama", delay=1, **keys))
-    assert "delay" in refusal.value.where
+    assert "`delay: 1`" in refusal.value.what
 
 
 def test_so_are_moments_that_zoray_does_not_know():
