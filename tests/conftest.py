@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import os
+import re
 import secrets
 import signal
 import socket
@@ -54,6 +56,8 @@ if not _RAY_BOOTSTRAP.exists():
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
 # No test may reach the cluster that its developer works with.
 os.environ.pop("RAY_ADDRESS", None)
+
+_FOLDER_NUMBERS = itertools.count()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -163,6 +167,13 @@ def s3(s3_server: str, one_race: None) -> S3:
     store = S3(s3_server, f"bucket-{secrets.token_hex(4)}", boto3.client("s3", endpoint_url=s3_server))
     store.client.create_bucket(Bucket=store.bucket)
     return store
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """As pytest's own, which lists the folders of all earlier tests to find a free number."""
+    name = re.sub(r"\W", "_", request.node.name)[:30]
+    return tmp_path_factory.mktemp(f"{name}_{next(_FOLDER_NUMBERS)}", numbered=False)
 
 
 @pytest.fixture(autouse=True)

@@ -267,6 +267,7 @@ def test_replicas_that_die_at_their_first_work_end_the_run(
     assert "memory" in ran.finish.advice
 
 
+@pytest.mark.slow
 def test_a_second_coordinator_is_refused(inputs: Inputs, launch: Launch) -> None:
     async def second(coordinator: Any) -> None:
         with pytest.raises(RunError, match="pid"):
@@ -277,6 +278,7 @@ def test_a_second_coordinator_is_refused(inputs: Inputs, launch: Launch) -> None
     ran.folder.store.lock().acquire().release()
 
 
+@pytest.mark.slow
 def test_a_coordinator_whose_run_was_taken_over_stops_writing(inputs: Inputs, launch: Launch) -> None:
     def take(coordinator: Any) -> None:
         coordinator.lock.path.write_text("{}")

@@ -13,6 +13,7 @@ from actors._internal.reporting.figures import Curve
 VALUES = st.lists(st.floats(-1e3, 1e3) | st.just(math.nan), min_size=1, max_size=300)
 
 
+@pytest.mark.slow
 @given(VALUES, st.sampled_from([2, 4, 8]))
 def test_a_curve_keeps_the_mean_of_everything_in_few_points(values: list[float], limit: int) -> None:
     curve = Curve.of(enumerate(values), limit)

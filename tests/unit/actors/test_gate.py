@@ -115,6 +115,7 @@ def test_a_new_key_would_be_noticed():
     assert set(text_keys(New)) == {("anything",), ("by_name", "*", "paths")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", with_role(Role.MODEL, Role.FILE, Role.CODE_FOLDER, Role.PLACE))
 def test_no_key_makes_a_guest_open_another_protocol(key, tmp_path, opened):
     code = {"loss": "mark:Mine", "trust_remote_code": True}
@@ -126,6 +127,7 @@ def test_no_key_makes_a_guest_open_another_protocol(key, tmp_path, opened):
     assert not opened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", with_role(Role.MODEL, Role.FILE, Role.CODE_FOLDER))
 def test_no_key_makes_a_site_open_what_is_not_the_runs(key, tmp_path, marking, opened, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -150,6 +152,7 @@ def test_a_site_has_its_own_value_or_refuses(key, tmp_path):
     assert "/named/by" not in dump(accepted.terms.config.at_site("north")) + accepted.terms.snapshots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", with_role(Role.CODE))
 def test_no_key_runs_code_without_trust(key, tmp_path, marking):
     for value in ("mark:Mine", ["mark:Mine"], "mark:Mine\n"):
@@ -159,6 +162,7 @@ def test_no_key_runs_code_without_trust(key, tmp_path, marking):
     assert not marking.flag.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", with_role(Role.TEXT))
 def test_a_text_is_neither_opened_nor_imported(key, tmp_path, marking, opened):
     for value in ("mark:Mine", "memory://x"):

@@ -26,6 +26,7 @@ def supervisor(end, interrupted=False, has_had_guests=False):
     return SimpleNamespace(run=Mock(side_effect=[end]), stop=Mock(), interrupted=interrupted, progress=progress)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guest", ["", "north"])
 def test_a_guest_that_leads_is_joined_and_another_job_is_awaited(copied, join, guest):
     lock = copied.store.lock()

@@ -154,6 +154,7 @@ def guest_of(boxes, monkeypatch):
     return host.GuestHost(Mock(mailboxes=lambda: boxes), Mock(), "desk", Mock(), Mock())
 
 
+@pytest.mark.slow
 def test_a_guest_that_is_turned_away_leaves_no_outbox(tmp_path, monkeypatch):
     boxes = FolderMailboxes(tmp_path)
 

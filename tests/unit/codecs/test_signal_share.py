@@ -43,6 +43,7 @@ def passes(form, share, targets, seed=0):
     return results
 
 
+@pytest.mark.slow
 @FORMATS
 @pytest.mark.parametrize("share", [0.0, 0.05, 0.3])
 @pytest.mark.parametrize("targets", [[40, 60], [10, 20, 30, 50, 80, 130, 210, 340]])

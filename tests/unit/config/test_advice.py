@@ -102,6 +102,7 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
     assert failed == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "wrong"),
     [

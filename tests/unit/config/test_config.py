@@ -303,6 +303,7 @@ def test_every_configuration_of_the_repository_loads(path: Path) -> None:
     assert load(path).task.eval is not None
 
 
+@pytest.mark.slow
 def test_documentation_is_up_to_date() -> None:
     page = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
     assert page == markdown(), "run: make docs"

@@ -78,6 +78,7 @@ def check(converted, read, named):
     assert [name for name in row(read) if marker(name) not in text] == [], text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "read", "named"),
     [

@@ -85,6 +85,7 @@ def folder(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_the_advice_and_a_conversion_lead_to_the_run_that_is_meant(name, folder):
     base, more, meant = PUBLISHED[name]

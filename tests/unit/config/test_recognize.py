@@ -38,6 +38,7 @@ def run_file(folder: Path, model: Path, rows: list[Any]) -> str:
     return str(folder / "run.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "kind", "begins", "trained"),
     [

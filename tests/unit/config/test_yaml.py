@@ -51,6 +51,7 @@ def test_merge_keys_and_aliases(loaded):
     assert (run.seed, run.task.kind, run.task.train, run.task.eval) == (5, "causal_lm", "2", "3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LOOKALIKES)
 def test_texts_that_look_like_other_values_survive_both_libraries(loaded, text):
     """Release 0.2.0 wrote config.yaml with PyYAML, which leaves `08` and `0o17` without quotes."""

@@ -142,12 +142,14 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_it_is_added_only_under_the_old_rules(tmp_path, name):
     task, row, frame, old, new = CASES[name]
     assert [read(tmp_path, row, task, rules, frame) for rules in (3, 4)] == [old, new]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "row", "text"),
     [

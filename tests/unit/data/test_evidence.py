@@ -166,6 +166,7 @@ def code(tmp_path):
     (tmp_path / "evidence_code.py").write_text(CODE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "keys", "unused"),
     [

@@ -255,6 +255,7 @@ def test_a_damaged_part_is_refused_and_then_made_again(machines: Machines) -> No
     assert facts(machines.open()) == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "forge",
     [

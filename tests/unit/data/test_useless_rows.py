@@ -127,6 +127,7 @@ TASKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv"])
 @pytest.mark.parametrize("kind", TASKS)
 def test_short_and_odd_cells_reach_the_model(tmp_path, kind, name):

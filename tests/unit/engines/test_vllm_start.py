@@ -13,6 +13,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ModelError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("chosen", "expected"), [(None, "0"), ("1", "1")])
 def test_vllm_compiles_no_sampler_and_finds_its_own_programs(tmp_path, monkeypatch, chosen, expected):
     scripts = {

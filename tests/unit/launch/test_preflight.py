@@ -59,6 +59,7 @@ def test_a_prompt_that_is_not_meant(prompt: str, words: str, tmp_path: Path, tin
         check_inputs(config(tiny_model("gpt2", tmp_path), train, task=task))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "seconds", "words"),
     [

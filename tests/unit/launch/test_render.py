@@ -200,6 +200,7 @@ def test_a_job_can_grow_beyond_its_first_replicas(write: Write) -> None:
         assert raised.value.where == "--max-replicas"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "pods"),
     [
@@ -220,6 +221,7 @@ def test_the_autoscaler_may_add_the_pods_that_a_growing_batch_can_use(write: Wri
         assert environment(group["template"])["ZORAY_MAX_REPLICAS"] == str(pods)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "note"),
     [

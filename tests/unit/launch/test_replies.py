@@ -61,6 +61,7 @@ def test_a_result_arrives_in_bounded_memory_and_notes_stay_out_of_the_output(tmp
     assert said.out == f"wrote {tmp_path}/m\n" and "of the head" in said.err and "24.0 MiB" in said.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "stream", "error"),
     [

@@ -72,6 +72,7 @@ def test_prompts_are_texts_or_tokens_alone_or_in_lists(client: openai.OpenAI, se
     assert reply.usage is not None and reply.usage.completion_tokens == 32
 
 
+@pytest.mark.slow
 def test_content_may_come_in_parts(client: openai.OpenAI, expected: str) -> None:
     parts: Any = [{"type": "text", "text": PROMPT[:9]}, {"type": "text", "text": PROMPT[9:]}]
     (choice,) = client.chat.completions.create(messages=[{"role": "user", "content": parts}], **GREEDY).choices

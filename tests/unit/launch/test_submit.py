@@ -75,6 +75,7 @@ def test_an_address_where_nobody_answers_is_an_error_at_the_first_attempt(connec
     assert len(str(raised.value).splitlines()) == 3
 
 
+@pytest.mark.slow
 def test_a_proxy_is_not_asked_for_a_machine_of_the_local_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "example.org")

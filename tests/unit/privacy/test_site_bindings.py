@@ -82,6 +82,7 @@ def test_a_first_run_that_fails_has_had_its_question(folder, monkeypatch):
     assert curator_of(asking(folder)).budget
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

@@ -66,6 +66,7 @@ def test_the_linters_have_ended_before_any_test_begins(tmp_path):
     assert run_ci(tmp_path, recipes)[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_a_failed_part_is_named_and_the_others_run(part, tmp_path):
     status, ending = run_ci(tmp_path, {part: "false"})

@@ -93,6 +93,7 @@ def test_a_ranking_gets_whole_groups_also_when_it_is_retried(tmp_path):
     assert not any("AssertionError" in reason for reason in reasons)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("judge", "words"),
     [
@@ -243,6 +244,7 @@ def ask(**columns):
     return asyncio.run(llm_judge([{"role": "user", "content": "Name a color."}], "red {0}", "seven", **columns))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reply", "verdict"),
     [

@@ -254,6 +254,7 @@ def test_a_stop_word_ends_a_completion(tmp_path: Path) -> None:
     assert stopped.objective.generator.tokens < task.objective.generator.tokens
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "task", "error", "words"),
     [

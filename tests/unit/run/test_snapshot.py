@@ -124,6 +124,7 @@ def test_a_damaged_snapshot_is_not_used(tmp_path: Path, ledger: Ledger, damage: 
     assert replica.digest() == at(ledger, 2).digest()
 
 
+@pytest.mark.slow
 def test_old_snapshots_are_deleted(folder: str, ledger: Ledger) -> None:
     """Not newer ones: a slow replica may be the last to finish."""
     save_all(ledger, folder, 1, 2, 6)

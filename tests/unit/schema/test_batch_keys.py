@@ -97,6 +97,7 @@ def test_every_copy_keeps_the_schedule() -> None:
     assert config != config.with_fixed_batch() == loaded(ADAMW + "gpus_per_replica: 1")
 
 
+@pytest.mark.slow
 def test_users_see_the_schedule_under_its_own_key_alone() -> None:
     config = loaded(SCHEDULE)
     header = fixed_keys(config)

@@ -164,6 +164,7 @@ def test_a_changed_adapter_is_noticed(adapter, tmp_path):
     verify(run.name, run.output_dir, [f"from_adapter={copy}"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "said"),
     [

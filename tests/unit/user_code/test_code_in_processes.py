@@ -194,6 +194,7 @@ def test_a_reward_gets_the_loggers_of_trl_and_the_run_says_what_is_lost(written,
         assert sum(word in warning for warning in task.warnings) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", ["named", "by_key"])
 def test_a_reward_that_needs_the_state_of_trls_trainer_is_refused(function, written, tmp_path):
     with pytest.raises(ConfigError, match="TRL's trainer_state"):

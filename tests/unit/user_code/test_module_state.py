@@ -100,6 +100,7 @@ def scores(own_module, tmp_path, expression):
     return own_module("my_scores", SCORES.replace("[{}]", f"[{expression}]"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "expression", "reward"),
     [
