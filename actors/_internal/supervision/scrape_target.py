@@ -28,9 +28,9 @@ class ScrapeTarget:
         if url in ("", self._url) or ray.util.client.ray.is_connected():  # type: ignore[no-untyped-call]
             return
         self._url = url
-        self._path = Path(logs_folder()).with_name(self._name)
-        draft = self._path.with_suffix(".new")  # Prometheus reads a file as soon as it changes
         try:
+            self._path = Path(logs_folder()).with_name(self._name)
+            draft = self._path.with_suffix(".new")  # Prometheus reads a file as soon as it changes
             draft.write_text(json.dumps([{"targets": [urlsplit(url).netloc]}]))
             draft.replace(self._path)
         except OSError as error:
