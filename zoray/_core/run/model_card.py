@@ -14,7 +14,7 @@ from zoray._core.models.checkpoint import AUTO, model_kind
 from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.system.files import shown
+from zoray._core.system.files import is_uri, shown
 
 _CARD = """---
 {metadata}
@@ -44,6 +44,16 @@ base = {model_class}.from_pretrained(
     {arguments},
 )
 model = PeftModel.from_pretrained(base, folder)"""
+
+_DOWNLOAD_BASE = """import tempfile
+
+import fsspec
+
+base_folder = tempfile.mkdtemp()  # transformers reads no bucket
+store, path = fsspec.url_to_fs({uri!r})
+store.get(f"{{path}}/", base_folder, recursive=True)
+
+"""
 
 _READERS = {
     "gptq": "the packages gptqmodel and optimum",
@@ -118,12 +128,15 @@ def write_adapter_card(
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
     code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
+    if is_uri(name):
+        code = _DOWNLOAD_BASE.format(uri=shown(name)) + code
     _write(config, folder, "peft", "A LoRA adapter", code, notes)
 
 
 def _arguments(name: str, keys: dict[str, Any]) -> list[str]:
     """Return the arguments of a `from_pretrained`, as code."""
-    return [repr(shown(name)), *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
+    source = "base_folder" if is_uri(name) else repr(name)
+    return [source, *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
 
 
 def _class_name(config: ModelKeys, model: Any) -> str:
