@@ -149,8 +149,11 @@ def test_a_run_file_computes_what_it_did(runs, name):
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
     """They depend on the run's tokens and samples, and from the second step on on its gradients."""
-    _, config, ledger = open_run(name, str(runs))
-    losses = [commit.loss for commit in LocalRun(config).steps()]
+    folder, config, ledger = open_run(name, str(runs))
+    # As in a resume: another LAPACK would give calibrated factors other signs.
+    factors = folder.path / "core.safetensors"
+    run = LocalRun(config, trainable_file=factors.read_bytes() if factors.exists() else None)
+    losses = [commit.loss for commit in run.steps()]
     assert losses == pytest.approx([commit.loss for commit in ledger.commits()], abs=0.02)
     assert losses[0] == pytest.approx(next(ledger.commits()).loss, abs=1e-4)
 
