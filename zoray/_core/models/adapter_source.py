@@ -13,7 +13,6 @@ from typing import Any
 from pydantic import BaseModel, Field, PositiveInt, ValidationError
 
 from zoray._core.models.bucket import ADAPTER_CONFIG
-from zoray._core.models.schemes import corrects_library
 from zoray._core.models.source import WEIGHTS, about, digest_of, find, model_file, needs_download
 from zoray._core.schema.replica_keys import AdapterKeys, ModelKeys, SourceKeys
 from zoray.errors import ModelError, reason
@@ -78,6 +77,8 @@ def is_adapter(keys: SourceKeys) -> bool:
 
 def require_no_adapter(keys: ModelKeys) -> None:
     """Refuse a base model with an adapter beside its weights: transformers would load it, and a new one replace it."""
+    from zoray._core.models.schemes import corrects_library
+
     if not corrects_library(keys):
         return
     source = find(keys, weights=False)
