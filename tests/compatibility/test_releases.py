@@ -1,7 +1,8 @@
 """What the releases stored and offered still works.
 
 Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, bdb4d72 came later with
-the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, and 0.5.0 is commit 881d8c06.
+the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, 0.5.0 is commit 881d8c06, and 0.6.0 is commit
+ca7c5d12.
 """
 
 import hashlib
@@ -36,8 +37,7 @@ from zoray.models.source import load_tokenizer
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0"]
-CURRENT = "0.6.0"  # its names and its interface are recorded; its runs are those of all other tests
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0"]
 
 
 def recorded(release, name):
@@ -88,7 +88,7 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
 
 
-ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted")
+ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head")
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,19 @@ def test_a_run_file_computes_what_it_did(runs, name):
 
 
 @pytest.mark.parametrize(
-    "name", ["v3-spsa", "v3-muon", "v3-adamw", "v3-classifier", "v3-dpo", "v3-policy", "v4-episodes", "v5-calibrated"]
+    "name",
+    [
+        "v3-spsa",
+        "v3-muon",
+        "v3-adamw",
+        "v3-classifier",
+        "v3-dpo",
+        "v3-policy",
+        "v4-episodes",
+        "v5-calibrated",
+        "v6-found-rate",
+        "v6-head",
+    ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
     """They depend on the run's tokens and samples, and from the second step on on its gradients."""
@@ -169,7 +181,9 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
 @pytest.mark.parametrize(
     "name",
     [
-        *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python", "v5-compacted"]),
+        *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python", "v5-compacted", "v6-continued"]),
+        pytest.param("v6-found-rate", marks=pytest.mark.release),
+        pytest.param("v6-head", marks=pytest.mark.release),
         pytest.param("v5-calibrated", marks=pytest.mark.release),
         pytest.param("v4-episodes", marks=pytest.mark.release),
     ],
@@ -199,7 +213,7 @@ def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, shared_ray,
     assert ledger.read_bytes() == whole
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_every_name_is_there_and_takes_its_arguments(release):
     assert list(broken(recorded(release, "names"))) == []
 
@@ -235,7 +249,7 @@ def test_a_broken_name_is_noticed(module, entry):
     assert len(list(broken({module: [entry]}))) == 1
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_nothing_of_the_interface_is_gone(release):
     assert list(gone(recorded(release, "api"), interface())) == []
 

@@ -62,7 +62,7 @@ def digest(name, rules, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "rules"), [("bdb4d72", 1), ("bdb4d72", 2), ("0.3.0", 3), ("0.4.0", 4), ("0.5.0", 5)]
+    ("release", "rules"), [("bdb4d72", 1), ("bdb4d72", 2), ("0.3.0", 3), ("0.4.0", 4), ("0.5.0", 5), ("0.6.0", 6)]
 )
 @pytest.mark.parametrize("name", TASKS)
 def test_the_examples_are_those_of_the_release(name, release, rules, tmp_path, monkeypatch):
