@@ -21,7 +21,7 @@ from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
 from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
-from zoray._core.user_code.restored import Original
+from zoray._core.user_code.restored import Original, is_plain
 from zoray._core.user_code.second_import import repeated_calls
 from zoray.errors import ConfigError, shorten
 
@@ -174,11 +174,11 @@ def _originals(folder: Path, pickles: Sequence[Pickled]) -> dict[str, Original]:
 def _warn_of_imports(folder: Path, originals: Mapping[str, Original]) -> None:
     """Say what the run's processes will repeat, before the first of them starts."""
     for path, original in originals.items():
-        if not original["starts_run"] and (calls := repeated_calls((folder / path).read_bytes())):
+        source = (folder / path).read_bytes()
+        if not (original["starts_run"] or is_plain(source)) and (calls := repeated_calls(source)):
             warnings.warn(
-                f"Each process of the run imports {path} again, and calls {shorten(calls)}. Its own code is kept from "
-                "deleting or overwriting files, but a library, a database or another program is not. Move what must "
-                "happen only once into your script.",
+                f"Each process of the run imports {path} again, and calls {shorten(calls)}. Move what must happen "
+                "only once into your script. The run names each statement that it skips or cuts short.",
                 stacklevel=1,
             )
 

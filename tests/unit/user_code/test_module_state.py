@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -245,3 +246,83 @@ def test_a_variable_that_only_a_deletion_could_make_is_refused(own_module, tmp_p
     with pytest.raises(ConfigError, match="Line 4 of my_outputs"):
         import_name(name, "", folder)
     assert results.read_text() == "mine"
+
+
+DATABASE = """
+import sqlite3
+def build():
+    FILE.unlink()
+    connection = sqlite3.connect(FILE)
+    connection.executescript("pragma synchronous = off; create table t(n); insert into t values (7)")
+    return connection
+def emptied(path):
+    path.write_text("")
+    return path
+DB = build()
+NOTES = emptied(OUT / "notes")
+def score(): return NOTES.read_text(), DB.execute("select n from t").fetchall()
+"""
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_only_the_statement_that_makes_a_connection_rebuilds_its_file(own_module, tmp_path, caplog):
+    module, _ = with_results(own_module, tmp_path, DATABASE)
+    module.NOTES.write_text("mine")
+    name, folder = stored(tmp_path, module.score)
+    assert import_name(name, "", folder)() == ("mine", [(7,)])
+    assert named_lines(caplog) == [14, 15]
+
+
+def named_lines(caplog):
+    return sorted({int(line) for line in re.findall(r"Line (\d+) of my_\w+\.py", caplog.text)})
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_each_statement_that_does_not_run_as_written_is_named(own_module, tmp_path, caplog, monkeypatch):
+    source = """\
+    DIGITS = os.environ.pop("MY_DIGITS", None) or os.sys.exit(2)
+    logging.getLogger("my_library").setLevel(int(DIGITS))
+    try: FILE.unlink()
+    except Exception: pass
+    LOG = open(FILE, "w")
+    def score(): return LOG.close()
+    """
+    monkeypatch.setenv("MY_DIGITS", "50")
+    module, _ = with_results(own_module, tmp_path, textwrap.dedent(source))
+    name, folder = stored(tmp_path, module.score)
+    import_name(name, "", folder)()
+    assert named_lines(caplog) == [4, 5, 6, 8]
+
+
+@pytest.mark.slow
+def test_a_statement_that_fails_only_in_the_rewards_process_is_named(own_module, tmp_path, caplog):
+    module = own_module("my_scores", "import sys\nassert 'pytest' in sys.modules\ndef score(answers): ...")
+    name, folder = stored(tmp_path, module.score)
+    RewardProcess(name, 60.0, folder).close()
+    assert named_lines(caplog) == [2]
+
+
+def test_a_plain_import_runs_whole_also_within_another(own_module, tmp_path, caplog):
+    inner, results = with_results(own_module, tmp_path, "# zoray: plain import\nshutil.rmtree(OUT)\nLIMIT = 1")
+    inner.LIMIT = 5
+    module = own_module("my_scores", "import my_outputs\ndef score(): return my_outputs.LIMIT")
+    name, folder = stored(tmp_path, module.score)
+    del sys.modules["my_outputs"]
+    assert import_name(name, "", folder)() == 5
+    assert not results.exists() and not caplog.text
+
+
+def test_a_plain_import_skips_nothing(own_module, tmp_path):
+    own_module("my_settings", "# zoray: plain import\nif 'project' not in __file__: raise SystemExit(2)")
+    name, folder = stored(tmp_path, own_module("my_scores", "import my_settings\ndef score(): ...").score)
+    del sys.modules["my_settings"]
+    with pytest.raises(ConfigError, match=r"Line 2 of my_settings\.py"):
+        import_name(name, "", folder)
+
+
+def test_an_edit_that_the_copy_lacks_is_named(own_module, tmp_path, caplog):
+    module = own_module("my_scores", "def score(): return 1")
+    name, folder = stored(tmp_path, module.score)
+    (tmp_path / "project").mkdir()
+    Path(module.__file__).write_text("def score(): return 2")
+    assert import_name(name, "", folder)() == 1 and module.__file__ in caplog.text

@@ -6,6 +6,7 @@ Requests that must run at the same time go to forks of the process. `server` is 
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import selectors
@@ -23,6 +24,9 @@ from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
 from zoray.errors import ConfigError, RunError, ZorayError
+
+_log = logging.getLogger(__name__)
+_log.addHandler(logging.NullHandler())  # for the run's log: a command has printed the warnings of its own import
 
 IMPORT_TIMEOUT = 900.0
 """Seconds that the user's modules have to load."""
@@ -48,12 +52,14 @@ class Outcome(NamedTuple):
 
     Attributes:
         is_lost: Whether the process hangs or has ended. `failure` then lacks a subject: "has ended its process".
+        warnings: What this package has logged in the process since its last reply.
     """
 
     result: Any
     failure: str | None
     seconds: float
     is_lost: bool = False
+    warnings: tuple[str, ...] = ()
 
 
 class ServiceProcess(NamedTuple):
@@ -117,6 +123,8 @@ class OpenRequests:
             outcome = Outcome(*worker.pipe.recv())
         except (EOFError, OSError):
             return Outcome(None, "has ended its process", time.monotonic() - self._sent[worker], is_lost=True)
+        for text in outcome.warnings:
+            _log.warning("%s", text)
         return self._late if outcome.seconds > self._limit else outcome
 
 

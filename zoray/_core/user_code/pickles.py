@@ -13,6 +13,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import io
+import pickletools
 import pprint
 import re
 import sys
@@ -167,6 +168,23 @@ def read_pickle(path: Path) -> bytes:
     if file_name(content) != path.name:
         raise ValueError("the file was changed or cut short")
     return content
+
+
+@cache
+def names_read_by(path: Path) -> set[str]:
+    """Return each name that a pickle reads as `getattr(owner, name)` does: it has no value for it. No code runs."""
+    memo: list[object] = []
+    recent: list[tuple[str, object]] = []
+    names = set()
+    for opcode, argument, _ in pickletools.genops(read_pickle(path)):
+        if opcode.name == "MEMOIZE":
+            memo.append(recent[-1][1])
+        elif opcode.name != "FRAME":
+            recent = [*recent[-2:], (opcode.name, memo[argument or 0] if opcode.name.endswith("GET") else argument)]
+            match recent:
+                case [(_, str(name)), ("TUPLE2", _), ("REDUCE", _)]:
+                    names.add(name)
+    return names
 
 
 def forget_pickles() -> None:

@@ -12,12 +12,13 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 _PATHS_AT_RISK = {"os.remove": 1, "os.rmdir": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2}
 """Audit events that destroy files, and how many of their first arguments are paths."""
@@ -29,43 +30,62 @@ class FileKeptError(Exception):
     """A statement was about to change a file that was there before. No `OSError`, which `shutil.move` works around."""
 
 
-class _Guard(NamedTuple):
-    """The arguments of `keeping_files`, and the flags with which no file of the user's may be opened."""
+@dataclass
+class Guard:
+    """Watches one statement of a copy in a folder.
 
+    Attributes:
+        made: The files and folders that this import has made, and so may change. The statement's are added.
+        is_needed: Returns whether the run cannot do without the statement. It may then replace files, but no folder.
+        prevented, repeated: What it was about to do to the user's files, and what it has done.
+    """
+
+    statement: ast.stmt
     folder: str
     made: set[Path]
-    flags: int
+    is_needed: Callable[[], bool]
+    prevented: list[str] = field(default_factory=list)
+    repeated: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        writes_now = isinstance(self.statement, ast.With | ast.Expr) and "open" in map(_name_of, _calls(self.statement))
+        self.harmful_flags = os.O_WRONLY | os.O_RDWR if writes_now else os.O_TRUNC
 
 
-_guard: ContextVar[_Guard | None] = ContextVar("guard", default=None)
+_guard: ContextVar[Guard | None] = ContextVar("guard", default=None)
 
 
 @contextmanager
-def keeping_files(statement: ast.stmt, folder: str, made: set[Path]) -> Iterator[None]:
-    """Raise `FileKeptError` where a statement of a copy in the folder would change one of the user's files.
-
-    Args:
-        made: The files and folders that this import has made, and so may change. The statement's are added.
-    """
+def guarded_by(guard: Guard | None) -> Iterator[None]:
+    """Raise `FileKeptError` where the block would change one of the user's files. None lifts an outer guard."""
     _listen()
-    writes_now = isinstance(statement, ast.With | ast.Expr) and "open" in map(_name_of, _calls(statement))
-    token = _guard.set(_Guard(folder, made, os.O_WRONLY | os.O_RDWR if writes_now else os.O_TRUNC))
+    token = _guard.set(guard)
     try:
         yield
     finally:
         _guard.reset(token)
 
 
-def append_to_logs(statement: ast.stmt, used: Collection[str]) -> None:
-    """Change the mode `w` to `a` where a statement opens a file for `logging`, or for a variable that is `used`."""
-    names = [node for node in _executed(statement) if isinstance(node, ast.Name)]
-    stays_open = any(isinstance(name.ctx, ast.Store) and name.id in used for name in names)
+def assigned_names(statement: ast.stmt) -> set[str]:
+    """Return the variables that a statement assigns."""
+    return {node.id for node in _executed(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+
+
+def append_to_logs(statement: ast.stmt, used: Collection[str]) -> bool:
+    """Change the mode `w` to `a` where a statement opens a file for `logging`, or for a variable that is `used`.
+
+    Return whether it has changed.
+    """
+    has_changed = False
+    stays_open = not assigned_names(statement).isdisjoint(used)
     stays_open &= not any(isinstance(node, ast.With) for node in _executed(statement))
     for call in _calls(statement):
         if _name_of(call) in ("FileHandler", "basicConfig") or (stays_open and _name_of(call) == "open"):
             for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
                 if isinstance(argument, ast.Constant) and argument.value in ("w", "wt", "wb", "w+"):
                     argument.value = str(argument.value).replace("w", "a")
+                    has_changed = True
+    return has_changed
 
 
 def repeated_calls(source: bytes) -> list[str]:
@@ -105,10 +125,14 @@ def _listen() -> None:
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     guard = _guard.get()
     if guard is not None and (harm := _harm(event, arguments, guard)) and _is_called_by_copy(guard.folder):
+        if event in ("open", "os.remove", "os.rename") and os.path.isfile(arguments[0]) and guard.is_needed():
+            guard.repeated.append(harm)
+            return
+        guard.prevented.append(harm)  # the statement may catch the error
         raise FileKeptError(f"it would {harm} again")
 
 
-def _harm(event: str, arguments: tuple[Any, ...], guard: _Guard) -> str | None:
+def _harm(event: str, arguments: tuple[Any, ...], guard: Guard) -> str | None:
     """Return what an event would do to the user's files, if anything. Note the files that it makes."""
     if event in ("os.system", "subprocess.Popen"):
         command = _DELETING_COMMAND.search(str(arguments[:2]))
@@ -117,7 +141,7 @@ def _harm(event: str, arguments: tuple[Any, ...], guard: _Guard) -> str | None:
         guard.made.update(path for path in _paths(arguments[:1]) if not os.path.lexists(path))
     if event in ("os.remove", "os.rmdir") and arguments[1] != -1:
         return None  # a name within a folder whose `rmtree` was allowed
-    if event == "open" and arguments[2] & guard.flags:
+    if event == "open" and arguments[2] & guard.harmful_flags:
         at_risk = filter(os.path.isfile, _paths(arguments[:1]))
     else:
         at_risk = filter(os.path.lexists, _paths(arguments[: _PATHS_AT_RISK.get(event, 0)]))

@@ -5,6 +5,7 @@ It answers the requests of a `host.ServiceHost`. The process leads a session, wh
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import signal
@@ -15,6 +16,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from logging.handlers import BufferingHandler
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
 
@@ -26,6 +28,9 @@ from zoray.errors import ConfigError
 
 _MAX_OUTPUT_BYTES = 16 << 20
 """Size of the output beyond which its file is emptied during a call."""
+
+_warnings = BufferingHandler(sys.maxsize)
+"""Holds this package's warnings until the next reply."""
 
 
 class _Server:
@@ -51,7 +56,9 @@ class _Server:
                     result = (own.get(method) or getattr(self._service, method))(*arguments)
                 except Exception as error:
                     failure = describe(error)
-                self._pipe.send_bytes(pickle.dumps((result, failure, time.perf_counter() - started)))
+                warnings = tuple(record.getMessage() for record in _warnings.buffer)
+                _warnings.flush()
+                self._pipe.send_bytes(pickle.dumps((result, failure, time.perf_counter() - started, False, warnings)))
 
     def _load(self, load: Callable[[], object]) -> ConfigError | None:
         try:
@@ -120,6 +127,10 @@ def main() -> None:
     _run_in_fork(partial(_guard, os.getpid(), pipe))
     sys.stdout = open(os.devnull, "w", errors="replace")  # noqa: SIM115 (what the user's code prints is dropped)
     threading.Thread(target=_watch_parent, args=[os.getppid()], daemon=True).start()
+    logger = logging.getLogger(__package__)
+    logger.setLevel(logging.WARNING)  # whatever the user's code does to the root logger
+    logger.propagate = False
+    logger.addHandler(_warnings)
     _Server(pipe).serve()
 
 
