@@ -97,8 +97,9 @@ class Growth:
         row["passes"] = sum(record.passes.values())
         row["examples"] = recorded.examples if recorded else (record.step + 1) * first.distinct_examples
         row["sites"] = sum(map(bool, record.passes))  # owners with a name
+        if self._measures_noise:
+            row["signal_share"] = record.update.signal_share  # SPSA's is assumed, so no advice follows from it
         if self._measures_noise and first.measures_noise:
-            row["signal_share"] = record.update.signal_share
             self._noise.add(row)
             row |= self._noise.columns(first, len(record.passes), _shards(record))
         return with_batch_of(progress, row)

@@ -204,7 +204,8 @@ def test_spsa_measures_no_noise_scale_and_so_advises_no_replicas(tmp_path, share
     run = Run(tmp_path, first=DirectionPlan(8, 2, batch_size=2))
     run.step(12, share=share)
     assert describe_noise(run.progress) == ""
-    assert not run.folder.last("steps").keys() & {"signal_share", "noise_scale", "useful_replicas"}
+    assert not run.folder.last("steps").keys() & {"noise_scale", "useful_replicas"}
+    assert run.folder.last("steps")["signal_share"] == share
 
 
 @pytest.mark.parametrize(("share", "spread"), [(0.0, 0.35), (0.05, 0.35), (0.3, 0.35), (0.04, 0.05)])
