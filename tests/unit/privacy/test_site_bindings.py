@@ -4,6 +4,8 @@ import json
 import shutil
 from dataclasses import replace
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from safetensors.torch import load_file, save_file
 
@@ -100,6 +102,36 @@ def test_a_first_run_that_fails_has_had_its_question(folder, monkeypatch):
 def test_the_keys_that_make_tokens_are_bound(folder, keys, monkeypatch):
     curator_of(asking(folder))
     refusal(asking(folder, **keys), monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", [{"multi_label": True}, {"other_forms": [{"text_column": "body"}]}], ids=str)
+def test_a_key_of_release_0_5_takes_its_run_file_again_and_no_other(folder, task, monkeypatch):
+    curator_of(configure(folder, task=task, data_rules=5, **at(folder, SITE)))
+    bound = (folder / "key" / SITE / "bound" / "encoding.json").read_bytes()
+    assert curator_of(configure(folder, task=task, **at(folder, SITE))).budget
+    assert (folder / "key" / SITE / "bound" / "encoding.json").read_bytes() == bound
+    assert "task.max_length" in refusal(
+        configure(folder, task=task | {"max_length": 17}, **at(folder, SITE)), monkeypatch
+    )
+
+
+@pytest.mark.slow
+def test_newer_rules_ask_a_key_of_release_0_5_no_second_question(folder, monkeypatch):
+    labels = pa.array(['"1,0,0"', '"0,1,1"'] * 20, pa.json_())  # the two rules read these differently
+    pq.write_table(
+        pa.table({"text": [f"note {number}" for number in range(40)], "label": labels}), folder / "a.parquet"
+    )
+    task = {"multi_label": True, "label_separator": ",", "labels": ["0", "1", "2"]}
+    sites = {SITE: {"train": str(folder / "a.parquet")}}
+    old, new = (configure(folder, task=task, sites=sites, site=SITE, data_rules=rules) for rules in (5, 6))
+    tokenizer = load_tokenizer(old)
+    first = load_task(old, tokenizer)
+    second = load_task(new, tokenizer)
+    assert second.digest == first.digest and "data_rules: 5" in second.warnings[-1]
+    shutil.rmtree(folder / "key" / SITE / "bound")
+    assert load_task(new, tokenizer).digest != first.digest
+    assert "data_rules" in refusal(old, monkeypatch)
 
 
 def test_all_keys_of_a_task_are_fixed_and_so_bound_unless_they_only_name_something():

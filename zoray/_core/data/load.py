@@ -21,7 +21,7 @@ from zoray._core.directions import shape_of
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
-from zoray._core.privacy.binding import bind
+from zoray._core.privacy.binding import bind, is_bound_to
 from zoray._core.privacy.key import explained, read_key
 from zoray._core.privacy.site_budgets import SiteFiles, check_first_run
 from zoray._core.schema import RunConfig
@@ -54,7 +54,15 @@ def load_task(
         DataError: Data are missing, empty or malformed, or do not fit the task.
         ConfigError: A function in `objective` cannot be imported, or a private site's key refuses the run.
     """
-    rows = _allowed_rows(config, tokenizer) if for_training and config.privacy and config.site else None
+    needs_key = for_training and config.privacy and config.site
+    if needs_key and _key_keeps_rules_5(config):
+        earlier = load_task(config.model_copy(update={"data_rules": 5}), tokenizer)
+        earlier.warnings.append(
+            f"the key of site {config.site} is bound to data_rules: 5, so the site reads its rows by those rules. For "
+            f"the run's own, delete {config.site}/bound in the key's folder, and start a new run."
+        )
+        return earlier
+    rows = _allowed_rows(config, tokenizer) if needs_key else None
     section = config.task
     keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
     with preparing(None if config.hides_data else preparation):
@@ -98,6 +106,14 @@ def _bound_rules(config: RunConfig) -> int:
     """Return the `data_rules` that a key is bound to. 5 and 6 differ only for several forms or labels."""
     looks_ahead = config.task.other_forms or getattr(config.task, "multi_label", False)
     return 5 if config.data_rules == 6 and not looks_ahead else config.data_rules
+
+
+def _key_keeps_rules_5(config: RunConfig) -> bool:
+    """Return whether a site's key has met its rows under rules 5, so that the run's rules would ask a new question."""
+    assert config.privacy is not None and config.site is not None
+    if _bound_rules(config) != 6:
+        return False
+    return is_bound_to(read_key(config.privacy.key, config.site), config.site, "encoding", {"data_rules": 5})
 
 
 def _allowed_rows(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> PrivateRows:
