@@ -64,9 +64,11 @@ jobs:
   release:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 100
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the previous release's tests come from its commit
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
