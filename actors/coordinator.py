@@ -333,7 +333,8 @@ class Coordinator:
 
     def progress(self) -> Progress:
         """Return where the run is, and what it is doing; also while it is being prepared."""
-        progress = describe_progress(self.journal.progress, self.fleet.members, self.state, self.fleet.activity)
+        fleet = self.fleet
+        progress = describe_progress(self.journal.progress, fleet.members, self.state, fleet.activity, fleet.evaluated)
         if self._waits_for_store and (trouble := self.folder.store.trouble()):
             return replace(progress, activity=trouble)
         return progress

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -114,6 +115,11 @@ class Fleet:
         if self._journal.progress.refusal:
             waiting = "a replica could not join"
         return next((stages[stage] for stage in reversed(Stage) if stage in stages), waiting)
+
+    @property
+    def evaluated(self) -> float:
+        """Return the sum of the replicas' `Link.evaluated`."""
+        return sum(replica.evaluated for replica in self._replicas.values())
 
     def expect(self, header: Header) -> None:
         """Let only replicas join that have the data with which the run began."""
@@ -372,8 +378,10 @@ class Fleet:
     async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
+        is_sweep = items[0].kind is Kind.EVAL and len(items) > len(replica.nodes) and replica.round_trip.is_short
         try:
-            outcomes = await self._run_items(replica, items, commits, extent)
+            with replica.following_evaluation(len(items)) if is_sweep else nullcontext():
+                outcomes = await self._run_items(replica, items, commits, extent)
         except ProcessFailed as error:
             self._events.put_nowait(error.outcome)
             self.end(name, str(error), fault=True)

@@ -26,6 +26,7 @@ from zoray._core.schema.section import listed
 from zoray._core.store.base import RunStore, StorageError
 from zoray._core.store.lock import Term
 from zoray._core.system.files import is_uri
+from zoray._core.system.progress import Throttle
 from zoray._core.transport import mail, records
 from zoray._core.transport.base import Link, RoomTaken, Stage, Transport
 from zoray._core.transport.mail import Answer, Order
@@ -311,9 +312,10 @@ class OwnReplicas:
         """Wait for the call that does a stage, and pass the replica's lines of progress on."""
         link = replica.link
         numbers = itertools.count()
+        throttle = Throttle()
 
         def note_progress(line: str) -> None:
-            if replica.progress is None or line != replica.progress[1]:
+            if throttle.is_due(line):
                 self._say(f"replica {link.name}: {line}")
             replica.progress = (next(numbers), line)  # the next heartbeat takes it to the lead
 

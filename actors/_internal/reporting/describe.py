@@ -13,6 +13,8 @@ from zoray._core.protocol.attendance import awaited_sites
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind, replica_guest
 from zoray._core.protocol.state import Phase, State
+from zoray._core.system.progress import share_line
+from zoray._core.transport.base import EVALUATING
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
@@ -47,16 +49,19 @@ def describe(
     )
 
 
-def describe_progress(progress: Progress, members: Membership, state: State | None, joining: str) -> Progress:
+def describe_progress(
+    progress: Progress, members: Membership, state: State | None, joining: str, evaluated: float = 0.0
+) -> Progress:
     """Return the journal's progress, with what has happened since the last commit.
 
     Args:
         joining: Activity of the replica that is nearest to joining.
+        evaluated: Batches of an evaluation that running sweeps have got through, in effect.
     """
     remaining = progress.remaining
     if remaining is None and state is not None and not progress.hides_times:
         remaining = first_estimate(state, progress)
-    activity = _activity(state, progress) if state is not None and state.members else joining
+    activity = _activity(state, progress, evaluated) if state is not None and state.members else joining
     away = tuple(sorted(state.away)) if state else ()
     replicas = len(members.staying()) - len(members.replaced()) + len(members.guests)
     return replace(progress, activity=activity, replicas=replicas, remaining=remaining, sites_away=away)
@@ -90,12 +95,13 @@ def _ahead(state: State, progress: Progress, passes: int) -> list[Stretch]:
     return [Stretch(stretch.steps, stretch.passes * passes // ahead[0].passes) for stretch in ahead]
 
 
-def _activity(state: State, progress: Progress) -> str:
+def _activity(state: State, progress: Progress, evaluated: float) -> str:
     if awaited := awaited_sites(state):
         return f"waiting for site {shorten(awaited)}"
     done, total = state.progress_of(Kind.EVAL)
     if done < total:
-        return f"evaluating {done}/{total} {state.settings.eval_unit}" if total > 1 else "evaluating"
+        share = share_line(EVALUATING, (done + evaluated) / total)
+        return f"{share} of {total} {state.settings.eval_unit}" if total > 1 else EVALUATING
     if state.settings.keeps_batches and progress.loss is None:
         return "reading the examples"
     if {member.kind for member in state.members.values()} - {None} == {Kind.SNAPSHOT}:

@@ -34,7 +34,7 @@ class Progress:
 
     Attributes:
         step, max_steps: Number of committed steps, and the run's length in steps of the first size (0 if unknown).
-        activity: What the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
+        activity: What the run is doing, in words: "loading the model: 40%", "evaluating", "training", ...
         loss, metric: Loss of the last step, or None before the first, and what it stands for.
         answers: Mean reward and latest completion of the best and of the worst direction.
         first, last, site_evaluations: First and latest evaluation, and each site's part of the latest.

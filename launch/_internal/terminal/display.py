@@ -15,9 +15,10 @@ from actors._internal.storage.run_log import LogLine, LogReader
 from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.view import line, view
 from zoray._core.run.folder import RunFolder
+from zoray._core.system.progress import LINE_SECONDS, phase_of
 
 _LINE_INTERVAL = 10.0
-"""Seconds between two lines of progress, if the output is not a terminal."""
+"""Seconds between two lines about the steps, if the output is not a terminal."""
 
 _LOG_LINES = 4
 """Number of recent log lines under the live view."""
@@ -27,7 +28,7 @@ class Display:
     """Shows a run while the block lasts.
 
     A terminal has a live view, and warnings above it. Elsewhere there is a line for everything that happens, and one
-    about the progress every 10 seconds. A phase that has no progress to tell is repeated with its time.
+    about the steps every 10 seconds. Any other phase has a line when it begins, and then at most one in 30 seconds.
 
     Args:
         folder: The run. For one on another machine, a function that returns the new lines of its log.
@@ -44,12 +45,11 @@ class Display:
         if follows_log:
             self._new_lines = folder if callable(folder) else LogReader(folder).new_lines
         self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
-        self._last_activity = ""
         self._last_news = ""
         self._next_line_at = 0.0
-        self._phase = ""
+        self._phase: str | None = None
         self._phase_began = 0.0
-        self._next_reminder = _LINE_INTERVAL  # seconds into the phase
+        self._next_reminder = 0.0
 
     def __enter__(self) -> Display:
         if self._live is not None:
@@ -77,15 +77,14 @@ class Display:
         for logged in self._new_lines():
             if logged.level == "WARNING":
                 self.console.print(f"warning: {logged.text}")
-            elif self._live is None and not has_ended:
+            elif self._live is None and not has_ended and not self._is_shown_as_phase(logged.text, status.progress):
                 self.console.print(logged.text)
             self._recent.append(logged)
         if self._live is not None:
             log = [Text(logged.text, "dim") for logged in self._recent]
             self._live.update(Group(view(status, self.console.width), *log))
         elif not has_ended:
-            self._print_line(status)
-            self._remind(status.progress)
+            self._print_progress(status)
 
     def show_warnings(self) -> None:
         """Show the warnings that came after the last status."""
@@ -93,31 +92,47 @@ class Display:
             if logged.level == "WARNING":
                 self.console.print(f"warning: {logged.text}")
 
-    def _remind(self, progress: Progress) -> None:
-        """Say how long the activity has not changed, ever more seldom: a run may wait for machines for hours."""
-        if progress.activity != self._phase:
-            self._phase = progress.activity
-            self._phase_began = time.monotonic()
-            self._next_reminder = _LINE_INTERVAL
-        seconds = time.monotonic() - self._phase_began
-        if seconds >= self._next_reminder and self._phase != "training" and not progress.hides_times:
-            self.console.print(f"{self._phase} (for {clock(seconds)})")
-            self._next_reminder = seconds + max(_LINE_INTERVAL, seconds / 4)
+    def _is_shown_as_phase(self, logged: str, progress: Progress) -> bool:
+        """Return whether a line of the log is a replica's progress in a phase that gets lines of its own."""
+        return phase_of(logged.partition(": ")[2]) in (self._phase, phase_of(progress.activity))
 
-    def _print_line(self, status: RunStatus) -> None:
+    def _print_progress(self, status: RunStatus) -> None:
+        phase = phase_of(status.progress.activity)
+        if phase != self._phase:
+            self._phase = phase
+            self._phase_began = time.monotonic()
+            self._next_line_at = 0.0
+        if phase == "training":
+            self._print_step(status)
+        else:
+            self._print_phase(status.progress)
+
+    def _print_phase(self, progress: Progress) -> None:
+        """Print a line if one is due. Without news that is ever more seldom: a run may wait for machines for hours."""
+        now = time.monotonic()
+        seconds = now - self._phase_began
+        if now < self._next_line_at:
+            return
+        text = line(progress)
+        if text != self._last_news:
+            self.console.print(text)
+        elif now >= self._next_reminder and not progress.hides_times:
+            self.console.print(f"{text} (for {clock(seconds)})")
+        else:
+            return
+        self._last_news = text
+        self._next_line_at = now + LINE_SECONDS
+        self._next_reminder = now + seconds / 4
+
+    def _print_step(self, status: RunStatus) -> None:
         text = line(status.progress)
-        if any(logged.text.endswith(f": {text}") for logged in self._recent):
-            return  # a replica's progress, which the log has shown
         news = text
         if text.startswith("step "):
             active = status.count("active")
             replicas = f"  {active} of {status.target} replicas" if active < status.target else ""
             text += replicas
             news = f"{status.progress.step}{replicas}"  # another estimate alone is no reason to repeat a step
-        activity = status.progress.activity.split()[0]  # without counts, as in "evaluating 5/13 batches"
-        due = activity != self._last_activity or time.monotonic() >= self._next_line_at
-        if text and news != self._last_news and due:
+        if text and news != self._last_news and time.monotonic() >= self._next_line_at:
             self.console.print(text)
-            self._last_activity = activity
             self._last_news = news
             self._next_line_at = time.monotonic() + _LINE_INTERVAL

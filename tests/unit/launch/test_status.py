@@ -95,20 +95,20 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
             file.write(
                 "2026-12-17 09:04:44,084 INFO    replica r1 joins\n2026-12-17 09:04:44,090 WARNING careful [x]\n"
             )
-        display.show(at(1, "evaluating 0/13 batches"))
-        display.show(at(2, "evaluating 1/13 batches"))
-        display.show(at(12, "evaluating 9/13 batches"))
-        display.show(at(13, "training", loss=None, remaining=None))
-        display.show(at(14, "training", loss=None))
-        display.show(at(24, "training"))
-        display.show(at(25, "training", step=101))
-        display.show(at(40, "training", remaining=5.0))
+        display.show(at(1, "evaluating: 0% of 13 batches"))
+        display.show(at(30, "evaluating: 65% of 13 batches"))
+        display.show(at(32, "evaluating: 70% of 13 batches"))
+        display.show(at(33, "training", loss=None, remaining=None))
+        display.show(at(34, "training", loss=None))
+        display.show(at(44, "training"))
+        display.show(at(45, "training", step=101))
+        display.show(at(60, "training", remaining=5.0))
     assert console.file.getvalue().splitlines() == [  # type: ignore[attr-defined]
         "loading the model",
         "replica r1 joins",
         "warning: careful [x]",
-        "evaluating 0/13 batches",
-        "evaluating 9/13 batches",
+        "evaluating: 0% of 13 batches",
+        "evaluating: 70% of 13 batches",
         "first step  1:01:01 left",
         "step 100/400  loss 2.0000  2 s per step  1:01:01 left",
     ]
@@ -128,7 +128,7 @@ def test_a_silent_phase_is_repeated_with_its_time(
     if private:
         assert not repeated
     else:
-        assert "0:10" in repeated[0] and "0:20" in repeated[1] and len(repeated) < 30
+        assert "0:30" in repeated[0] and "1:00" in repeated[1] and len(repeated) < 30
 
 
 @pytest.mark.parametrize("terminal", [False, True])

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from zoray._core.system.progress import Ticker
+from zoray._core.system.progress import Ticker, share_line
 
 _NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, transformers reads ahead in threads, faster than weights are moved."""
@@ -103,13 +103,18 @@ def reserving_nothing() -> Iterator[None]:
 @contextmanager
 def noting_progress() -> Iterator[None]:
     """Say now and then during the block how much has been loaded, which shows that the process does not hang."""
-    count = 0
+    # transformers builds the model with empty parameters, and then replaces them one by one.
+    built: set[tuple[int, str]] = set()
+    loaded: set[tuple[int, str]] = set()
     ticker = Ticker()
 
     def note(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-        nonlocal count
-        count += not parameter.is_meta
-        ticker.say("loading the model: {:,} tensors so far", count)
+        place = (id(module), name)
+        if place in built and not parameter.is_meta:
+            loaded.add(place)
+        if not loaded:  # adapters come later
+            built.add(place)
+        ticker.say("{}", share_line("loading the model", len(loaded) / len(built)))
 
     with register_module_parameter_registration_hook(note):
         yield

@@ -36,6 +36,7 @@ from zoray._core.models.heads import output_layer
 from zoray._core.models.masked import peft_task
 from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
+from zoray._core.system.progress import expect_forwards
 from zoray.errors import ConfigError, DataError, ModelError
 
 EXAMPLES_PREFIX = "examples_"
@@ -369,6 +370,7 @@ def read_in_store(store: Sweeps, read: Callable[[Batch], Batch], batches: Sequen
         return moved(join_batches(list(in_parts(batch, read))), "cpu")
 
     try_turns(store, trial, batches[-1])
+    expect_forwards(len(batches) / store.size)
     return store.divide([partial(read_in_parts, batch) for batch in batches])
 
 

@@ -32,6 +32,7 @@ from zoray._core.memory.blocks import text_blocks
 from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig
+from zoray._core.system.progress import expect_forwards
 from zoray._core.trainables.subspace_layers import Bases, add_subspaces, remove_subspaces, subspaces_of
 from zoray._core.trainables.targets import adaptable_layers
 from zoray.errors import ModelError
@@ -86,12 +87,14 @@ def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> B
         last_batch, _ = examples[-1]
         loss = find_loss(model, last_batch)
         layers = output_projections(model, last_batch)
+        expect_forwards(len(examples), until=0.8)
         candidates = _find_candidates(loss, task, layers, examples, settings, count)
         ranks = allocate_ranks({name: layer.worth for name, layer in candidates.items()}, settings.numbers)
         bases = {}
         for name, rank in ranks.items():
             bases[f"{name}.U"] = candidates[name].u[:, :rank]
             bases[f"{name}.V"] = candidates[name].v[:rank]
+        expect_forwards(2 * len(scale_examples))
         slope = typical_slope(loss, task, bases, scale_examples)
     if not 0 < slope < torch.inf:
         raise task.no_gradient()

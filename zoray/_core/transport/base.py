@@ -13,9 +13,11 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum
+from functools import partial
 from itertools import chain, cycle
 from typing import Any, ClassVar
 
@@ -29,6 +31,7 @@ from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_own
 from zoray._core.protocol.wire import decode_replies, encode_request, items_of
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
+from zoray._core.system.progress import share_in
 from zoray._core.transport import records
 from zoray._core.transport.records import Request, Result
 from zoray._core.transport.split_sum import SummerHosts
@@ -48,8 +51,11 @@ _START_TIMEOUT = 360.0
 _STAGE_TIMEOUT = 3600.0
 """Seconds for each later stage of joining. Each line of progress renews them."""
 
-_PROGRESS_INTERVAL = 3.0
-"""Seconds between two looks at the progress of a replica that joins."""
+_PROGRESS_INTERVAL = 2.0
+"""Seconds between two looks at the progress of a replica that joins, or evaluates in a sweep."""
+
+EVALUATING = "evaluating"
+"""Name of that phase in lines of progress."""
 
 _PROGRESS_SHOWN = 30.0
 """Seconds for which a line of progress says what a replica does."""
@@ -136,6 +142,7 @@ class Link(ABC):
         reason: Why the replica has ended, or empty if it has not, or if its coordinator has.
         run: Path or URI of the run, with which the replica shares tokens. Empty if it does not.
         stores_tokens: Whether the replica may write tokens there.
+        evaluated: Number of batches that the running sweep of an evaluation has got through, in effect.
     """
 
     lost: ClassVar[type[Exception]] = ConnectionError
@@ -146,6 +153,7 @@ class Link(ABC):
     reason = ""
     run = ""
     stores_tokens = True
+    evaluated = 0.0
     _latest_progress = ("", -math.inf)
 
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> None:
@@ -262,10 +270,17 @@ class Link(ABC):
         self._latest_progress = Link._latest_progress
         timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
         following: asyncio.Task[None] | None = None
+
+        def note(say: Callable[[str], None], line: str) -> None:
+            if not deadline.expired():
+                deadline.reschedule(asyncio.get_running_loop().time() + timeout)
+            self._latest_progress = (line, time.monotonic())
+            say(line)
+
         try:
             async with asyncio.timeout(timeout) as deadline:  # wait_for of Python 3.11 can miss a cancellation
                 if on_progress is not None:
-                    following = asyncio.create_task(self._follow_progress(deadline, timeout, on_progress))
+                    following = asyncio.create_task(self._follow_progress(partial(note, on_progress)))
                 return await call
         except TimeoutError:
             what = f"it hangs: {stage.value} has taken {timeout:g} s"
@@ -274,7 +289,23 @@ class Link(ABC):
             if following is not None:
                 following.cancel()
 
-    async def _follow_progress(self, deadline: asyncio.Timeout, timeout: float, say: Callable[[str], None]) -> None:
+    @contextmanager
+    def following_evaluation(self, batches: int) -> Iterator[None]:
+        """Keep `evaluated` up to date during the block. The batches of a sweep all end together."""
+
+        def note(line: str) -> None:
+            self.evaluated = batches * share_in(line, EVALUATING)
+
+        following = asyncio.create_task(self._follow_progress(note))
+        try:
+            yield
+        finally:
+            following.cancel()
+            self.evaluated = 0.0
+
+    async def _follow_progress(self, say: Callable[[str], None]) -> None:
+        with suppress(Exception):  # the next look reports it
+            await self.take_progress_notes()  # left over from an earlier request
         while True:
             await asyncio.sleep(_PROGRESS_INTERVAL)
             try:
@@ -283,9 +314,6 @@ class Link(ABC):
                 _log.info("the progress of replica %s is not known: %r", self.name, error)
                 continue
             for line in lines:
-                if not deadline.expired():
-                    deadline.reschedule(asyncio.get_running_loop().time() + timeout)
-                self._latest_progress = (line, time.monotonic())
                 say(line)
 
     async def choose_dtype(self) -> str:
