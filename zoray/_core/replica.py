@@ -18,9 +18,10 @@ from zoray._core.directions import Directions, make_layout, trainable_parameters
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import LossFunction, RowLosses
 from zoray._core.forward.objective import Objective
+from zoray._core.forward.perturbed_model import PerturbedModel
 from zoray._core.forward.prober import Losses, Prober
-from zoray._core.forward.self_check import SelfCheck, evaluator, run_self_check
-from zoray._core.forward.self_check.turns import try_turns
+from zoray._core.forward.self_check import SelfCheck, evaluator, follow_findings, run_self_check, run_trials
+from zoray._core.forward.self_check.findings import Findings
 from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
@@ -110,6 +111,8 @@ class Replica:
         self.self_check: SelfCheck | None = None
         self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
         self.known_by_row: bool | None = None  # from another replica of the run, which spares comparing losses
+        self.recorded_findings: Findings | None = None  # from an earlier replica on the same platform
+        self.new_findings: Findings | None = None  # of this replica's own trials
         self._prober: Prober | None = None
         self._evaluator: Prober | None = None
         self._runner: BackwardRunner | None = None
@@ -133,12 +136,14 @@ class Replica:
             self._prober = self._engine(self.model, directions, self.objective)
             self.self_check = SelfCheck(by_row=True, chunked=False, shifted=True)
             return self.self_check
-        check = partial(
-            run_self_check, self.model, directions, batch, self._loss, self.objective, compiled, memory=self.memory
-        )
+        subject = (self.model, directions, batch, self._loss, self.objective)
+        findings = self.recorded_findings if perturbed is None else None
         with self.memory.forwards(first=True):
-            self._prober, self.self_check = check(by_row=self.known_by_row)
-        self._repeat_self_check = check
+            if findings is None or not findings.hold_for_spsa(self.model, directions, batch, self.memory):
+                findings = run_trials(*subject, self.known_by_row, self.memory)
+                self.new_findings = findings if perturbed is None else None
+        self._prober, self.self_check = follow_findings(*subject, compiled, findings)
+        self._repeat_self_check = partial(run_self_check, *subject, compiled, memory=self.memory)
         return self.self_check
 
     def adopt_self_check(self, header: Header) -> None:
@@ -216,8 +221,16 @@ class Replica:
                 self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
             return self._center[1]
 
-    def backward_runner(self, batch: Batch) -> BackwardRunner:
-        """Return the object that runs backward passes. The first call finds the model's loss on the batch."""
+    def backward_runner(self, batch: Batch, losses: Losses | None = None) -> BackwardRunner:
+        """Return the object that runs backward passes.
+
+        Args:
+            batch: Batch on which the first call finds the model's loss.
+            losses: That loss, if it is known. Default: None.
+        """
+        if losses is not None and self._evaluator is None:
+            self._evaluator = Prober(PerturbedModel(self.model, self.directions), losses)
+            self._evaluator.objective = self.objective
         plain = self._unperturbed(batch)
         if self._runner is None:
             self._runner = BackwardRunner(self.model, self.memory, plain.run, self.objective)
@@ -359,8 +372,7 @@ class Replica:
         self._require_complete()
         if self._prober is None and self._evaluator is None and self._engine is None:
             with self.memory.forwards(first=True):
-                self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective)
-                try_turns(self.memory, self._evaluator.run, batch)
+                self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective, self.memory)
         return self._prober or self._evaluator or self._ready(batch)
 
     def _ready(self, batch: Batch) -> Prober:

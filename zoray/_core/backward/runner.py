@@ -98,7 +98,7 @@ class BackwardRunner:
                 is_causal = isinstance(self._losses, ModelLoss) and self._losses.shifted
                 return is_causal and follows_trees(self._model, batch)
         with self._running(None, checkpointing=False):
-            return keeps_rows_apart(self._losses, batch)
+            return keeps_rows_apart(self._losses, batch, self._memory)
 
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True

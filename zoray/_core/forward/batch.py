@@ -119,6 +119,28 @@ def cut_rows(batch: Batch, width: int) -> Batch:
     return {**batch, **cut}
 
 
+def shorten_rows(batch: Batch, width: int) -> Batch:
+    """Return a batch whose rows have only their first token, and those up to their last label or their end.
+
+    One more token follows, so that padded rows keep some padding. A batch with other inputs than text stays whole.
+    """
+    of_tokens = {name for name, tensor in batch.items() if tensor.dim() > 1} - _NOT_OF_TOKENS
+    is_text = {"input_ids", "attention_mask"} <= of_tokens <= {*_OF_TOKENS, "token_type_ids"}
+    if not is_text or batch["input_ids"].shape[1] <= width:
+        return batch
+    labels = batch["labels"]
+    is_wanted = batch["attention_mask"] != 0
+    if are_tokens(labels) and labels.shape == is_wanted.shape:
+        is_wanted = labels != IGNORED
+    else:  # classes, or a decoder's tokens
+        of_tokens.discard("labels")
+    places = torch.arange(is_wanted.shape[1], device=labels.device)
+    ends = ((is_wanted * places).amax(1, keepdim=True) + 2).clamp(width, len(places))
+    kept = ends - width + places[:width]
+    kept[:, 0] = 0
+    return {**batch, **{name: batch[name].gather(1, kept) for name in of_tokens}}
+
+
 def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) -> torch.Tensor:
     """Pad the second dimension of a batch's tensor to this size. Prompts are padded on the left.
 

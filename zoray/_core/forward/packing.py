@@ -17,8 +17,10 @@ from zoray._core.forward.attention import as_one_row, attend, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss, identity_forward
 from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.self_check.questions import on_all_shards, sweep_alike
 from zoray._core.memory.blocks import text_modules
 from zoray._core.memory.process_group import peer_failed
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.system.devices import device_failed
 from zoray.errors import reason
 
@@ -50,10 +52,13 @@ class PackedLoss(ModelLoss):
         return outputs.new_zeros(*tokens.shape, outputs.shape[1]).index_put((rows, positions), outputs)
 
 
-def keeps_rows_apart(losses: object, batch: Batch) -> bool:
+def keeps_rows_apart(losses: object, batch: Batch, memory: Sweeps | None = None) -> bool:
     """Return whether a packed row gets the output that it gets alone, whatever comes before it.
 
     If it does not, warn, unless the task is one whose rows are never packed.
+
+    Args:
+        memory: The model's weight store. The three forwards share a sweep, and its shards agree on the result.
     """
     if not isinstance(losses, ModelLoss) or losses.head is None or not losses.shifted:
         return False
@@ -71,16 +76,17 @@ def keeps_rows_apart(losses: object, batch: Batch) -> bool:
     def last_row(way: ModelLoss, rows: list[int]) -> torch.Tensor:
         return way.logits(way.run({"input_ids": tokens[rows], "attention_mask": torch.ones_like(tokens[rows])}))[-1]
 
+    memory = memory or Sweeps()
+    forwards = [partial(last_row, losses, [2]), *(partial(last_row, packing, [first, 2]) for first in (0, 1))]
     with torch.no_grad(), replaced_forwards({losses.head: identity_forward}):
-        alone = last_row(losses, [2])
         try:
-            one, other = (last_row(packing, [first, 2]) for first in (0, 1))
+            alone, one, other = sweep_alike(memory, forwards)
         except Exception as error:  # whatever a model may do with inputs that it does not expect
             if device_failed(error) or peer_failed(error):
                 raise
             return refuse_packing(losses.model, f"the self-check has failed: {reason(error)}")
     is_equal = torch.equal(one, other) and differ_by_rounding(one, alone, alone.dtype)
-    return is_equal or refuse_packing(losses.model, OTHER_OUTPUTS)
+    return on_all_shards(memory, is_equal) or refuse_packing(losses.model, OTHER_OUTPUTS)
 
 
 def refuse_packing(model: Any, why: str) -> bool:

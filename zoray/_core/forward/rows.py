@@ -19,6 +19,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from zoray._core.memory.turns import own_hook
 from zoray.errors import ModelError
 
 FEW = 2
@@ -49,7 +50,7 @@ def recorded_calls(names: Mapping[nn.Module, str]) -> Iterator[list[Call]]:
 
     with ExitStack() as hooks:
         for module in names:
-            hooks.enter_context(module.register_forward_pre_hook(record, with_kwargs=True))
+            hooks.enter_context(module.register_forward_pre_hook(own_hook(record), with_kwargs=True))
         yield calls
 
 

@@ -14,6 +14,7 @@ from zoray._core.ledger.header import Prepared, recorded_ranks
 from zoray._core.records import Gradient, Work
 from zoray._core.rollouts.source import Samples, Source
 from zoray._core.system.devices import out_of_memory
+from zoray._core.system.progress import expect_forwards
 
 if TYPE_CHECKING:
     from torch import nn
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
     from zoray._core.forward.loss import RowLosses
     from zoray._core.replica import Replica
+
+_TRIAL_FORWARDS = 8
+_TRIAL_FORWARDS_WITH_STORE = 13
+"""Usual numbers of forwards in the self-check, for the lines of progress."""
 
 
 @dataclass(frozen=True)
@@ -60,17 +65,41 @@ class Backprop(Estimator[Samples, Gradient]):
             parameter.requires_grad_(False)
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
-        """Find out whether rows can be packed, and try a backward pass."""
+        """Find out whether rows can be packed, and try a backward pass, unless a recorded self-check has done so."""
+        batch = data.first()
+        runner = self._confirmed_runner(replica, batch) or self._tried_runner(replica, batch, header)
+        return {"packed": runner.packed} if self.fused else {}
+
+    def _tried_runner(self, replica: Replica, batch: Batch, header: Prepared) -> BackwardRunner:
+        from zoray._core.forward.self_check.findings import Findings
         from zoray._core.rollouts.row_cache import follows_trees
 
-        batch = data.first()
+        expect_forwards(_TRIAL_FORWARDS if replica.memory.takes_turns is False else _TRIAL_FORWARDS_WITH_STORE)
         runner = self.set_up(replica.backward_runner(batch))
-        prepared: Prepared = {}
         if self.fused:
             runner.packed = runner.can_pack(batch, follows_trees)
-            prepared["packed"] = runner.packed
         runner.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(runner, batch))
-        return prepared
+        replica.new_findings = Findings.of(replica.loss_function(batch), replica.memory, packed=runner.packed)
+        return runner
+
+    def _confirmed_runner(self, replica: Replica, batch: Batch) -> BackwardRunner | None:
+        """Return the replica's runner as its recorded findings have it, or None if it has none that hold."""
+        from zoray._core.backward.runner import BackwardRunner
+
+        findings = replica.recorded_findings
+        if findings is None or findings.packed is None:
+            return None
+        recorded = replace(self, packed=findings.packed)
+        losses = findings.model_loss(replica.model)
+        trial = recorded.set_up(BackwardRunner(replica.model, replica.memory, losses, replica.objective))
+
+        def of_pass(rows: Batch) -> RowLosses:
+            with trial.inference() as losses_of:
+                return losses_of(rows)
+
+        if not findings.hold_for_backprop(replica.model, of_pass, batch, replica.memory):
+            return None
+        return recorded.set_up(replica.backward_runner(batch, losses))
 
     def for_ledger(self, header: Prepared) -> Self:
         return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))

@@ -5,7 +5,7 @@ each block, until all others have reached it. Batches are never concatenated, so
 its forward ran alone.
 
 All work shares one model. A change to it, such as a layer's perturbed `forward`, must go through `own_state`, which
-undoes the change while other work runs.
+undoes the change while other work runs. A hook goes through `own_hook`.
 """
 
 from __future__ import annotations
@@ -122,6 +122,14 @@ def alone() -> Iterator[None]:
         yield
     finally:
         work.is_alone = False
+
+
+def own_hook(hook: Callable[..., None]) -> Callable[..., None]:
+    """Return a module's hook that sees the caller's forwards, and not those of other work."""
+    if not is_taking_turns():
+        return hook
+    work = getcurrent()
+    return lambda *arguments: hook(*arguments) if getcurrent() is work else None
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,42 +13,65 @@ from torch import nn
 
 from zoray._core.forward.batch import IGNORED, Batch, are_tokens
 from zoray._core.forward.model_loss import OWN_LOSS, ModelLoss
-from zoray._core.forward.self_check.trials import first_forward, is_hardware_error
+from zoray._core.forward.self_check.questions import Question, answer, on_all_shards, result_or_error
+from zoray._core.forward.self_check.trials import first_forward
+from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.memory.base import own_part
+from zoray._core.memory.sweeps import Sweeps
+from zoray._core.memory.turns import own_hook
 from zoray.errors import ModelError, shorten
 
 
-def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> ModelLoss:
+def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False, memory: Sweeps | None = None) -> ModelLoss:
     """Return the loss that a model reports, with its head in slices if that is correct and no logits are needed.
+
+    Args:
+        memory: The model's weight store. Whether its forwards can take turns is settled on the way.
 
     Raises:
         ModelError: The model fails on the batch, or its loss is none that `ModelLoss` knows.
     """
+    return find_loss_beside(model, batch, needs_logits, memory or Sweeps())[0]
+
+
+def find_loss_beside(
+    model: nn.Module, batch: Batch, needs_logits: bool, memory: Sweeps, *questions: Question[Any]
+) -> tuple[ModelLoss, list[Any]]:
+    """Do what `find_loss` does, and answer further questions in the same sweep."""
     if not isinstance(batch.get("labels"), torch.Tensor):
         raise ModelError("The batch has no tensor `labels`, from which a loss could be computed.", advice=OWN_LOSS)
     plain = ModelLoss(model)
-    head = _linear_head(model)
-    head_outputs: list[torch.Tensor] = []
-    with (
-        (head or nn.Identity()).register_forward_hook(lambda module, args, output: head_outputs.append(output)),
-        first_forward(model, "the first batch"),
-    ):
-        logits = plain.logits(plain.run(batch))
-    whole = ModelLoss(model, _is_shifted(plain, logits, batch))
-    are_the_heads = len(head_outputs) == 1 and torch.equal(head_outputs[0].to(logits), logits)
-    if needs_logits or not are_the_heads or batch["labels"].dim() != 2:
-        return whole
-    sliced = ModelLoss(model, whole.shifted, head)
-    try:
-        sliced(batch)
-    except Exception as error:  # whatever a model may do when its head returns hidden states
-        if is_hardware_error(error):
-            raise
-        return whole
-    return sliced
+    first_sweep = partial(try_turns, memory, lambda rows: replace(plain(rows), outputs=None), batch)
+    loss, *answers = answer(memory, _ask_loss(plain, batch, needs_logits, memory), *questions, first_sweep=first_sweep)
+    return loss, answers
 
 
-def _linear_head(model: nn.Module) -> nn.Linear | None:
+def _ask_loss(plain: ModelLoss, batch: Batch, needs_logits: bool, memory: Sweeps) -> Question[ModelLoss]:
+    model = plain.model
+    head = None if needs_logits or batch["labels"].dim() != 2 else linear_head(model)
+
+    def without_labels() -> tuple[torch.Tensor, dict[bool, float], bool]:
+        head_outputs: list[torch.Tensor] = []
+        hook = own_hook(lambda module, args, output: head_outputs.append(output))
+        with (head or nn.Identity()).register_forward_hook(hook), first_forward(model, "the first batch"):
+            logits = plain.logits(plain.run(batch))
+        losses = {shifted: ModelLoss(model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
+        return logits, losses, len(head_outputs) == 1 and torch.equal(head_outputs[0].to(logits), logits)
+
+    def with_labels() -> Any:
+        with first_forward(model, "the first batch with its labels"):
+            return plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
+
+    def runs_in_slices() -> bool:
+        sliced = partial(ModelLoss(model, head=head), batch)
+        return head is not None and not isinstance(result_or_error(sliced), Exception)
+
+    (logits, losses, are_the_heads), output, can_slice = yield [without_labels, with_labels, runs_in_slices]
+    shifted = _is_shifted(plain, logits, losses, output, batch, memory)
+    return ModelLoss(model, shifted, head if are_the_heads and can_slice else None)
+
+
+def linear_head(model: nn.Module) -> nn.Linear | None:
     """Return the module that the model names as its output embedding, if `LinearLayer` can perturb it."""
     head = getattr(model, "get_output_embeddings", lambda: None)()
     if not isinstance(head, nn.Linear) or type(head).forward is not nn.Linear.forward or "forward" in head.__dict__:
@@ -55,16 +79,19 @@ def _linear_head(model: nn.Module) -> nn.Linear | None:
     return head if min(head.in_features, head.out_features) > 2 else None
 
 
-def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
+def _is_shifted(
+    plain: ModelLoss, logits: torch.Tensor, losses: dict[bool, float], output: Any, batch: Batch, memory: Sweeps
+) -> bool:
     """Return whether the model compares the logits at t with the label at t + 1; not if it has no loss.
+
+    Args:
+        losses: The loss of the logits, by whether they are shifted.
+        output: What the model returns if it is given the labels.
 
     Raises:
         ModelError: It reports another loss than that of its logits.
     """
     name = type(plain.model).__name__
-    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
-    with first_forward(plain.model, "the first batch with its labels"):
-        output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
     loss = getattr(output, "loss", None)
     if loss is None:
         return False
@@ -81,7 +108,8 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     if not abs(losses[best] - reported) <= allowed:
         what = f"{name} reports a loss of {reported:.4f}, but that of its logits and the labels is {losses[best]:.4f}."
         raise ModelError(what, advice=OWN_LOSS)
-    if are_tokens(batch["labels"]) and abs(losses[not best] - reported) <= allowed:  # rounding would decide
+    is_clear = not abs(losses[not best] - reported) <= allowed  # otherwise rounding would decide
+    if are_tokens(batch["labels"]) and not on_all_shards(memory, is_clear):
         return _ignores_first_label(plain, logits, batch)
     return best
 

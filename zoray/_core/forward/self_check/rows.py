@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -14,16 +15,18 @@ from zoray._core.forward.layers import LinearLayer
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.perturbed_model import PerturbedModel
 from zoray._core.forward.prober import Prober
-from zoray._core.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
+from zoray._core.forward.rows import FEW, MORE, Call, RowsUnclear, find_rows, recorded_calls
+from zoray._core.forward.self_check.questions import Question, on_all_shards
 from zoray._core.forward.self_check.trials import EPSILON, POINTS, is_hardware_error, rounding_limit, tolerance
 from zoray._core.forward.slots import Point
+from zoray._core.memory.turns import own_hook
 from zoray.errors import reason
 
 _LAYER_TOLERANCE = 2.0**-6
 """Relative error of one layer's output: two roundings to bfloat16."""
 
 
-def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | None:
+def ask_by_row(prober: Prober, batch: Batch, compare: bool = True) -> Question[str | None]:
     """Tell the prober's layers where their inputs have the rows. Return what rules out a shared forward, or None.
 
     Args:
@@ -32,10 +35,13 @@ def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | 
     if prober.model.shared_by_rows:
         return prober.model.shared_by_rows
     try:
-        _locate_rows(prober, batch)
+        few, more = yield [partial(_calls_of_layers, prober, resize_batch(batch, count)) for count in (FEW, MORE)]
+        rows = find_rows(few, more)
+        for layer in prober.model.layers.values():
+            layer.rows = rows.get(layer.name, ())
         if compare:
             # Two numbers of rows, since one may happen to be that of heads or positions.
-            return _compare(prober, resize_batch(batch, FEW)) or _compare(prober, resize_batch(batch, MORE))
+            return (yield from _compare(prober, [resize_batch(batch, count) for count in (FEW, MORE)]))
     except RowsUnclear as fault:
         return fault.what
     except Exception as error:  # whatever a model or a loss may do with another number of rows
@@ -45,51 +51,66 @@ def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | 
     return None
 
 
-def _locate_rows(prober: Prober, batch: Batch) -> None:
-    layers = prober.model.layers
-    calls = []
-    for count in (FEW, MORE):
-        with recorded_calls({module: layer.name for module, layer in layers.items()}) as recorded:
-            prober.forward(POINTS[:1], resize_batch(batch, count), [count], EPSILON)
-        calls.append(recorded)
-    rows = find_rows(calls[0], calls[1])
-    for layer in layers.values():
-        layer.rows = rows.get(layer.name, ())
+def _calls_of_layers(prober: Prober, batch: Batch) -> list[Call]:
+    with recorded_calls({module: layer.name for module, layer in prober.model.layers.items()}) as calls:
+        _own_forward(prober, POINTS[0], batch)
+    return calls
 
 
-def _compare(prober: Prober, batch: Batch) -> str | None:
-    """Run the batch at all points in one forward, and at each point in a forward of its own."""
-    model = prober.model.model
-    # Other inputs come last: with copies of one batch alone, a mean over all rows would be that of the batch.
-    batches = [batch] * len(POINTS) + [_with_inputs_of_first_row(batch)]
-    together = _shared_forward(prober, [*POINTS, POINTS[-1]], batches)[:-1]
-    # Shards divide only these forwards, which `_locate_rows` has seen work: one that fails leaves the others waiting.
-    alone = prober.memory.divide([partial(_own_forward, prober, point, batch) for point in POINTS])
-    sums = torch.stack([losses.sums for losses in alone]).to(together.device)
-    fault = _disagreement(model, together, sums)
-    if fault is None:
-        return None
-    # These forwards have different shapes. If rounding may be the cause, comparisons that it cannot upset decide.
-    targets = alone[0].counts.clamp(min=1).to(together.device)
-    if not ((together - sums).abs() / targets <= rounding_limit(model, sums / targets)).all():
-        return fault
-    return _compare_equal_shapes(prober, batch, together) or _compare_layers(prober, batch)
+def _compare(prober: Prober, batches: list[Batch]) -> Question[str | None]:
+    """Run each batch at all points in one forward, and at each point in a forward of its own.
+
+    Args:
+        batches: The first rows of one batch, and last that batch. Only it needs the separate forwards.
+    """
+    forwards: list[Callable[[], Any]] = [partial(_own_forward, prober, point, batches[-1]) for point in POINTS]
+    for batch in batches:
+        # Other inputs come last: with copies of one batch alone, a mean over all rows would be that of the batch.
+        copies = [batch] * len(POINTS) + [_with_inputs_of_first_row(batch)]
+        forwards.append(partial(_shared_forward, prober, [*POINTS, POINTS[-1]], copies))
+    results = iter((yield forwards))
+    alone = [next(results) for _ in POINTS]
+    doubtful = []
+    for batch in batches:
+        together = next(results)[:-1]
+        rows = count_rows(batch)
+        sums = torch.stack([losses.sums[:rows] for losses in alone])
+        if fault := _disagreement(prober, together, sums):
+            targets = alone[0].counts[:rows].clamp(min=1).to(together.device)
+            may_be_rounding = (together - sums).abs() / targets <= rounding_limit(prober.model.model, sums / targets)
+            if not on_all_shards(prober.memory, may_be_rounding.all()):
+                return fault
+            doubtful.append((batch, together))
+    return (yield from _compare_equal_shapes(prober, doubtful)) if doubtful else None
 
 
 def _own_forward(prober: Prober, point: Point, batch: Batch) -> RowLosses:
     (losses,) = prober.forward([point], batch, [count_rows(batch)], EPSILON)
-    return RowLosses(losses.sums.cpu(), losses.counts.cpu())
+    return RowLosses(losses.sums, losses.counts)  # without the logits
 
 
-def _compare_equal_shapes(prober: Prober, batch: Batch, together: torch.Tensor) -> str | None:
-    """Check that the loss of a row depends neither on the points nor on the inputs of the other rows."""
-    other = _with_inputs_of_first_row(batch)
-    forwards = []
-    for place, point in enumerate(POINTS):
-        batches = [batch if index == place else other for index in range(len(POINTS) + 1)]
-        forwards.append(partial(_shared_forward, prober, [point] * len(batches), batches))
-    expected = [sums[place] for place, sums in enumerate(prober.memory.sweep(forwards))]
-    return _disagreement(prober.model.model, together, torch.stack(expected))
+def _compare_equal_shapes(prober: Prober, doubtful: list[tuple[Batch, torch.Tensor]]) -> Question[str | None]:
+    """Check that the loss of a row depends neither on the points nor on the inputs of the other rows.
+
+    All these forwards have one shape, so rounding cannot upset the comparison.
+
+    Args:
+        doubtful: Batches, each with its losses (points, rows) in a shared forward.
+    """
+    forwards: list[Callable[[], Any]] = []
+    for batch, _ in doubtful:
+        other = _with_inputs_of_first_row(batch)
+        for place, point in enumerate(POINTS):
+            batches = [batch if index == place else other for index in range(len(POINTS) + 1)]
+            forwards.append(partial(_shared_forward, prober, [point] * len(batches), batches))
+        forwards.append(partial(_compare_layers, prober, batch))
+    results = iter((yield forwards))
+    for _, together in doubtful:
+        expected = torch.stack([next(results)[place] for place in range(len(POINTS))])
+        faults_of_layers = filter(None, prober.memory.from_all(next(results)))
+        if fault := _disagreement(prober, together, expected) or next(faults_of_layers, None):
+            return fault
+    return None
 
 
 def _compare_layers(prober: Prober, batch: Batch) -> str | None:
@@ -108,7 +129,7 @@ def _compare_layers(prober: Prober, batch: Batch) -> str | None:
         for module, layer in single.layers.items():
             if not isinstance(layer, LinearLayer):
                 # Before the hook of a weight store, which takes the module's weights away.
-                hooks.enter_context(module.register_forward_hook(compare, with_kwargs=True, prepend=True))
+                hooks.enter_context(module.register_forward_hook(own_hook(compare), with_kwargs=True, prepend=True))
         _shared_forward(prober, POINTS[:1], [batch])
     return f"rows come out wrong together in {wrong[0]}" if wrong else None
 
@@ -120,11 +141,11 @@ def _shared_forward(prober: Prober, points: list[Point], batches: list[Batch]) -
     return torch.cat([row.sums for row in losses]).view(len(batches), -1)
 
 
-def _disagreement(model: nn.Module, actual: torch.Tensor, expected: torch.Tensor) -> str | None:
+def _disagreement(prober: Prober, actual: torch.Tensor, expected: torch.Tensor) -> str | None:
     """Compare losses (points, rows). The first two points are the two signs of one direction."""
     error = float((actual - expected).abs().max())
     effect = float((expected[0] - expected[1]).abs().max())
-    if error < tolerance(model) * effect:
+    if on_all_shards(prober.memory, error < tolerance(prober.model.model) * effect):
         return None
     return f"rows come out wrong together (error {error:.2g}, effect of the perturbation {effect:.2g})"
 

@@ -25,6 +25,12 @@ POINTS: list[Point] = [((0, 0), 1), ((0, 0), -1), ((0, 1), 1), ((0, 0), 0)]
 
 EPSILON = 1e-2
 
+SHORT_ROW = 7
+"""Tokens of a row in the trials with many rows: the first, a few to attend to, a label, and padding.
+
+No trial has a multiple of this number of rows, so positions that are taken for rows cannot fit by chance.
+"""
+
 
 def is_low_precision(model: nn.Module) -> bool:
     """Return whether a model has weights of fewer than 32 bits."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import sys
 from functools import partial
+from typing import Any
 
 import torch
 
 from zoray._core.forward.batch import Batch, resize_batch
 from zoray._core.forward.prober import Losses
+from zoray._core.forward.self_check.questions import Forwards, on_all_shards, sweep_alike
 from zoray._core.forward.self_check.trials import is_hardware_error
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.memory.turns import take_turns
@@ -17,23 +19,30 @@ from zoray.errors import reason
 
 
 @torch.no_grad()
-def try_turns(memory: Sweeps, losses: Losses, batch: Batch) -> None:
-    """Settle a store's `takes_turns`. It fails for a model that keeps a forward's tensors in its own attributes."""
+def try_turns(memory: Sweeps, losses: Losses, batch: Batch, beside: Forwards = ()) -> list[Any]:
+    """Settle a store's `takes_turns`. It fails for a model that keeps a forward's tensors in its own attributes.
+
+    Args:
+        beside: Further forwards, which share the trial's sweep if it succeeds. Their results are returned.
+    """
     if memory.takes_turns is not None:
-        return
-    works = [partial(losses, rows) for rows in (resize_batch(batch, 1), _shorter(resize_batch(batch, 2)))]
+        return sweep_alike(memory, beside)
+    compared = partial(losses, resize_batch(batch, 1))
+    other = partial(losses, _shorter(resize_batch(batch, 2)))
     try:
-        expected = [work().sums for work in works]
-        actual = [result.sums for result in take_turns(works, sys.maxsize)]
-        fault = "" if all(map(torch.equal, actual, expected)) else "they get other losses than alone"
+        expected = compared().sums
+        # In the middle, it gets wrong tensors whether the model keeps those of the first forward or of the last.
+        _, actual, *results, _ = take_turns([other, compared, *beside, other], sys.maxsize)
+        fault = "" if torch.equal(actual.sums, expected) else "they get other losses than alone"
     except Exception as error:  # whatever a model may do with the tensors of another forward
         if is_hardware_error(error):
             raise
         fault = reason(error)
-    memory.takes_turns = not memory.total(int(bool(fault)))
+    memory.takes_turns = on_all_shards(memory, not fault)
     if fault:
         text = "each forward brings the weights anew, which is slow: two cannot take turns in this model (%s)"
         logging.getLogger(__name__).warning(text, fault)
+    return results if memory.takes_turns else sweep_alike(memory, beside)
 
 
 def _shorter(batch: Batch) -> Batch:
