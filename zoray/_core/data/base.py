@@ -53,6 +53,12 @@ if TYPE_CHECKING:
 WeightedBatch = tuple[Batch, torch.Tensor]
 """A batch, and the weight of each example's loss in the gradient."""
 
+_EVAL_TOKENS = 1024
+"""Tokens in a forward beyond which a token takes no less time."""
+
+_FEWEST_EVAL_BATCHES = 16
+"""Batches that remain when they grow. Replicas divide them, and the standard error of a change comes from them."""
+
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
 
 
@@ -107,11 +113,12 @@ class Task(ABC, Generic[_Section]):
         if config.task.eval is not None:
             self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.eval, eval_limit)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples, config.data_rules)
+        self._eval_batch_size = config.rows_read
         if self._held_out is not None:
             # Batches of equal length need little padding.
             sizes = self._held_out.sizes("tokens", self._eval_ids)
             self._eval_ids = self._eval_ids[np.argsort(sizes, kind="stable")]
-        self._eval_batch_size = config.rows_read
+            self._eval_batch_size = _eval_batch_size(config, sizes)
         self.train_size = len(self._train)
         self.eval_size = len(self._eval_ids)
         if self.eval_size < len(self._held_out or ()):
@@ -328,6 +335,17 @@ class Task(ABC, Generic[_Section]):
         task._encoder_state = dependencies.of_encoder(task.encoder)
         task.settings = task.encoder.task
         return task
+
+
+def _eval_batch_size(config: DataConfig, lengths: npt.NDArray[np.int64]) -> int:
+    """Return the examples in a batch of an evaluation: `rows_read`, or more if they are short.
+
+    It depends on the run file and the data alone, and so do the bits of the result.
+    """
+    if config.task.generates:
+        return config.rows_read
+    tokens = min(_EVAL_TOKENS, config.rows_read * config.task.max_length)  # the memory plan has room for these
+    return max(config.rows_read, min(tokens // int(lengths.max(initial=1)), len(lengths) // _FEWEST_EVAL_BATCHES))
 
 
 def _append_once(warnings: list[str], text: str) -> None:

@@ -50,8 +50,11 @@ class Sweeps:
 
         Tensors in the results must be on the CPU.
         """
-        shares = self.from_all(self.sweep(works[self.rank :: self.size] or works[-1:]))
-        return [shares[index % self.size][index // self.size] for index in range(len(works))]
+        own = self.sweep(works[self.rank :: self.size] or works[-1:])
+        results: list[_T] = []
+        while len(results) < len(works):  # one of each process at a time, because NCCL stages objects on the GPU
+            results += self.from_all(own[min(len(results) // self.size, len(own) - 1)])
+        return results[: len(works)]
 
     def room(self) -> int:
         """Return the bytes that are free for forwards which take turns."""

@@ -11,10 +11,11 @@ The gradient of a linear layer's weight lies in the span of its inputs, so the r
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,32 +26,45 @@ from torch.nn import functional
 from torch.utils._pytree import tree_leaves
 
 from zoray._core.data.base import Task
-from zoray._core.forward.batch import IGNORED, Batch, are_tokens, cut_rows
+from zoray._core.forward.batch import IGNORED, Batch, are_tokens, count_rows, cut_rows, join_batches, split_batch
+from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import linear_shape, replaced_forwards
 from zoray._core.forward.rows import Forward
 from zoray._core.forward.self_check.loss import find_loss
-from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
+from zoray._core.system.progress import expect_forwards
 from zoray._core.trainables.discriminants import class_directions, input_directions
 from zoray.errors import DataError
 
 Factors = dict[str, torch.Tensor]
 """The factor A (r, in) of each layer, by the layer's name."""
 
+_Changes = dict[nn.Module, tuple[torch.Tensor, torch.Tensor]]
+
 _BATCH_SIZE = 4
 
 _OTHERS_PER_BATCH = 5
 """One more than a batch has rows, so that they lie at different places of the prompt."""
 
-_TRIAL_TOKENS = 256
+_JOINED_ROWS = 16
+_JOINED_TOKENS = 640
+"""Limits of a forward that joins several batches. With few tokens, most of its time goes into reading the weights."""
+
+_LEAST_FILL = 0.75
+"""Width of the narrowest batch in such a forward, relative to the widest."""
+
+_TRIAL_TOKENS = 8
 
 _TOKENS_PER_EXAMPLE = 32
 
 _TOKENS = 512
 """Number of recorded tokens after which no further batch is read."""
+
+_SORTED_AT_ONCE = _TOKENS
+"""Examples of a classification that are sorted by length together, so that their batches have little padding."""
 
 _FEWEST_SCALE_EXAMPLES = 16
 _MOST_SCALE_EXAMPLES = 32
@@ -132,10 +146,13 @@ def find_factors(
         order = torch.randperm(task.train_size).numpy()
         batches = _batches(model, task, order[:examples])
         first = next(batches)
-        loss = find_loss(model, _trial_row(first, task))
-        try_turns(memory, loss, _trial_row(first, task))
-        recordings, read = _record(memory, loss, targets, chain([first], batches))
-        factors = {name: _factor(targets[name], recordings[name], rank, for_spsa, for_classes) for name in targets}
+        expect_forwards(7, until=0.1)
+        loss = find_loss(model, _trial_row(first, task), memory=memory)
+        recordings, read = _record(memory, loss, targets, chain([first], batches), until=0.7 if for_spsa else 1.0)
+        names = list(targets)[memory.rank :: memory.size]
+        own = {name: _factor(targets[name], recordings[name], rank, for_spsa, for_classes) for name in names}
+        of_all = ChainMap(*memory.from_all(own))
+        factors = {name: of_all[name] for name in targets}
         if not any(factor.any() for name, factor in factors.items() if targets[name].block is not None):
             raise _no_factors("the layers' inputs are 0, not finite, or not one for each token")
         if not for_spsa:
@@ -156,12 +173,20 @@ def _no_factors(why: str) -> DataError:
 
 def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Batch]:
     """Yield the examples on the model's device. A task with rewards samples its completions when they are needed."""
-    at_once = 4 * _BATCH_SIZE
+    at_once = _SORTED_AT_ONCE if _has_one_label_each(task) else 4 * _BATCH_SIZE
     for start in range(0, len(ids), at_once):
         part = ids[start : start + at_once]
         whole_batches = np.resize(part, _BATCH_SIZE * math.ceil(len(part) / _BATCH_SIZE))
         for batch, _ in task.gradient_batches(model, whole_batches, _BATCH_SIZE):
             yield moved(batch, model.device)
+
+
+def _has_one_label_each(task: Task) -> bool:
+    """Return whether each example has one recorded token. Otherwise recording may end after the longest few."""
+    if not task.settings.classifies:
+        return False
+    example = task.batch([0])
+    return "words" in example or not are_tokens(example["labels"])
 
 
 def _trial_row(batch: Batch, task: Task) -> Batch:
@@ -170,24 +195,60 @@ def _trial_row(batch: Batch, task: Task) -> Batch:
     return cut_rows(row, _TRIAL_TOKENS) if task.settings.architecture == "causal" else row
 
 
+def _groups(batches: Sequence[Batch]) -> list[list[int]]:
+    """Return the indices of the batches that share each forward. They are of like width, so little is padding.
+
+    The groups depend on the data alone, so the factors do not depend on the number of shards.
+    """
+    if not all("attention_mask" in batch for batch in batches):
+        return [[index] for index in range(len(batches))]
+    widths = [batch["attention_mask"].shape[1] for batch in batches]
+
+    def fit_together(group: list[int]) -> bool:
+        rows = sum(count_rows(batches[index]) for index in group)
+        widest = widths[group[0]]
+        return rows <= _JOINED_ROWS and rows * widest <= _JOINED_TOKENS and widths[group[-1]] >= _LEAST_FILL * widest
+
+    groups: list[list[int]] = []
+    for index in sorted(range(len(batches)), key=widths.__getitem__, reverse=True):
+        if groups and fit_together([*groups[-1], index]):
+            groups[-1].append(index)
+        else:
+            groups.append([index])
+    return groups
+
+
+def _joined(loss: ModelLoss, batches: Sequence[Batch]) -> Batch:
+    model: Any = loss.model
+    return join_batches(batches, getattr(model.config, "pad_token_id", None) or 0)
+
+
 # 1. Recording
 
 
 def _record(
-    memory: Sweeps, loss: ModelLoss, targets: Mapping[str, Target], batches: Iterator[Batch]
+    memory: Sweeps, loss: ModelLoss, targets: Mapping[str, Target], batches: Iterator[Batch], until: float
 ) -> tuple[dict[str, _Recording], int]:
-    """Read batches until there are enough tokens. Return what each layer has shown, and the number of rows."""
-    forwards = []
+    """Read batches until there are enough tokens. Return what each layer has shown, and the number of rows.
+
+    Args:
+        until: Share of the calibration that is done afterwards.
+    """
+    read = []
     tokens = 0
     rows = 0
     for batch in batches:
-        forwards.append(partial(_record_batch, loss, targets, batch))
+        read.append(batch)
         positions, labels = _trained_positions(loss, batch)
         tokens += len(labels)
         rows += len(positions)
         if tokens >= _TOKENS:
             break
-    of_batches = memory.divide(forwards)
+    groups = _groups(read)
+    expect_forwards(len(groups) / memory.size, until)
+    forwards = [partial(_record_batches, loss, targets, [read[index] for index in group]) for group in groups]
+    by_index = dict(zip(chain(*groups), chain(*memory.divide(forwards)), strict=True))
+    of_batches = [by_index[index] for index in range(len(read))]
     recordings = {name: _Recording.joined(of_batch[name] for of_batch in of_batches) for name in targets}
     # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
     for name, target in targets.items():
@@ -200,38 +261,77 @@ def _record(
     return recordings, rows
 
 
-def _record_batch(loss: ModelLoss, targets: Mapping[str, Target], batch: Batch) -> dict[str, _Recording]:
-    positions, labels = _trained_positions(loss, batch)
-    others = _other_positions(positions, batch)
-    gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
-    recordings = {name: _Recording(gains=gains[target.block]) for name, target in targets.items()}
+class _Recorder:
+    """Records one batch of a joined forward, as if it ran alone.
+
+    Args:
+        rows: The batch's rows in that forward.
+        shape: Rows and positions of that forward.
+    """
+
+    def __init__(
+        self, loss: ModelLoss, targets: Mapping[str, Target], batch: Batch, rows: slice, shape: torch.Size
+    ) -> None:
+        self._targets = targets
+        self._rows = rows
+        self._shape = shape
+        self._positions, self._labels = _trained_positions(loss, batch)
+        self._others = _other_positions(self._positions, batch)
+        self._gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
+        self.recordings = {name: _Recording(gains=self._gains[target.block]) for name, target in targets.items()}
+
+    def note_layer(self, name: str, inputs: torch.Tensor, output: torch.Tensor) -> None:
+        recording = self.recordings[name]
+        has_all_tokens = inputs.shape[:-1].numel() == self._shape.numel()
+        inputs = self._own(inputs)
+        if has_all_tokens:
+            recording.others.append(inputs[self._others].to("cpu", torch.bfloat16))
+            inputs = inputs[self._positions.flatten()]
+        elif self._targets[name].block is not None or len(inputs) != len(self._labels):
+            return  # it gets only some of the tokens
+        recording.inputs.append(inputs.to("cpu", torch.bfloat16, copy=True))
+        recording.labels.append(self._labels.cpu())
+        recording.sizes.append(_typical_size(self._own(output)))
+
+    def note_block(self, block: nn.Module, before: torch.Tensor, after: torch.Tensor) -> None:
+        own = self._own(before)
+        change = _typical_size(self._own(after) - own) if after.shape == before.shape else 0.0
+        self._gains[block].append(_typical_size(own) / change if change else 1.0)
+
+    def _own(self, values: torch.Tensor) -> torch.Tensor:
+        """Return the batch's part of values for each token or each row, as (n, features). Others are kept whole."""
+        values = values.flatten(0, -2)
+        if len(values) == self._shape.numel():
+            return values.view(*self._shape, -1)[self._rows, : self._positions.shape[1]].flatten(0, 1)
+        return values[self._rows] if len(values) == self._shape[0] else values
+
+
+def _record_batches(
+    loss: ModelLoss, targets: Mapping[str, Target], batches: Sequence[Batch]
+) -> list[dict[str, _Recording]]:
+    """Return what each batch shows of each layer, from one forward."""
+    joined = _joined(loss, batches)
+    shape = _trained_positions(loss, joined)[0].shape
+    spans = pairwise(accumulate(map(count_rows, batches), initial=0))
+    recorders = [_Recorder(loss, targets, batch, slice(*next(spans)), shape) for batch in batches]
 
     def run_layer(name: str, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         output = forward(*args, **kwargs)
-        inputs = args[0].flatten(0, -2)
-        if len(inputs) == positions.numel():
-            recordings[name].others.append(inputs[others].to("cpu", torch.bfloat16))
-            inputs = inputs[positions.flatten()]
-        elif targets[name].block is not None or len(inputs) != len(labels):
-            return output  # it gets only some of the tokens
-        recordings[name].inputs.append(inputs.to("cpu", torch.bfloat16))
-        recordings[name].labels.append(labels.cpu())
-        recordings[name].sizes.append(_typical_size(output))
+        for recorder in recorders:
+            recorder.note_layer(name, args[0], output)
         return output
 
     def run_block(block: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         output = forward(*args, **kwargs)
-        before = args[0] if args else kwargs["hidden_states"]
-        after = tree_leaves(output)[0]
-        change = _typical_size(after - before) if after.shape == before.shape else 0.0
-        gains[block].append(_typical_size(before) / change if change else 1.0)
+        for recorder in recorders:
+            recorder.note_block(block, args[0] if args else kwargs["hidden_states"], tree_leaves(output)[0])
         return output
 
     forwards = {layer: partial(run_layer, name, layer.forward) for name, (layer, _) in targets.items()}
-    forwards |= {block: partial(run_block, block, block.forward) for block in gains if block is not None}
+    forwards |= {block: partial(run_block, block, block.forward) for _, block in targets.values() if block is not None}
     with replaced_forwards(forwards):
-        loss(batch)
-    return recordings
+        loss(joined)
+    return [recorder.recordings for recorder in recorders]
 
 
 def _typical_size(values: torch.Tensor) -> float:
@@ -313,42 +413,52 @@ def _slope(
 ) -> float:
     """Return the RMS slope of a token's loss along SPSA's directions, with another direction for each example."""
     model: Any = loss.model
-    examples = []
-    for batch, _ in task.gradient_batches(model, ids, 1):
-        changes = _random_changes(targets, factors)
-        examples.append(partial(_squared_slope, loss, task, changes, moved(batch, model.device)))
-    return math.sqrt(sum(memory.divide(examples)) / len(examples))
+    examples = [moved(batch, model.device) for batch, _ in task.gradient_batches(model, ids, 1)]
+    changes = [_random_changes(targets, factors) for _ in examples]
+    forwards = []
+    for group in _groups(examples):
+        of_group = [(examples[index], changes[index]) for index in group]
+        forwards += [partial(_changed_losses, loss, task, of_group, distance) for distance in (_DISTANCE, -_DISTANCE)]
+    expect_forwards(len(forwards) / memory.size)
+    sides = memory.divide(forwards)
+    squares = 0.0
+    for plus, minus in zip(chain(*sides[::2]), chain(*sides[1::2]), strict=True):
+        tokens = plus.counts.clamp(1) if task.settings.has_targets else 1  # with rewards, a whole completion counts
+        squares += float((((plus.sums - minus.sums) / (2 * _DISTANCE)).square() / tokens).mean())
+    return math.sqrt(squares / len(examples))
 
 
-def _random_changes(
-    targets: Mapping[str, Target], factors: Factors
-) -> dict[nn.Module, tuple[torch.Tensor, torch.Tensor]]:
+def _random_changes(targets: Mapping[str, Target], factors: Factors) -> _Changes:
     """Return a and b^T A for each layer: a direction a b^T of B changes its weight by their product."""
     changes = {}
     for name, factor in factors.items():
         left = torch.randn(_shape(targets[name])[0], 1).sign()
         changes[targets[name].layer] = left, torch.randn(1, len(factor)).sign() @ factor
-    # These draws change no distribution. With them, a seed gives the same factors in every release.
+    # These draws change no distribution. With them, a seed gives the same directions in every release.
     for _ in changes:
         torch.rand(1)
     return {layer: (left * torch.randn(1).sign(), right) for layer, (left, right) in changes.items()}
 
 
-def _squared_slope(
-    loss: ModelLoss, task: Task, changes: Mapping[nn.Module, tuple[torch.Tensor, torch.Tensor]], batch: Batch
-) -> float:
-    """Return the squared slope of a token's loss, or with rewards of a whole completion's, along rank-1 changes."""
+def _changed_losses(
+    loss: ModelLoss, task: Task, examples: Sequence[tuple[Batch, _Changes]], distance: float
+) -> list[RowLosses]:
+    """Return the loss of each example at a distance along its own changes, from one forward."""
+    batches = [batch for batch, _ in examples]
+    of_rows = [changes for batch, changes in examples for _ in range(count_rows(batch))]
 
-    def run(layer: nn.Module, forward: Forward, distance: float, /, x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        left, right = (factor.to(x) for factor in changes[layer])
+    def run(layer: nn.Module, forward: Forward, /, x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        # (rows, out, 1) and (rows, 1, in)
+        left, right = (torch.stack(side).to(x) for side in zip(*(changes[layer] for changes in of_rows), strict=True))
         output = forward(x, *args, **kwargs)
-        return output + functional.linear(distance * functional.linear(x, right), left).to(output.dtype)
+        along = distance * (right @ x.reshape(len(of_rows), -1, x.shape[-1]).mT)
+        return output + (along.mT * left.mT).reshape(output.shape).to(output.dtype)
 
-    sides = []
-    for distance in (_DISTANCE, -_DISTANCE):
-        with replaced_forwards({layer: partial(run, layer, layer.forward, distance) for layer in changes}):
-            losses = task.objective.by_example(loss(batch), batch)
-        sides.append(losses.sums)
-        tokens = losses.counts.clamp(1) if task.settings.has_targets else 1
-    plus, minus = sides
-    return float((((plus - minus) / (2 * _DISTANCE)).square() / tokens).mean())
+    # A layer that gets only some of the tokens has no factor, and its inputs are not in rows.
+    layers = [layer for layer, (_, right) in of_rows[0].items() if right.any()]
+    joined = _joined(loss, batches)
+    with replaced_forwards({layer: partial(run, layer, layer.forward) for layer in layers}):
+        by_row = loss(joined)
+    sizes = list(map(count_rows, batches))
+    by_example = map(task.objective.by_example, by_row.split(sizes), split_batch(joined, sizes))
+    return [RowLosses(losses.sums.cpu(), losses.counts.cpu()) for losses in by_example]
