@@ -13,7 +13,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +23,7 @@ from actors._internal.worker.redaction import Redaction, redaction_for
 from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.header import Header
+from zoray._core.ledger.header import Header, Prepared
 from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
 from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
@@ -38,6 +38,8 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys
 from zoray._core.step import Worker
 from zoray._core.system.devices import out_of_memory, require_gpu
+from zoray._core.system.progress import expect_forwards
+from zoray._core.transport.base import EVALUATING, Stage
 from zoray._core.transport.comparison import check_training_data, is_here
 from zoray._core.transport.records import GATHERED, HandshakeReply, JoinReply, Position, ProcessReport
 from zoray._core.user_code.copies import keep_code
@@ -210,7 +212,7 @@ class ReplicaActor:
         """Compute the run's core.safetensors, which is empty if its trainable has none."""
         from zoray._core.loading.load import make_trainable_file
 
-        with self._redaction.errors(), self._starting("preparing the trained parameters"):
+        with self._redaction.errors(), self._starting(Stage.TRAINABLE.value):
             return make_trainable_file(self.config, self._model, self.task, self._make_memory)
 
     def handshake(
@@ -218,6 +220,7 @@ class ReplicaActor:
         trainable_file: bytes = b"",
         by_row: bool = False,
         base_digests: Mapping[str, str] | None = None,
+        self_checks: Mapping[str, str] | None = None,
         *,
         core_file: bytes = b"",
     ) -> HandshakeReply:
@@ -226,6 +229,7 @@ class ReplicaActor:
         Args:
             by_row: Whether another replica has found that directions can share a forward.
             base_digests: Digests of the base model that other replicas have computed, by its checksum.
+            self_checks: What earlier replicas have found in their self-checks, by platform.
             core_file: Earlier name of `trainable_file`.
 
         Raises:
@@ -244,13 +248,14 @@ class ReplicaActor:
         self.replica.known_by_row = by_row or None
         self._worker = Worker(make_recipe(self.config), self.replica, self._batches)
         with self._redaction.errors(), self._starting("running the self-check"):
-            prepared = self.worker.prepare()
+            prepared, self_check = self._check(self_checks or {})
             facts = self._redaction.data_facts(self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         self.replica.memory.free_copies()
         checksum = base_checksum(self.replica.model)
         identity = identify(self.replica, facts.digest, self.config, (base_digests or {}).get(checksum))
         with self._starting("checking the loaded model"):
+            expect_forwards(2)
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = count_weights(self.replica.model)
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
@@ -270,7 +275,22 @@ class ReplicaActor:
             base_checksum=checksum,
             is_quantized=bool(quantized_layers(self.replica.model)),
             swept=tuple(map(int, self.worker.swept)),
+            self_check=self_check,
         )
+
+    def _check(self, recorded: Mapping[str, str]) -> tuple[Prepared, tuple[str, str] | None]:
+        """Run the self-check, or confirm this platform's. Return the header's part, and `HandshakeReply.self_check`."""
+        from zoray._core.forward.self_check.findings import Findings, platform_key
+
+        config = self.config
+        if config.sites or config.privacy:  # nobody else may tell a replica how to compute with its hidden rows
+            return self.worker.prepare(), None
+        replica = self.worker.replica
+        settings = repr([config.memory, config.gradient_checkpointing, replica.objective.identity])
+        platform = platform_key(replica.model, replica.memory, config.device, settings)
+        replica.recorded_findings = Findings.read(recorded.get(platform, ""))
+        prepared = self.worker.prepare()
+        return prepared, (platform, replica.new_findings.model_dump_json()) if replica.new_findings else None
 
     @old_signature("actors._internal.compat.calls:join_without_header")
     def join(self, header: Header, genesis: bytes, agreed: Agreed, floor: str = "") -> JoinReply:
@@ -381,13 +401,16 @@ class ReplicaActor:
 
     def _run_items(self, items: list[Item], apply_seconds: float, extent: Extent | None) -> list[Payload]:
         """Run items of one kind and step, in one sweep over the weights if they can share it."""
+        from actors._internal.worker.block_progress import block_progress
+
         replica = self.worker.replica
         kind, step, _ = items[0]
         works = [functools.partial(self._run_item, item, apply_seconds / len(items), extent) for item in items]
         if kind not in self.worker.swept:
             return [work() for work in works]
         started = time.perf_counter()
-        with replica.predicted(step) if kind is Kind.PASS else nullcontext():
+        with replica.predicted(step) if kind is Kind.PASS else block_progress(self._model, EVALUATING):
+            expect_forwards(len(works))
             payloads = replica.memory.sweep(works)
         passes = [payload for payload in payloads if isinstance(payload, PassResult)]
         # Each pass has timed the turns of the others too.

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections import deque
 from collections.abc import Awaitable
 from dataclasses import replace
 from functools import cached_property, partial
 
 from actors._internal.reporting.journal import Journal
+from actors._internal.storage.self_checks import SelfChecks
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.lookup.old_names import old_members
+from zoray._core.protocol.messages import replica_guest
 from zoray._core.run.identity import check_newcomer
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG
+from zoray._core.system.progress import Throttle
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Stage
 from zoray._core.transport.comparison import Comparison, is_here, missing_files_error
@@ -27,8 +29,6 @@ _COMMITS_AT_ONCE = 512
 
 _COMMITS_WITH_FIRST_REQUEST = 2
 """Most commits that come along with a replica's first work, in place of a request of their own."""
-
-_LINES_REMEMBERED = 8
 
 _UNSHARED = (
     "a replica's machine does not share the run's folder, so its snapshots do not get there. No step depends on them, "
@@ -61,7 +61,8 @@ class Handshake:
         self._journal = journal
         self._making_file = asyncio.Lock()
         self._has_asked_for_file = False
-        self._recent_lines = deque[str](maxlen=_LINES_REMEMBERED)
+        self._self_checks = SelfChecks(journal.folder.store)
+        self._throttle = Throttle()
 
     @cached_property
     def first(self) -> asyncio.Future[HandshakeReply]:
@@ -85,6 +86,7 @@ class Handshake:
         config = await self._load(replica)
         await self._compare(replica, config)
         ledger = await asyncio.shield(self.ledger)
+        await self._self_checks.store()
         self.replaying += 1
         try:
             return await self._restore(replica, ledger)
@@ -133,12 +135,11 @@ class Handshake:
         await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
 
     def _say_progress(self, replica: Link, line: str) -> None:
-        """Log a line once. Replicas that wait for the tokens repeat those of the one that makes them."""
+        """Log a line now and then for each phase, whichever replicas are in it."""
         if not self.ledger.done():  # a run that still prepares its data or its model is not stalled
             self._journal.exporter.note_preparation()
         # A private run's log tells no durations, and only data that take some seconds have a line.
-        if line not in self._recent_lines and not replica.config.privacy:
-            self._recent_lines.append(line)
+        if not replica.config.privacy and self._throttle.is_due(line):
             self._journal.say(f"replica {replica.name}: {line}")
 
     async def _compare(self, replica: Link, config: RunConfig) -> None:
@@ -150,9 +151,9 @@ class Handshake:
                 self.trainable_file = await self._ask(replica, stage, records.MakeTrainableFile())
                 self._has_asked_for_file = True
         stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
-        by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
-        digests = dict(self._base_digests)
-        by_rank = await self._reach(replica, stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
+        self_checks = await self._self_checks.read(has_begun=self.recorded is not None)
+        request = records.Identify(self.trainable_file, False, dict(self._base_digests), self_checks)
+        by_rank = await self._reach(replica, stage, replica.ask(request))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         who = f"replica {replica.name}"
         check_newcomer(reply.identity, config, who)
@@ -162,6 +163,8 @@ class Handshake:
         if not self.first.done() and not self.comparison.missing:
             self.first.set_result(self.comparison.of_run())
         self.replies[replica.name] = kept
+        if kept.self_check and not replica_guest(replica.name):  # a stranger tells no other replica how to compute
+            self._self_checks.add(*kept.self_check)
         if kept.base_checksum:
             self._base_digests[kept.base_checksum] = kept.identity.base
         self._journal.warn(*self.comparison.warnings, *reply.warnings)

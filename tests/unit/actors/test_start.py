@@ -10,9 +10,11 @@ from actors.replica import ReplicaActor
 from launch._internal.runtime.traffic import gathered_bytes
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
-from zoray._core.memory.blocks import transformer_blocks
+from zoray._core.protocol import wire
+from zoray._core.protocol.messages import Item, Kind
 from zoray._core.schema import RunConfig
-from zoray._core.system.progress import progress
+from zoray._core.system.progress import Throttle, phase_of, progress, share_in
+from zoray._core.transport.base import EVALUATING, Stage
 
 SPSA = {"directions": 16, "directions_per_pass": 1}
 ADAMW = {"optimizer": "adamw", "batch_size": 16, "per_pass_batch_size": 1}
@@ -30,18 +32,31 @@ def test_the_plan_counts_the_copies_of_the_weights_that_shards_receive(keys, rep
 
 
 @pytest.mark.slow
-def test_each_block_of_the_checks_tells_of_progress_and_no_block_of_a_pass(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("keys", [{"method": None, "directions_per_pass": 2}, {"optimizer": "adamw"}])
+def test_each_phase_of_a_start_has_a_share_that_advances_and_a_pass_has_none(tmp_path, monkeypatch, caplog, keys):
     monkeypatch.setattr(logging.getLogger("zoray"), "handlers", [])
-    actor = ReplicaActor()
-    actor.load("r0", load(write_config(tmp_path)), str(tmp_path))
-    calls = []
-    for block in transformer_blocks(actor._model):
-        block.register_forward_pre_hook(lambda *_: calls.append(None))
     monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(progress, "filters", [])
+    actor = ReplicaActor()
+    path = write_config(tmp_path, trainable="calibrated", memory={"kind": "streamed"}, **keys)
+    actor.load("r0", load(path), str(tmp_path))
     reply = actor.handshake(actor.make_trainable_file())
-    assert len({line for line in caplog.messages if "block" in line}) == len(calls) > 0
     actor.join(reply.header, bytes(32), {})
+    first, *further = (Item(Kind.EVAL, 0, part) for part in range(reply.eval_batches))
+    actor.work(wire.encode_request(first, further=further))
+    for phase in (Stage.LOADING.value, Stage.TRAINABLE.value, Stage.CHECKING.value, EVALUATING):
+        shares = [share_in(line, phase) for line in caplog.messages if phase_of(line) == phase]
+        assert shares == sorted(shares) and shares[0] < 0.2 and shares[-1] > 0.6 and len(set(shares)) > 5, phase
     caplog.clear()
     actor.worker.run_pass(0, 0)
     assert not caplog.messages
+
+
+def test_a_log_gets_the_first_line_of_each_phase_and_then_one_in_30_seconds(monkeypatch):
+    throttle = Throttle()
+    shown = []
+    for second in range(100):
+        monkeypatch.setattr("time.monotonic", lambda now=second: now)
+        if throttle.is_due(f"{'loading' if second < 65 else 'checking'}: {second}%"):
+            shown.append(second)
+    assert shown == [0, 30, 60, 65, 95]

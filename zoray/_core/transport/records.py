@@ -60,6 +60,7 @@ class HandshakeReply:
         base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
         is_quantized: Whether the loaded model has layers of bitsandbytes, whose products round by the device.
         swept: Kinds of items of which a request to a process may have several.
+        self_check: The replica's platform, and the JSON of its `Findings`. None unless it has run the whole check.
     """
 
     identity: Identity
@@ -76,6 +77,7 @@ class HandshakeReply:
     base_checksum: str = ""
     is_quantized: bool = False
     swept: tuple[int, ...] = ()
+    self_check: tuple[str, str] | None = None
 
 
 class JoinReply(NamedTuple):
@@ -174,6 +176,7 @@ class Identify(Request[HandshakeReply], method="handshake"):
     trainable_file: bytes
     by_row: bool
     base_digests: Mapping[str, str] | None = None
+    self_checks: Mapping[str, str] | None = None
 
 
 class Join(Request[JoinReply], method="join"):

@@ -1,0 +1,54 @@
+"""Starts a shard as a run's first replica, and then as a later one. It prints what both starts have cost, as JSON.
+
+    python -m tests.support.programs.sharded_start RANK PLACE RUN_FILE [unlike]
+
+With `unlike`, the losses of rank 1 depend on the number of rows, as if its device rounded in another way.
+"""
+
+import json
+import os
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+from actors.replica import ReplicaActor
+from zoray._core.config.load import load
+from zoray._core.memory.gathering import Gatherer
+from zoray._core.protocol import wire
+from zoray._core.protocol.messages import Item, Kind
+
+
+def start(rank, place, config, file=None, self_checks=None):
+    actor = ReplicaActor()
+    actor.load("r0", config, "snapshots", rank, place)
+    if rank and "unlike" in sys.argv:
+        actor._model.get_decoder().norm.register_forward_hook(lambda *call: call[-1] * (1 + len(call[-1]) / 50))
+    with patch.object(Gatherer, "gather", autospec=True, side_effect=Gatherer.gather) as gather:
+        is_first = file is None
+        file = actor.make_trainable_file() if is_first else file
+        reply = actor.handshake(file, self_checks=self_checks)
+        actor.join(reply.header, bytes(32), {})
+        if is_first:
+            first, *further = (Item(Kind.EVAL, 0, part) for part in range(rank, reply.eval_batches, 2))
+            actor.work(wire.encode_request(first, further=further))
+    result = {
+        "gathers": gather.call_count / actor._model.config.num_hidden_layers,
+        "pass": repr(actor.worker.run_pass(0, 0)),
+        "identity": repr(reply.identity),
+        "swept": reply.swept,
+    }
+    return file, reply, result
+
+
+def main():
+    rank = int(sys.argv[1])
+    config = load(Path(sys.argv[3]), ["memory={kind: zero3, shards: 2}", "threads_per_replica=1"])
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    file, reply, first = start(rank, sys.argv[2], config)
+    _, _, later = start(rank, None, config, file, dict([reply.self_check]))
+    print(json.dumps([first, later]), flush=True)
+    os._exit(0)  # the threads of torch and DeepSpeed do not always end with the interpreter
+
+
+if __name__ == "__main__":
+    main()
