@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from launch._internal.policy import policy_of
-from launch._internal.runtime.traffic import Traffic, gathered_bytes
+from launch._internal.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
 from launch._internal.watching.growth import describe_plan, planned_steps
@@ -116,6 +116,11 @@ def plan(
         )
         inside = f", and about {size(gathered)} of weights inside them" if gathered else ""
         print(f"A step moves {size(traffic.step)} between replicas{inside}.")
+        if sweep := sweep_bytes(config, shapes):
+            print(
+                f"Before its first step, the first replica gathers about {size(START_SWEEPS * sweep)} of weights, "
+                f"and a later one {size(JOIN_SWEEPS * sweep)}."
+            )
         print(
             f"On the coordinator's machine, Ray's object store needs {size(traffic.store)}, "
             f"and the sum {size(traffic.coordinator)}."

@@ -20,6 +20,10 @@ LEAST_STORE = 100 << 20
 MANY_REPLICAS = 64
 """The replicas that a run is prepared for if nothing limits its batch."""
 
+START_SWEEPS = 8
+JOIN_SWEEPS = 2
+"""Usual sweeps over a sharded model before its first pass: in a run's first replica, and in one that joins."""
+
 _SUMMER_PROCESS = 150 << 20
 """Bytes of a summer's process before its first job."""
 
@@ -103,10 +107,15 @@ def gathered_bytes(config: RunConfig, shapes: Shapes) -> int:
     if config.trainable_rule.is_linear_probe:  # its steps read cached features
         return 0
     shards = config.memory.shards
-    weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
     rounds = math.ceil(len(config.passes) / shards)
     sweeps = min(rounds, config.replicas) if config.estimator == "spsa" else 2 * rounds
-    return policy_of(config).replica_groups() * sweeps * (shards - 1) * weights
+    return policy_of(config).replica_groups() * sweeps * sweep_bytes(config, shapes)
+
+
+def sweep_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of weights that the shards of one replica receive from each other in one sweep."""
+    weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
+    return (config.memory.shards - 1) * weights
 
 
 def most_passes(config: RunConfig) -> int | None:
