@@ -48,6 +48,13 @@ def test_other_processes_do_the_work() -> None:
     assert [example["tokens"] == [os.getpid()] for example in examples] == [True] * 3 + [False] * 6
 
 
+@pytest.mark.usefixtures("in_processes")
+def test_no_process_starts_for_a_short_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 2)
+    examples = parallel.encode_all(lambda rows: ({"tokens": [os.getpid()]} for _ in rows), iter([({}, "")] * 9), "a")
+    assert [list(example["tokens"]) for example in examples] == [[os.getpid()]] * 9
+
+
 @pytest.mark.parametrize("style", ["bytes", "llama", "bert"])
 def test_a_document_in_pieces_has_the_tokens_of_the_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tiny_tokenizer: Any, style: str

@@ -180,7 +180,8 @@ def _examples_by_piece(
         if drafted is not None:
             yield "reading what is tokenized of", reader.labels.popleft(), drafted
             continue
-        for draft in spread(job, chain([piece], pieces)):
+        is_last = len(piece) < _PIECE_CHUNKS  # this process would only wait for a worker to start and run it
+        for draft in [job(piece)] if is_last else spread(job, chain([piece], pieces)):
             label = reader.labels.popleft()
             if cache:
                 cache.write_draft(f"{label.draft}-{sample}", draft)
