@@ -5,10 +5,19 @@ Compiling all installed modules takes minutes. Compiling these during the first 
 
 import importlib
 import logging
+import os
+from contextlib import suppress
 
 from ray.dashboard.utils import DashboardAgentModule, get_all_modules
 
+from actors._internal.worker.fork_server import LIBRARIES
+
+OF_COMMAND = ("launch.cli", "launch._internal.training.repeat", "actors._internal.supervision.supervisor")
+
 logging.disable(logging.WARNING)
-for name in ("launch.cli", "actors.coordinator", "peft", "ray.dashboard.agent", "ray.scripts.scripts"):
+for name in (*OF_COMMAND, *LIBRARIES, "ray.dashboard.agent", "ray.scripts.scripts"):
     importlib.import_module(name)
 get_all_modules(DashboardAgentModule)
+os.environ["DS_ACCELERATOR"] = "cpu"
+with suppress(Exception):  # it is optional, and a run on shards says what is wrong with it
+    importlib.import_module("deepspeed")

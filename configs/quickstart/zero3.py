@@ -8,9 +8,11 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
 
+from launch._internal.runtime.signals import STOPPED
 from launch.control import Run
 from zoray import ZorayError
 from zoray._core.system.cpus import physical_cores
@@ -58,12 +60,11 @@ def describe_replicas(steps: Rows) -> str:
     return "replicas at work: " + ", then ".join(f"{replicas} in {count} of the steps" for replicas, count in stretches)
 
 
-def main() -> int:
-    """Train and report. Arguments are further overrides of the configuration. Return the exit status."""
-    name = time.strftime("quickstart-%H%M%S")
+def train(name: str, overrides: Sequence[str]) -> int:
+    """Train, scale and report. Return the exit status."""
     print(f"One replica starts. `zoray scale {name} 2` then adds another, and `... 1` removes it again.", flush=True)
     threads = f"threads_per_replica={max(1, physical_cores() // 4)}"  # two replicas have four processes
-    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *memory_keys(), *sys.argv[1:]]
+    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *overrides]
     with subprocess.Popen(command) as training:
         with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit
             scale_when(bool, name, 2, training)
@@ -74,6 +75,17 @@ def main() -> int:
     if not training.returncode:
         print(describe_replicas(list(Run(name).folder.rows("steps"))))
     return training.returncode
+
+
+def main() -> int:
+    """Train on shards if they can run here. Arguments are further overrides. Return the exit status."""
+    name = time.strftime("quickstart-%H%M%S")
+    # An installed DeepSpeed is tried only after a failure: its import would delay every start by ten seconds.
+    keys = [] if find_spec("deepspeed") else memory_keys()
+    status = train(name, [*keys, *sys.argv[1:]])
+    if status not in (0, STOPPED) and not keys and (keys := memory_keys()):
+        return train(f"{name}-whole", [*keys, *sys.argv[1:]])
+    return status
 
 
 if __name__ == "__main__":

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import runpy
+from unittest.mock import Mock, patch
+
+import pytest
 
 from tests.support.paths import ROOT
 from zoray._core.config.load import load
@@ -39,3 +42,26 @@ def test_without_deepspeed_it_says_so_and_takes_whole_replicas(tmp_path, monkeyp
     assert load(ON_SHARDS["CONFIG"], keys).memory.shards == 2
     assert load(ON_SHARDS["CONFIG"], [*keys, *ON_SHARDS["memory_keys"]()]).memory.kind == "resident"
     assert "no compiler" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("is_installed", "keys", "statuses", "trials", "overrides"),
+    [
+        (True, [], [0], 0, [[]]),
+        (True, [], [130], 0, [[]]),
+        (True, [], [1], 1, [[]]),
+        (True, ["whole"], [1, 0], 1, [[], ["whole"]]),
+        (False, ["whole"], [1], 1, [["whole"]]),
+    ],
+)
+def test_an_installed_deepspeed_is_tried_only_after_a_failure(is_installed, keys, statuses, trials, overrides) -> None:
+    main = ON_SHARDS["main"]
+    train = Mock(side_effect=statuses)
+    trial = Mock(return_value=keys)
+    with (
+        patch.dict(main.__globals__, train=train, memory_keys=trial, find_spec=lambda _: is_installed),
+        patch("sys.argv", ["zero3.py"]),
+    ):
+        assert main() == statuses[-1]
+    assert trial.call_count == trials
+    assert [call.args[1] for call in train.call_args_list] == overrides
