@@ -1,6 +1,7 @@
 """The Ray cluster of a run: the one that `RAY_ADDRESS` names, or one on this machine for this run alone.
 
 A Ray that starts here listens on loopback, contacts nobody, and writes nothing in $HOME.
+This module imports little, because a command calls `importing_ahead` before its own imports.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psutil
 
@@ -30,11 +31,12 @@ from actors._internal.cluster.ray_private import (
     without_raylet_messages,
 )
 from actors._internal.worker.fork_server import server_for_children
-from launch._internal.runtime.traffic import LEAST_STORE, Traffic
 from launch._internal.runtime.watchdog import Overdue, time_limit
-from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_host_bytes
 from zoray.errors import ModelError, ResourceError, reason
+
+if TYPE_CHECKING:
+    from zoray._core.schema import RunConfig
 
 _LARGEST_STORE_ON_MACOS = 2 << 30
 """Ray refuses a larger one there."""
@@ -99,7 +101,7 @@ def connect(config: RunConfig | None = None) -> bool:
     if ray.is_initialized():
         return not address
     quiet: dict[str, Any] = {"logging_level": logging.ERROR, "log_to_driver": False}
-    store = LEAST_STORE if address or config is None else local_store_bytes(config)
+    store = None if address or config is None else local_store_bytes(config)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     if not address:  # Ray's processes inherit it: a closed terminal must not end them before the run
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -124,6 +126,8 @@ def connect(config: RunConfig | None = None) -> bool:
 
 def local_store_bytes(config: RunConfig) -> int:
     """Return the size of the object store for a whole run on this machine. Ray spills to disk what does not fit."""
+    from launch._internal.runtime.traffic import LEAST_STORE, Traffic
+
     try:
         traffic = Traffic.of(config, replicas=config.replicas)
     except ModelError:
@@ -186,7 +190,7 @@ def _shorten_temporary_folder() -> None:
         print(f"note: Ray's files go to /tmp/ray, because {folder} is too long for its sockets", file=sys.stderr)
 
 
-def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
+def start_local_ray(store_bytes: int | None = None, **options: Any) -> None:
     """Start Ray, with further `options` of `ray.init`. A start that fails is ended, and tried again with more time."""
     listen_on_loopback()
     # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
@@ -196,6 +200,8 @@ def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
     demand_token()
     _shorten_temporary_folder()
     import ray
+
+    from launch._internal.runtime.traffic import LEAST_STORE
 
     logs = options.get("log_to_driver", True)
     for attempt in range(1, _ATTEMPTS + 1):
@@ -207,7 +213,7 @@ def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
                 _init(
                     address=None,
                     include_dashboard=False,
-                    object_store_memory=store_bytes,
+                    object_store_memory=store_bytes or LEAST_STORE,
                     # Or Ray may take a device in /dev/vfio for a TPU, and ask Google's metadata address.
                     resources={"TPU": 0},
                     **options,
