@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from actors.replica import ReplicaActor
+from zoray._core.models.bucket import listing_once
 from zoray._core.transport.records import Claim, is_record, read_request, write_error, write_reply
 from zoray.errors import RunError
 
@@ -75,7 +76,8 @@ class ReplicaServer(ReplicaActor):
             self._calls += 1
         self._busy = True
         try:
-            result = getattr(self, method)(*arguments)
+            with listing_once():
+                result = getattr(self, method)(*arguments)
         finally:
             self._busy = False
         if method in _DONE_ONCE:

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from fnmatch import fnmatch
+from functools import cache
 from math import ceil, inf, prod
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
+from zoray._core.models.bucket import list_files
 from zoray._core.models.source import cached_commit, find, has_remote_code
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, LoraConfig, TrainableCalibrated, TrainableLora
+from zoray._core.system import files as stores
 
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
@@ -23,6 +28,12 @@ BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
 
 _SMALL_WEIGHTS = 1 << 31
 """Number of weights up to which a model is loaded about as fast as torch and transformers are imported."""
+
+_SMALL_HEADER = 1 << 18
+"""Bytes that are fetched of a small model's file. They describe about 2,000 tensors."""
+
+_WEIGHT_FILES = "model*.safetensors"
+"""Some models have the same weights again, in consolidated.safetensors."""
 
 _BNB_BLOCK = 64
 
@@ -170,7 +181,8 @@ def quick_shapes(config: ModelKeys) -> Shapes:
 
     It runs no remote code. Such a model has the shapes in its files, or none if this machine lacks them.
     """
-    return small_shapes(config) or (_shapes_in_files(config) if has_remote_code(config) else shapes_of(config))
+    small = _small_shapes_in_bucket(config) if stores.is_uri(config.model) else small_shapes(config)
+    return small or (_shapes_in_files(config) if has_remote_code(config) else shapes_of(config))
 
 
 def small_shapes(config: ModelKeys) -> Shapes:
@@ -184,7 +196,27 @@ def _shapes_in_files(config: ModelKeys, most_weights: float = inf) -> Shapes:
         from huggingface_hub import try_to_load_from_cache
 
         folder = Path(str(try_to_load_from_cache(config.model, "config.json", revision=commit))).parent
-    shapes = stored_shapes(folder)
+    return _used(config, stored_shapes(folder), most_weights)
+
+
+def _small_shapes_in_bucket(config: ModelKeys) -> Shapes:
+    files = [file for file in list_files(config.model) if fnmatch(file.name, _WEIGHT_FILES)]
+    if sum(file.size for file in files) > _SMALL_WEIGHTS * BYTES_PER_NUMBER["float32"]:
+        return {}
+    try:
+        shapes = {name: shape for file in files for name, shape in _shapes_in_object(file).items()}
+    except (OSError, ValueError):
+        return {}
+    return _used(config, shapes, _SMALL_WEIGHTS)
+
+
+@cache
+def _shapes_in_object(file: stores.File) -> Shapes:
+    return _shapes_in_header(io.BytesIO(stores.read_start(file.path, _SMALL_HEADER)), _SMALL_HEADER)
+
+
+def _used(config: ModelKeys, shapes: Shapes, most_weights: float) -> Shapes:
+    """Return the shapes without those of unused layers, or empty if the files have too many weights."""
     if sum(map(prod, shapes.values())) > most_weights:
         return {}
     return {name: shape for name, shape in shapes.items() if not config.layers or _depth(name) < config.layers}
@@ -194,13 +226,17 @@ def stored_shapes(folder: Path) -> Shapes:
     """Return the shapes in the headers of a folder's safetensors files, or empty if there is none, or a damaged one."""
     shapes: dict[str, tuple[int, ...]] = {}
     try:
-        for path in folder.glob("model*.safetensors"):  # some have the same weights again, in consolidated.safetensors
+        for path in folder.glob(_WEIGHT_FILES):
             with path.open("rb") as file:
-                header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-            shapes |= {name: tuple(entry["shape"]) for name, entry in header.items() if name != "__metadata__"}
+                shapes |= _shapes_in_header(file, path.stat().st_size)
     except (OSError, ValueError):
         return {}
     return shapes
+
+
+def _shapes_in_header(file: IO[bytes], most_bytes: int) -> Shapes:
+    header = json.loads(file.read(min(most_bytes, int.from_bytes(file.read(8), "little"))))
+    return {name: tuple(entry["shape"]) for name, entry in header.items() if name != "__metadata__"}
 
 
 def quantized_bits(config: ModelKeys, shapes: Shapes) -> dict[str, float]:

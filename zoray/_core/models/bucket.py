@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +21,18 @@ _OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".
 WEIGHT_SUFFIXES = (".safetensors", *_OTHER_FORMATS)
 
 ADAPTER_CONFIG = "adapter_config.json"
+
+_listing: ContextVar[Callable[[str], list[stores.File]]] = ContextVar("listing")
+
+
+@contextmanager
+def listing_once() -> Iterator[None]:
+    """List each model's files only once during the block. Loading asks for them dozens of times."""
+    token = _listing.set(cache(stores.list_files))
+    try:
+        yield
+    finally:
+        _listing.reset(token)
 
 
 def local_name(name: str, weights: bool) -> str:
@@ -63,7 +79,7 @@ def _folder_of(files: list[stores.File]) -> Path:
 def list_files(uri: str) -> list[stores.File]:
     """Return the files of a model on an object store. If it has safetensors, other weight formats are left out."""
     try:
-        files = stores.list_files(uri)
+        files = _listing.get(stores.list_files)(uri)
     except stores.StoreError as error:
         raise ModelError(f"{error.what}.", where="model", advice=error.advice) from error
     require_config([file.name for file in files], stores.shown(uri))

@@ -29,7 +29,7 @@ RUN_TIMEOUT = 300.0
 _PARALLEL = 16
 
 _RACES = 16
-"""Races of two writers each. They run in parallel: SeaweedFS lets each loser wait for a second."""
+"""Races of two writers each. They all run at once: SeaweedFS lets each loser wait for a second."""
 
 _RACED_BYTES = 64 << 10
 """Bytes of a write in a race. Short writes would seldom overlap."""
@@ -109,7 +109,8 @@ class Objects:
             return
         names = [f".check-{secrets.token_hex(8)}" for _ in range(_RACES)]
         writes = [(name, letter * _RACED_BYTES) for name in names for letter in (b"a", b"b")]
-        winners = sum(in_parallel(lambda write: self.create(*write), writes))
+        with ThreadPoolExecutor(len(writes)) as writers:
+            winners = sum(writers.map(lambda write: self.create(*write), writes))
         self.remove(names)
         if winners != _RACES:
             raise self._without_conditions(f"{_RACES} races to create an object had {winners} winners")

@@ -181,6 +181,15 @@ def open_file(path: str) -> IO[bytes]:
         return client.open(client.path)
 
 
+def read_start(path: str, size: int) -> bytes:
+    """Return a file's first bytes, with one request. `open_file` would read megabytes ahead."""
+    with _connected(path) as client:
+        content = client.read(client.path, size)
+        if content is None:
+            raise FileNotFoundError(path)
+        return content
+
+
 def download(files: Sequence[File], folder: Path) -> None:
     """Copy files into a local folder, under their names."""
     if files:
