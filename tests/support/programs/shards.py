@@ -122,6 +122,19 @@ def check_run(folder: Path, dtype: str, offload: bool, **keys: Any) -> None:
         assert load_newest(snapshots, replica, agreed) is not None and replica.digest() == resident.digest()
 
 
+def check_transfers_of_loading(folder: Path) -> None:
+    """While a model loads, each process receives its own parts once, and no whole weight."""
+    with (
+        partitioned_loading(torch.float32),
+        patch.object(distributed, "scatter", wraps=distributed.scatter) as scatter,
+        patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast,
+    ):
+        model = load(folder)
+    received = sum(call.args[0].nbytes for call in scatter.call_args_list)
+    assert received == sum(weight.ds_tensor.nbytes for weight in model.parameters())
+    assert not broadcast.called
+
+
 def prepared(recipe: Recipe, replica: Replica, of_step: Callable[[int], Any]) -> tuple[Worker, Any]:
     """Return a worker whose passes read a batch of their step, and its header."""
     worker = Worker(recipe, replica, SimpleNamespace(first=lambda: batch(0), of_pass=lambda step, *_: [of_step(step)]))
@@ -499,6 +512,7 @@ def check_death_of_a_peer() -> None:
 
 
 def all_checks(folder: Path) -> Iterator[partial[None]]:
+    yield partial(check_transfers_of_loading, folder / "llama")
     yield partial(check_run, folder / "gpt2", "float32", offload=False)
     yield partial(check_run, folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
     yield partial(check_run, folder / "mixtral", "float32", offload=False)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakSet
 
 import torch
@@ -15,6 +16,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from zoray._core.directions import shape_of
 from zoray._core.memory.arrival import on_arrival
+from zoray._core.memory.base import is_partitioned
 from zoray._core.system.devices import pin_exact_sizes, returning_freed_memory, trim_heap
 from zoray.errors import ConfigError, ModelError, ResourceError
 
@@ -45,7 +47,7 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
     except ImportError as error:
         raise _missing("accelerate") from error
     try:
-        with _initialized_on_the_cpu(), returning_freed_memory():
+        with _initialized_on_the_cpu(), _sending_only_parts(), returning_freed_memory():
             yield
     finally:
         integration.unset_hf_deepspeed_config()
@@ -96,6 +98,51 @@ def deepspeed_settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
         "bf16": {"enabled": dtype == torch.bfloat16},
         "fp16": {"enabled": dtype == torch.float16},
     }
+
+
+@contextmanager
+def _sending_only_parts() -> Iterator[None]:
+    """Let each process receive only its own parts of the checkpoint during the block.
+
+    The libraries would send every process the whole model three times: DeepSpeed broadcasts each new parameter before
+    it has values, and transformers gathers it, overwrites it in process 0, and broadcasts it again.
+    """
+    from deepspeed import zero
+    from transformers import modeling_utils
+
+    def partition(partitioner: Any, parameter: Any) -> None:
+        partitioner._convert_to_deepspeed_param(parameter)
+        parameter.partition()
+
+    # Only within these two functions. Elsewhere a parameter's values count.
+    library: Any = modeling_utils
+    construct = patch.object(zero.Init, "_zero_init_param", partition)(zero.Init._post_init_method)
+    load = patch.object(zero, "GatheredParameters", _overwriting)(library._load_state_dict_into_zero3_model)
+    with (
+        patch.object(zero.Init, "_post_init_method", construct),
+        patch.object(library, "_load_state_dict_into_zero3_model", load),
+    ):
+        yield
+
+
+@contextmanager
+def _overwriting(parameters: Sequence[Any], modifier_rank: int) -> Iterator[None]:
+    """Give parameters whole memory in one process, which fills it during the block. Then scatter their parts."""
+    is_source = distributed.get_rank() == modifier_rank
+    placeholders = {parameter: parameter.data for parameter in parameters if is_partitioned(parameter)}
+    parts = {}
+    if is_source:
+        for parameter in placeholders:
+            shape = (distributed.get_world_size(), parameter.ds_tensor.ds_numel)
+            whole = torch.empty(shape, dtype=parameter.ds_tensor.dtype, device=parameter.device)
+            parameter.data = whole.view(-1)[: parameter.ds_numel].view(parameter.ds_shape)
+            parts[parameter] = list(whole.view(torch.uint8))
+    yield
+    for parameter, placeholder in placeholders.items():
+        parameter.data = placeholder
+        own = parameter.ds_tensor.to(parameter.device)  # a copy only if it is offloaded
+        distributed.scatter(own.view(torch.uint8), parts.get(parameter), src=modifier_rank)
+        parameter.ds_tensor.copy_(own)
 
 
 @contextmanager
