@@ -2,6 +2,7 @@
 
     python -m benchmarks.size.bucket step      # time and requests of a step with AdamW, whose passes sleep for 2 s
     python -m benchmarks.size.bucket length    # status, resume, list and verify of long runs
+    python -m benchmarks.size.bucket resume    # a resume for one step after 100, in the bucket and in a folder in turn
 
 Long runs are one real step, commits that change no weight, and a snapshot at the end. So the store is measured, and not
 the replay. They reach the bucket by `zoray copy`.
@@ -24,7 +25,7 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks.support.common import small_run
-from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.figures import Figure, compared, paired, record
 from launch._internal.results.copy import copy
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Proxy, Reply, Request, serving
@@ -34,6 +35,7 @@ from zoray._core.run.folder import RunFolder
 RUNS = f"s3://{seaweed.BUCKET}/benchmark"
 STEPS = 16
 WARM_STEPS = 4
+PAIRS = 3
 
 SLOW_LOSS = """
 import time
@@ -107,8 +109,15 @@ def step(proxy: Proxy, work: Path) -> list[Figure]:
     return [Figure("step", **compared(in_bucket, in_folder), commit_kb=kilobytes, requests=[of_one, of_three])]
 
 
-def lengthened(short: RunFolder, steps: int) -> str:
-    """Put a long run into a folder of its own in the bucket, and return its address."""
+def one_step(proxy: Proxy, work: Path) -> RunFolder:
+    """Train a run of one step in a folder."""
+    keys = ["trainable=full", "max_steps=1", "save_steps=1", "replicas=1", "lr_scheduler_type=constant"]
+    zoray(proxy, "train", *small_run(work), *keys, f"output_dir={work}", "run_name=short")
+    return RunFolder(work / "short")
+
+
+def lengthened(short: RunFolder, steps: int, address: str) -> str:
+    """Make a long run beside a short one, named by its steps. Copy it to an address in the bucket, and return that."""
     long = RunFolder(shutil.copytree(short.path, short.path.with_name(str(steps))))
     row = short.last("steps")
     with short.store.open_ledger() as ledger:
@@ -122,15 +131,14 @@ def lengthened(short: RunFolder, steps: int) -> str:
             table.write(json.dumps({**row, "step": number}) + "\n")
     long.append("digests", {**short.last("digests"), "step": steps})
     (long.snapshots / "step-1").rename(long.snapshots / f"step-{steps}")
-    copy(long.address, f"{RUNS}/{steps}/run", "runs")
-    return f"{RUNS}/{steps}/run"
+    copy(long.address, address, "runs")
+    return address
 
 
 def length(proxy: Proxy, work: Path) -> list[Figure]:
     """Compare commands on runs of 100, 10,000 and 100,000 steps."""
-    keys = ["trainable=full", "max_steps=1", "save_steps=1", "replicas=1", "lr_scheduler_type=constant"]
-    zoray(proxy, "train", *small_run(work), *keys, f"output_dir={work}", "run_name=short")
-    runs = {steps: lengthened(RunFolder(work / "short"), steps) for steps in (100, 10_000, 100_000)}
+    short_run = one_step(proxy, work)
+    runs = {steps: lengthened(short_run, steps, f"{RUNS}/{steps}/run") for steps in (100, 10_000, 100_000)}
     status = zoray(proxy, "status", runs[100_000]).requests
     costs = {
         "list": [zoray(proxy, "list", "--output-dir", f"{RUNS}/{steps}") for steps in (10_000, 100_000)],
@@ -147,13 +155,26 @@ def length(proxy: Proxy, work: Path) -> list[Figure]:
     return figures
 
 
+def resume(proxy: Proxy, work: Path) -> list[Figure]:
+    """Compare whole commands that add one step to the same run, in the bucket and in a folder."""
+    address = lengthened(one_step(proxy, work), 100, f"{RUNS}/resumed/run")
+    in_bucket = []
+    in_folder = []
+    for steps in range(101, 101 + PAIRS):
+        in_bucket.append(zoray(proxy, "resume", address, f"max_steps={steps}"))
+        in_folder.append(zoray(proxy, "resume", str(work / "100"), f"max_steps={steps}"))
+    times = paired([cost.seconds for cost in in_bucket], [cost.seconds for cost in in_folder])
+    return [Figure("resume-folder", **times, requests=max(cost.requests for cost in in_bucket))]
+
+
 def main() -> None:
     """Measure the parts that are named, and record their figures."""
-    parts = {"step": step, "length": length}
+    parts = {"step": step, "length": length, "resume": resume}
     with seaweed.server() as port, serving(Proxy(port)) as proxy, tempfile.TemporaryDirectory() as work:
         os.environ.update(seaweed.environment(proxy.server_port), ZORAY_CACHE=f"{work}/cache")
         for name in sys.argv[1:] or parts:
-            record(__file__, parts[name](proxy, Path(work)))
+            Path(work, name).mkdir()
+            record(__file__, parts[name](proxy, Path(work, name)))
 
 
 if __name__ == "__main__":
