@@ -95,6 +95,8 @@ def _is_private(node: ast.AST, offered: Set[str]) -> bool:
             return any(alias.name not in offered for alias in aliases)
         case ast.alias(text) | ast.Constant(str(text)):
             return bool(_PRIVATE_PATH.search(text))
+        case ast.Attribute(ast.Name("self")):  # of a class of the tests
+            return False
         case ast.Attribute(_, name):
             return bool(_PRIVATE_ATTRIBUTE.match(name))
     return False

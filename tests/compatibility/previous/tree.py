@@ -23,8 +23,12 @@ HERE = Path(__file__).parent
 
 TODAYS = ("actors", "benchmarks", "k8s", "launch", "zoray")
 
+ENTRY_POINTS = {"as_arguments", "find_code", "keep_code", "import_name", "compact", "make_key"}
+"""Private functions that count as public: tests call them in place of `zoray.train`, `compact` and `keygen`."""
+
 LEFT_OUT = (
     # They test the repository, and not the product.
+    "tests/compatibility/previous/",
     "tests/docs/test_design.py",
     "tests/docs/test_pages.py",
     "tests/docs/test_results.py",
@@ -99,7 +103,7 @@ def _rename(tree: Path, renamed: dict[str, str]) -> None:
 
 def _keep_public_tests(checkout: Path, tree: Path) -> dict[str, bool]:
     """Delete the other tests. Return for each that stays whether the checkout still has it, with the same code."""
-    offered = {
+    offered = ENTRY_POINTS | {
         re.split(r"[.(]", entry)[0]
         for path in tree.glob("tests/compatibility/*/names.json")
         for entries in json.loads(path.read_text("utf-8")).values()

@@ -77,6 +77,7 @@ def test_a_missing_commit_or_a_wrong_entry_is_refused(checkout, text, named):
     ("code", "is_public"),
     [
         ("def test(): offered()._replace()", True),
+        ("class Own:\n def get(self): self._cache\ndef test(): Own()", True),
         ("def test(): offered()._cache", False),
         ("def test(): patch('launch._internal.a.b')", False),
         ("def test(): import actors._internal.a", False),
