@@ -131,7 +131,7 @@ def run_trials(
         answers = dict(zip(questions, answer(memory, *questions.values()), strict=True))
         obstacle = answers.get("obstacle", "the run began so")
         prober.shared_blocks = [] if obstacle else answers.get("blocks", [])
-        return prober, answers.get("indirect", indirect), obstacle
+        return prober, indirect or answers["indirect"], obstacle
 
     prober, indirect, obstacle = ask(None)
     if indirect:  # which is rare, so the other questions have assumed that there are none

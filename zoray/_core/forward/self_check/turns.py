@@ -29,10 +29,11 @@ def try_turns(memory: Sweeps, losses: Losses, batch: Batch, beside: Forwards = (
         return sweep_alike(memory, beside)
     compared = partial(losses, resize_batch(batch, 1))
     other = partial(losses, _shorter(resize_batch(batch, 2)))
+    # In the middle, it gets wrong tensors whether the model keeps those of the first forward or of the last.
+    forwards: Forwards = [other, compared, *beside, other]
     try:
         expected = compared().sums
-        # In the middle, it gets wrong tensors whether the model keeps those of the first forward or of the last.
-        _, actual, *results, _ = take_turns([other, compared, *beside, other], sys.maxsize)
+        _, actual, *results, _ = take_turns(forwards, sys.maxsize)
         fault = "" if torch.equal(actual.sums, expected) else "they get other losses than alone"
     except Exception as error:  # whatever a model may do with the tensors of another forward
         if is_hardware_error(error):
