@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 Indices = npt.NDArray[np.int64]
 
-_TRIAL_TOKENS = 256
+_TRIAL_TOKENS = 16
+"""Tokens of the row on which a backward pass is tried."""
 
 
 @dataclass(frozen=True)
@@ -115,10 +116,10 @@ class ExamplePlan(Plan):
 
     def first_batch(self, task: Task) -> Batch:
         """Return one short example: the self-check holds all logits at once, which a pass never does."""
-        from zoray._core.forward.batch import cut_rows
+        from zoray._core.forward.batch import shorten_rows
 
         batch = task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
-        return cut_rows(batch, _TRIAL_TOKENS) if task.settings.architecture == "causal" else batch
+        return shorten_rows(batch, _TRIAL_TOKENS) if task.settings.architecture == "causal" else batch
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn import functional
 
 from tests.support.directions import dense, really_perturbed
+from zoray._core.forward.batch import shorten_rows
 from zoray._core.forward.loss import RowLosses
 from zoray._core.replica import Replica
 
@@ -286,3 +287,21 @@ def test_a_later_batch_that_needs_two_forwards_takes_them() -> None:
 def test_a_batch_of_few_rows_proves_as_much(rows: int) -> None:
     assert Replica(Plain(nn.LayerNorm(WIDTH))).run_self_check(batch(9, rows)).by_row
     assert not Replica(Plain(Experts())).run_self_check(batch(9, rows)).by_row
+
+
+def test_short_rows_keep_their_first_token_their_last_label_and_some_padding():
+    ids = torch.tensor([[1, 2, 3, 4, 5, 6, 7, 8], [1, 2, 3, 4, 5, 6, 0, 0], [1, 2, 0, 0, 0, 0, 0, 0]])
+    labels = ids.where(ids == ids.amax(1, keepdim=True), -100)
+    short = shorten_rows({"input_ids": ids, "attention_mask": ids.sign(), "labels": labels}, 4)
+    assert short["input_ids"].tolist() == [[1, 6, 7, 8], [1, 5, 6, 0], [1, 2, 0, 0]]
+    assert short["labels"].amax(1).tolist() == [8, 6, 2]
+    assert torch.equal(short["attention_mask"], short["input_ids"].sign())
+
+
+def test_a_model_that_needs_long_rows_is_tried_on_them():
+    class Pooling(Plain):
+        def forward(self, input_ids, attention_mask):
+            return self.head(self.embed(input_ids)[:, 10])
+
+    rows = batch(12)
+    assert Replica(Pooling(nn.Identity())).run_self_check(rows | {"attention_mask": rows["input_ids"] >= 0}).by_row
