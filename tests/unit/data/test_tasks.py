@@ -161,6 +161,15 @@ def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tin
     assert load_task(everything, tiny_tokenizer("bert")).eval_size == 100
 
 
+@pytest.mark.parametrize(("words", "rows"), [(2, 10), (200, 5), (300, 4)])
+def test_short_rows_are_evaluated_in_larger_batches_on_any_machines(tmp_path, tiny_tokenizer, words, rows):
+    path = jsonl(tmp_path / "a.jsonl", [{"text": "film " * words, "label": i % 2} for i in range(160)])
+    task = {"kind": "classification", "train": path, "eval": path, "max_length": 512}
+    for machines in ({}, {"replicas": 5, "memory": {"kind": "zero3", "shards": 2}}):
+        loaded = load_task(task_config(task, per_direction_batch_size=2, **machines), tiny_tokenizer("bert"))
+        assert loaded.eval_batches == 160 // rows
+
+
 # ---- causal language modeling ----
 
 
