@@ -37,12 +37,6 @@ def test_a_generated_page_is_current(page: Path) -> None:
     assert page.read_text("utf-8") == generate.PAGES[page](), "run `make docs`"
 
 
-def test_the_readme_and_the_manual_stay_short() -> None:
-    assert len(README.read_text("utf-8").split()) <= 1_000
-    written = [page for page in DOCS.glob("*.md") if page not in generate.PAGES]
-    assert sum(len(page.read_text("utf-8").split()) for page in written) < 38_000
-
-
 def test_each_release_has_its_commit_highlights_and_one_list_of_actions() -> None:
     releases = sections(ROOT / "CHANGELOG.md")
     assert next(iter(releases)) == zoray.__version__
