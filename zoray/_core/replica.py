@@ -32,8 +32,8 @@ from zoray._core.memory.optimizer_state import OptimizerState
 from zoray._core.memory.turns import alone
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
-from zoray._core.system.progress import with_progress
-from zoray._core.update.digest import moments_digest, tensor_digest
+from zoray._core.system.progress import Ticker, share_line
+from zoray._core.update.digest import base_tensor_digest, moments_digest, tensor_digest
 from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, RunError
 
@@ -334,10 +334,14 @@ class Replica:
         of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
         return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
 
-    def base_digest(self) -> int:
-        """Return the digest of everything the model computes with now, trained or not."""
+    def base_digest(self, model_rules: int = 1) -> int:
+        """Return the digest of everything the model computes with now, trained or not.
+
+        Args:
+            model_rules: Those of the run whose ledger records the digest. From 6 on, it is a faster hash.
+        """
         self.memory.free_copies()
-        return self.memory.total(base_digest(self.model))
+        return self.memory.total(base_digest(self.model, model_rules))
 
     def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
         """Replace the weights and the optimizer's moments by those of a snapshot at `step`."""
@@ -424,13 +428,18 @@ def _same_batch(one: Batch, other: Batch) -> bool:
     return one.keys() == other.keys() and all(torch.equal(one[name], tensor) for name, tensor in other.items())
 
 
-def base_digest(model: nn.Module) -> int:
+def base_digest(model: nn.Module, model_rules: int = 1) -> int:
     """Return the digest of a model's parameters and persistent buffers.
 
     If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
     """
-    tensors = with_progress(_base_tensors(model), "hashing the weights", "tensors")
-    return sum(tensor_digest(name, *own_part(tensor)) for name, tensor in tensors)
+    tensors = list(_base_tensors(model))
+    ticker = Ticker()
+    digest = 0
+    for number, (name, tensor) in enumerate(tensors, start=1):
+        digest += base_tensor_digest(name, *own_part(tensor), model_rules)
+        ticker.say("{}", share_line("hashing the weights", number / len(tensors)))
+    return digest
 
 
 def base_checksum(model: nn.Module) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from zoray._core.forward.score import Score
+from zoray._core.run.identity import base_as_recorded
 from zoray._core.trainables import make_trainable
 from zoray._core.user_code.functions import import_function
 
@@ -37,7 +38,7 @@ def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch
 
 def has_base(header: Header, replica: Replica) -> bool:
     """Return whether a replica at step 0 has the weights that a ledger began with."""
-    return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
+    return bool(header["identity"]["base"] == base_as_recorded(header, replica))
 
 
 def load_function(name: str, where: str = "objective", folder: str | None = None) -> Score:

@@ -18,7 +18,7 @@ from zoray._core.models.mapped import weights_in_files
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import read_config
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.update.digest import tensor_digest
+from zoray._core.update.digest import base_tensor_digest
 
 _WRAPPERS = re.compile(r"^base_model\.model\.|(?<=\.)base_layer\.")
 """Matches what adapters add to the name of a frozen weight."""
@@ -57,5 +57,5 @@ def digest_from_files(config: ModelKeys, model: nn.Module, labels: Mapping[str, 
         if values is None:
             return None
         for number, chunk in enumerate(values.detach().reshape(-1).split(_CHUNK)):
-            digest += tensor_digest(name, chunk.to(tensor.dtype), number * _CHUNK)
+            digest += base_tensor_digest(name, chunk.to(tensor.dtype), number * _CHUNK, config.model_rules)
     return digest % 2**64

@@ -95,7 +95,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         version=__version__,
         code=code_digest(),
         config=_config_digest(config),
-        base=base or f"{replica.base_digest():016x}",
+        base=base or f"{replica.base_digest(config.model_rules):016x}",
         layout=replica.layout.identity,
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
@@ -181,9 +181,14 @@ def check_adapter(header: Header, digest: str, where: str) -> None:
 def check_base(header: Header, replica: Replica, where: str) -> None:
     """Refuse to replay a ledger onto another base model, as far as the replica has one."""
     if replica.has_base:
-        _check_recorded(header, {"base": f"{replica.base_digest():016x}"}, where)
+        _check_recorded(header, {"base": base_as_recorded(header, replica)}, where)
     _check_recorded(header, {"layout": replica.layout.identity}, where)
     check_optimizer(header, replica, where)
+
+
+def base_as_recorded(header: Header, replica: Replica) -> str:
+    """Return the digest (hex) of a replica's model, by the rules of a ledger."""
+    return f"{replica.base_digest(header.get('mathematics', {}).get('model_rules', 1)):016x}"
 
 
 def check_optimizer(header: Header, replica: Replica, where: str) -> None:

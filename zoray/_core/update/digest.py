@@ -7,8 +7,11 @@ one element changes the sum by +-2^b r_i, which is never 0 modulo 2^64 because r
 from __future__ import annotations
 
 import hashlib
+import math
+import struct
 from collections.abc import Mapping
 from ctypes import c_int64
+from functools import cache
 
 import torch
 
@@ -16,6 +19,8 @@ _CHUNK = 1 << 15
 """Elements that a CPU thread hashes at a time: they fit into its cache, and torch gives a thread no fewer."""
 
 _CHUNK_ON_GPU = 1 << 20
+
+_ROW = 4096
 
 _INDEX_MULTIPLIER = 0x9E3779B97F4A7C15
 _MIX_MULTIPLIER = 0xBF58476D1CE4E5B9
@@ -41,6 +46,37 @@ def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
         odd.bitwise_xor_(torch.bitwise_right_shift(odd, 32, out=scratch)).bitwise_or_(1)
         total += odd.mul_(scratch.copy_(bits)).sum()
     return int(total) % 2**64
+
+
+def base_tensor_digest(name: str, values: torch.Tensor, start: int, model_rules: int) -> int:
+    """Return a tensor's share in the digest of the base model that a run records. See `tensor_digest`.
+
+    Hashing the index of each weight takes longer than loading it. So from `model_rules: 6` on, r_i is the product of
+    two odd hashes: one of the name and i // 4096, and one of i % 4096 from a table.
+    """
+    if model_rules < 6:
+        return tensor_digest(name, values, start)
+    flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
+    first_row, offset = divmod(start, _ROW)
+    factors = _column_factors(flat.device)
+    sums = factors.new_empty(math.ceil((offset + len(flat)) / _ROW))
+    chunk = 2 * _CHUNK * torch.get_num_threads() if flat.device.type == "cpu" else _CHUNK_ON_GPU
+    buffer = factors.new_empty(min(chunk, len(sums) * _ROW))
+    for number, of_chunk in enumerate(sums.split(chunk // _ROW)):
+        begin = number * chunk - offset
+        bits = flat[max(0, begin) : begin + chunk]
+        rows = buffer[: len(of_chunk) * _ROW]
+        if len(bits) < len(rows):  # a shard may begin and end within a row
+            rows.zero_()
+        rows.narrow(0, max(0, -begin), len(bits)).copy_(bits)
+        torch.sum(rows.view(-1, _ROW).mul_(factors), 1, out=of_chunk)
+    return tensor_digest(name, sums, first_row)
+
+
+@cache
+def _column_factors(device: torch.device) -> torch.Tensor:
+    hashes = struct.unpack(f"<{_ROW}q", hashlib.shake_128(b"zoray").digest(8 * _ROW))
+    return torch.tensor([value | 1 for value in hashes], dtype=torch.int64, device=device)
 
 
 def moments_digest(moments: Mapping[str, torch.Tensor]) -> int:
