@@ -40,6 +40,7 @@ from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
+from zoray._core.memory.arrival import noting_progress
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.memory.partitioning import partitioned_loading
 from zoray._core.memory.process_group import join_process_group, peer_failed
@@ -123,8 +124,10 @@ def check_run(folder: Path, dtype: str, offload: bool, **keys: Any) -> None:
 
 
 def check_transfers_of_loading(folder: Path) -> None:
-    """While a model loads, each process receives its own parts once, and no whole weight."""
+    """While a model loads, each process receives its own parts once, and no whole weight. Its share advances."""
     with (
+        noting_progress(),
+        patch("zoray._core.memory.arrival.share_line") as line,
         partitioned_loading(torch.float32),
         patch.object(distributed, "scatter", wraps=distributed.scatter) as scatter,
         patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast,
@@ -133,6 +136,8 @@ def check_transfers_of_loading(folder: Path) -> None:
     received = sum(call.args[0].nbytes for call in scatter.call_args_list)
     assert received == sum(weight.ds_tensor.nbytes for weight in model.parameters())
     assert not broadcast.called
+    shares = [call.args[1] for call in line.call_args_list]
+    assert shares == sorted(shares) and len(set(shares)) > scatter.call_count and shares[-1] == 1
 
 
 def prepared(recipe: Recipe, replica: Replica, of_step: Callable[[int], Any]) -> tuple[Worker, Any]:

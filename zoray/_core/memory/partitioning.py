@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakSet
@@ -15,7 +16,7 @@ from torch import distributed, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 
 from zoray._core.directions import shape_of
-from zoray._core.memory.arrival import on_arrival
+from zoray._core.memory.arrival import announce, on_arrival
 from zoray._core.memory.base import is_partitioned
 from zoray._core.system.devices import pin_exact_sizes, returning_freed_memory, trim_heap
 from zoray.errors import ConfigError, ModelError, ResourceError
@@ -110,14 +111,24 @@ def _sending_only_parts() -> Iterator[None]:
     from deepspeed import zero
     from transformers import modeling_utils
 
+    library: Any = modeling_utils
+    load_state = library._load_state_dict_into_zero3_model
+
     def partition(partitioner: Any, parameter: Any) -> None:
         partitioner._convert_to_deepspeed_param(parameter)
         parameter.partition()
 
-    # Only within these two functions. Elsewhere a parameter's values count.
-    library: Any = modeling_utils
+    def load(model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        places = {
+            parameter: (module, name)
+            for module in model.modules()
+            for name, parameter in module.named_parameters(recurse=False)
+        }
+        with patch.object(zero, "GatheredParameters", partial(_overwriting, places)):
+            return load_state(model, *args, **kwargs)
+
+    # DeepSpeed is changed only within `construct` and `load`. Elsewhere a parameter's values count.
     construct = patch.object(zero.Init, "_zero_init_param", partition)(zero.Init._post_init_method)
-    load = patch.object(zero, "GatheredParameters", _overwriting)(library._load_state_dict_into_zero3_model)
     with (
         patch.object(zero.Init, "_post_init_method", construct),
         patch.object(library, "_load_state_dict_into_zero3_model", load),
@@ -126,7 +137,9 @@ def _sending_only_parts() -> Iterator[None]:
 
 
 @contextmanager
-def _overwriting(parameters: Sequence[Any], modifier_rank: int) -> Iterator[None]:
+def _overwriting(
+    places: Mapping[nn.Parameter, tuple[nn.Module, str]], parameters: Sequence[Any], modifier_rank: int
+) -> Iterator[None]:
     """Give parameters whole memory in one process, which fills it during the block. Then scatter their parts."""
     is_source = distributed.get_rank() == modifier_rank
     placeholders = {parameter: parameter.data for parameter in parameters if is_partitioned(parameter)}
@@ -143,6 +156,7 @@ def _overwriting(parameters: Sequence[Any], modifier_rank: int) -> Iterator[None
         own = parameter.ds_tensor.to(parameter.device)  # a copy only if it is offloaded
         distributed.scatter(own.view(torch.uint8), parts.get(parameter), src=modifier_rank)
         parameter.ds_tensor.copy_(own)
+        announce(*places[parameter])  # for the line of progress
 
 
 @contextmanager
