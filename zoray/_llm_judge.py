@@ -16,8 +16,10 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Any
 
-from zoray._verdicts import verdict_in
+from zoray._verdicts import RESPONSE_FORMAT, verdict_in, without_thought
 from zoray.errors import ConfigError
+
+_Text = str | Sequence[Mapping[str, Any]]
 
 _CRITERIA = "The better response is more correct and more helpful, and follows the prompt's instructions."
 
@@ -35,7 +37,11 @@ _QUESTION = """Compare two responses to a prompt. {criteria}
 {second}
 </response_B>
 
-Which response is better? Reply with one word: A, B or tie."""
+Which response is better? """
+
+_IN_JSON = 'Reply with a JSON object whose "verdict" is "A", "B" or "tie".'
+_IN_ONE_WORD = "Reply with one word: A, B or tie."
+_SECOND_QUESTION = 'So which response is better? Reply with one line: "Verdict: A", "Verdict: B" or "Verdict: tie".'
 
 _VERDICTS = {"a": "first", "b": "second", "tie": "tie"}
 
@@ -46,6 +52,12 @@ _jitter = random.SystemRandom()
 
 _without_temperature: set[tuple[str, str]] = set()
 """The servers and models that have refused a temperature, as reasoning models do."""
+
+_without_schema: set[tuple[str, str]] = set()
+"""The servers and models that have refused structured output, and then answered without it."""
+
+_SCHEMA_REFUSALS = (400, 404, 422, 500, 501)
+"""The statuses that may mean such a refusal. Servers agree neither on a status nor on a text."""
 
 _models: dict[str, str] = {}
 """The only model of each server that has been asked."""
@@ -63,47 +75,93 @@ async def llm_judge(
     is needed if the server has several models, and `ZORAY_JUDGE_API_KEY` if it wants a key. `ZORAY_JUDGE_OPTIONS` is a
     JSON object with further fields of the request.
     """
-    choice = await ask_to_compare(prompt, first, second, criteria)
-    if (ending := choice.get("finish_reason")) in ("length", "content_filter"):
-        advice = "; limit its thought, or allow more tokens, in ZORAY_JUDGE_OPTIONS" if ending == "length" else ""
-        raise ValueError(f"the model's reply is cut, with the finish_reason {ending!r}{advice}")
-    reply = choice["message"].get("content") or ""
-    if isinstance(reply, list):  # parts, of which the thought is one
-        reply = "".join(part["text"] for part in reply if part.get("type") == "text")
+    server = await _server()
+    question = _question(prompt, first, second, criteria)
+    choice = await _first_choice(server, question)
+    reply = _whole_reply(choice)
+    if not verdict_in(reply) and (answer := without_thought(reply)):
+        choice = await _chat(server, [question + _IN_ONE_WORD, answer, _SECOND_QUESTION])
+        reply = _whole_reply(choice)
     if verdict := verdict_in(reply):
         return _VERDICTS[verdict]
+    ending = choice.get("finish_reason")
     raise ValueError(f"the model's reply is not A, B or tie: {reply!r:.80}, with the finish_reason {ending!r}")
 
 
-async def ask_to_compare(
-    prompt: str | Sequence[Mapping[str, Any]],
-    first: str | Sequence[Mapping[str, Any]],
-    second: str | Sequence[Mapping[str, Any]],
-    criteria: str | None,
-) -> Any:
-    """Return the server's choice: its `message`, and its `finish_reason`."""
+async def _first_choice(server: tuple[str, str], question: str) -> Any:
+    """Ask for structured output, or for one word if the server cannot give that."""
+    is_refused = False
+    if server not in _without_schema and "response_format" not in _options():
+        try:
+            choice = await _chat(server, [question + _IN_JSON], RESPONSE_FORMAT)
+        except ServerError as refusal:
+            if refusal.status not in _SCHEMA_REFUSALS:
+                raise
+            is_refused = True
+        else:
+            # Some servers take the JSON for a thought, and a user's `max_tokens` may have room for only one word.
+            answer = without_thought(_reply(choice))
+            if verdict_in(answer) or (answer and choice.get("finish_reason") != "length"):
+                return choice
+    choice = await _chat(server, [question + _IN_ONE_WORD])
+    if is_refused:
+        _without_schema.add(server)
+    return choice
+
+
+def _reply(choice: Any) -> str:
+    content = choice["message"].get("content") or ""
+    if isinstance(content, list):  # parts, of which the thought is one
+        return "".join(part["text"] for part in content if part.get("type") == "text")
+    return str(content)
+
+
+def _whole_reply(choice: Any) -> str:
+    if (ending := choice.get("finish_reason")) in ("length", "content_filter"):
+        advice = "; limit its thought, or allow more tokens, in ZORAY_JUDGE_OPTIONS" if ending == "length" else ""
+        raise ValueError(f"the model's reply is cut, with the finish_reason {ending!r}{advice}")
+    return _reply(choice)
+
+
+async def ask_to_compare(prompt: _Text, first: _Text, second: _Text, criteria: str | None) -> Any:
+    """Ask once for one word, and return the server's choice."""
+    return await _chat(await _server(), [_question(prompt, first, second, criteria) + _IN_ONE_WORD])
+
+
+def _question(prompt: _Text, first: _Text, second: _Text, criteria: str | None) -> str:
+    texts = {"prompt": _as_text(prompt), "first": _as_text(first), "second": _as_text(second)}
+    return _QUESTION.format(criteria=criteria or _CRITERIA, **texts)
+
+
+async def _server() -> tuple[str, str]:
+    """Return the server's address and its model."""
     url = os.environ.get("ZORAY_JUDGE_URL", "").rstrip("/")
     if not url.startswith(("http://", "https://")):
         what = "ZORAY_JUDGE_URL does not name a server on this machine's replicas."
         raise ConfigError(what, advice="Set it to the server's base address, http://HOST:PORT/v1, before Ray starts.")
-    texts = {"prompt": _as_text(prompt), "first": _as_text(first), "second": _as_text(second)}
-    question = _QUESTION.format(criteria=criteria or _CRITERIA, **texts)
+    return url, _options().get("model") or await _model_of(url)
+
+
+async def _chat(server: tuple[str, str], turns: Sequence[str], response_format: object = None) -> Any:
+    """Return the server's choice, with `message` and `finish_reason`, after turns of the user and the assistant."""
+    url, model = server
     options = _options()
-    model = options.get("model") or await _model_of(url)
+    messages = [{"role": "assistant" if number % 2 else "user", "content": turn} for number, turn in enumerate(turns)]
 
     async def ask(temperature: int | None) -> Any:
-        request = {"model": model, "messages": [{"role": "user", "content": question}], "temperature": temperature}
+        request = {"model": model, "messages": messages, "temperature": temperature, "response_format": response_format}
         fields = {name: value for name, value in (request | options).items() if value is not None}
         return (await _ask(f"{url}/chat/completions", fields))["choices"][0]
 
-    if (url, model) not in _without_temperature:
+    if server not in _without_temperature:
         try:
             return await ask(0)
         except ServerError as refusal:
             if refusal.status not in (400, 422) or "temperature" not in refusal.text or "temperature" in options:
                 raise
-        _without_temperature.add((url, model))
-    return await ask(None)
+    choice = await ask(None)
+    _without_temperature.add(server)  # only now, since the refusal of another field may quote the whole request
+    return choice
 
 
 class ServerError(RuntimeError):
@@ -124,7 +182,7 @@ def _options() -> dict[str, Any]:
     raise ConfigError("ZORAY_JUDGE_OPTIONS is not a JSON object.", advice=advice)
 
 
-def _as_text(chat: str | Sequence[Mapping[str, Any]]) -> str:
+def _as_text(chat: _Text) -> str:
     if isinstance(chat, str):
         return chat
     lines = []

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import pickle
 import time
 from contextlib import contextmanager, nullcontext
 from email.utils import formatdate
@@ -238,52 +239,65 @@ def use_server(monkeypatch, url):
     monkeypatch.setattr("zoray._llm_judge._RETRY_DELAYS", (0, 0))
     monkeypatch.setattr("zoray._llm_judge._models", {})
     monkeypatch.setattr("zoray._llm_judge._without_temperature", set())
+    monkeypatch.setattr("zoray._llm_judge._without_schema", set())
 
 
 def ask(**columns):
     return asyncio.run(llm_judge([{"role": "user", "content": "Name a color."}], "red {0}", "seven", **columns))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("reply", "verdict"),
-    [
-        ("A", "first"),
-        (" **B**.\n", "second"),
-        ("Tie", "tie"),
-        ("<think>\nA\n</think>\nResponse B is better, since it is short.", "second"),
-        ("A color was asked for.\nFinal answer: B", "second"),
-        ("A color was asked for.", None),
-        ("Both A and B", None),
-        ("", None),
-        ("[[A]]", "first"),
-        ("$\\boxed{\\text{B}}$", "second"),
-        ("B\n\nResponse A is wrong, and B is right.", "second"),
-        ("[THINK]A[/THINK]B", "second"),
-        ("analysisA is better.assistantfinalB", "second"),
-        ([{"type": "thinking", "thinking": "A"}, {"type": "text", "text": "B"}], "second"),
-        ("**Response A:**\nWrong.\n**Response B:**\nRight.\nTherefore, Response B is better.", "second"),
-        ("### Response A\nWrong.\n### Response B\nRight.\nThe better response is B.", "second"),
-        ("A: wrong\nB: right\nB", "second"),
-        ("### Response A\nIt is wrong, and the other is right.", None),
-        ("**A**\nWrong.\n**B**\nRight.", None),
-        ("A\nWrong.\nB", None),
-        ("Response A\nWrong.\nResponse B:", None),
-        ("A\nOn second thought, I prefer B.", None),
-        ("Response A is better formatted, but B is correct, so B.", None),
-        ("A is better, but B is correct.", None),
-        ("It is not true that A is better.", None),
-        ("A is better?", None),
-        ("<think>\nA", None),
-    ],
-)
-def test_only_a_clear_reply_is_a_verdict(reply, verdict, monkeypatch):
-    with mock_server(monkeypatch, [reply]):
-        if verdict:
-            assert ask() == verdict
-        else:
-            with pytest.raises(ValueError, match="not A, B or tie"):
-                ask()
+def have_schema(requests):
+    return ["response_format" in body for *_, body in requests]
+
+
+def test_the_verdict_is_requested_as_an_enum(monkeypatch):
+    in_parts = [{"type": "thinking", "thinking": "A"}, {"type": "text", "text": '{"verdict": "tie"}'}]
+    with mock_server(monkeypatch, ['{"verdict": "B"}', in_parts, "A"]) as requests:
+        assert [ask(), ask()] == ["second", "tie"]
+        monkeypatch.setenv("ZORAY_JUDGE_OPTIONS", '{"response_format": null}')
+        assert ask() == "first"
+    assert have_schema(requests) == [True, True, False]
+    schema = requests[0][2]["response_format"]["json_schema"]["schema"]
+    assert schema["properties"]["verdict"]["enum"] == ["A", "B", "tie"]
+
+
+@pytest.mark.parametrize("refusals", [[400], [500] * 3, [(422, {"input": {"temperature": 0}}), 422]])
+def test_a_server_that_refuses_a_schema_gets_no_more(refusals, monkeypatch):
+    with mock_server(monkeypatch, [*refusals, "A", "B"]) as requests:
+        assert [ask(), ask()] == ["first", "second"]
+    assert have_schema(requests) == [True] * len(refusals) + [False, False]
+    assert requests[-1][2]["temperature"] == 0
+
+
+def test_a_refused_prompt_does_not_end_structured_output(monkeypatch):
+    with mock_server(monkeypatch, [400, 400, "A"]) as requests:
+        with pytest.raises(RuntimeError, match="400"):
+            ask()
+        assert ask() == "first"
+    assert have_schema(requests) == [True, False, True]
+
+
+@pytest.mark.parametrize(("content", "ending"), [('{"ver', "length"), (None, "stop")])
+def test_one_word_is_requested_if_the_json_does_not_arrive(content, ending, monkeypatch):
+    choice = {"message": {"content": content}, "finish_reason": ending}
+    with mock_server(monkeypatch, [(200, {"choices": [choice]}), "B"]) as requests:
+        assert ask() == "second"
+    assert have_schema(requests) == [True, False]
+
+
+def test_prose_gets_one_more_question(monkeypatch):
+    prose = "The answer is B, and only Response A chose it."
+    with mock_server(monkeypatch, [f"<think>Hm.</think>{prose}", "Verdict: A", prose, prose]) as requests:
+        assert ask() == "first"
+        with pytest.raises(ValueError, match="not A, B or tie"):
+            ask()
+    question, reply, again = requests[1][2]["messages"]
+    assert "seven" in question["content"] and again["role"] == "user"
+    assert reply == {"role": "assistant", "content": prose}
+
+
+def test_the_judge_that_a_stored_run_has_pickled_loads():
+    assert pickle.loads(b"czoray._llm_judge\nllm_judge\n.") is llm_judge
 
 
 def test_a_busy_server_is_asked_again_and_the_key_stays_secret(monkeypatch):
