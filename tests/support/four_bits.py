@@ -37,6 +37,8 @@ def model_keys(form: str, folder: Path, kind: str = "llama", **sizes: Any) -> di
         return {"base": str(build_once(folder / "stored", form, lambda target: _with_old_names(folder, target)))}
     name = f"{kind} {sizes}"
     plain = build_once(folder / "plain", f"bfloat16 {name}", lambda target: _in_bfloat16(kind, target, sizes))
+    if form == "plain":
+        return {"base": str(plain)}
     if form == "at load":
         return {"base": str(plain), "quantization": {"bits": 4}}
     return {"base": str(build_once(folder / "stored", f"{form} {name}", lambda target: quantize(plain, form, target)))}
@@ -56,7 +58,14 @@ def quantize(plain: Path, form: str, target: Path) -> None:
         write_integers(plain, form, target)
         return
     if form == "fp8":
-        _in_fp8_blocks(plain, target)
+        in_fp8(plain, target, (4, 4))
+        return
+    if form == "fp8 partial":
+        in_fp8(plain, target, (48, 48))
+        return
+    if form == "modelopt":
+        in_fp8(plain, target)
+        shutil.copy(plain / "config.json", target)
         return
     if form in BITSANDBYTES:
         keys = {"load_in_4bit": True, "bnb_4bit_compute_dtype": torch.bfloat16, **BITSANDBYTES[form]}
@@ -101,20 +110,22 @@ def _change_scheme(model: Path, **keys: Any) -> None:
     set_keys(model, quantization_config=json.loads((model / "config.json").read_text())["quantization_config"] | keys)
 
 
-def _in_fp8_blocks(plain: Path, target: Path) -> None:
-    """Write the format of Qwen3's FP8 checkpoints, which transformers makes only on a GPU."""
+def in_fp8(plain: Path, target: Path, blocks: tuple[int, int] | None = None) -> dict[str, torch.Tensor]:
+    """Write FP8 in blocks, as Qwen3 has it, or with a scale for each matrix. Return the tensors that it stands for."""
     shutil.copytree(plain, target, dirs_exist_ok=True)
-    tensors = load_file(plain / "model.safetensors")
+    meant = {name: tensor.clone() for name, tensor in load_file(plain / "model.safetensors").items()}
+    tensors = dict(meant)
     for name in [name for name in tensors if name.endswith("_proj.weight") or ".experts." in name]:
         weight = tensors[name].float()
-        blocks = weight.view(len(weight) // 4, 4, -1, 4)
-        scales = blocks.abs().amax((1, 3), keepdim=True) / 448
-        tensors[name] = (blocks / scales).view_as(weight).to(torch.float8_e4m3fn)
-        tensors[f"{name}_scale_inv"] = scales[:, 0, :, 0].contiguous()
+        height, width = blocks or weight.shape
+        scales = torch.nn.functional.max_pool2d(weight.abs()[None], (height, width), ceil_mode=True)[0] / 448
+        of_weights = scales[torch.arange(len(weight)) // height][:, torch.arange(weight.shape[1]) // width]
+        tensors[name] = (weight / of_weights).to(torch.float8_e4m3fn)
+        tensors |= {f"{name}_scale_inv": scales} if blocks else {f"{name}_scale": scales.squeeze()}
+        meant[name] = tensors[name].float() * of_weights
     save_file(tensors, target / "model.safetensors", {"format": "pt"})
-    settings = json.loads((plain / "config.json").read_text())
-    settings["quantization_config"] = {"quant_method": "fp8", "weight_block_size": [4, 4]}
-    (target / "config.json").write_text(json.dumps(settings))
+    set_keys(target, quantization_config={"quant_method": "fp8"} | ({"weight_block_size": blocks} if blocks else {}))
+    return meant
 
 
 def _save(model: Any, source: Path, target: Path) -> None:

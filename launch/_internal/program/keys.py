@@ -136,7 +136,7 @@ class RunKeys(TypedDict, total=False):
     """
     teacher_revision: str | None
     """As `revision`, for the teacher."""
-    model_rules: Literal[1, 2, 3, 4, 5]
+    model_rules: Literal[1, 2, 3, 4, 5, 6]
     """Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the
     version that it began with.
     """

@@ -6,6 +6,8 @@ what each run gave beside its file.
 
 from __future__ import annotations
 
+import io
+import logging
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -99,12 +101,14 @@ def main(rank: str, address: str, *files: str) -> None:
     join_process_group(address, int(rank), 2, accelerator=False)
     for file in map(Path, files):
         config = load(file)
+        log = io.StringIO()
+        logging.getLogger("zoray").addHandler(logging.StreamHandler(log))
         try:
             with overwriting(Zero3, is_faulty=config.run_name == "faulty" and rank == "1"):
                 result = train(config)
         except ModelError as error:
             result = {"error": str(error)}
-        torch.save(result, file.with_suffix(f".{rank}"))
+        torch.save(result | {"log": log.getvalue()}, file.with_suffix(f".{rank}"))
 
 
 if __name__ == "__main__":

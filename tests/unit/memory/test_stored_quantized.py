@@ -40,7 +40,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "int8": {"form": "int8", "dtype": "bfloat16"},
     "w4a16": {"form": "groups"},
     "fp8 dynamic": {"form": "fp8 dynamic", "kind": "classification"},
-    "fp8": {"form": "fp8"},
+    "fp8": {"form": "fp8 partial"},
     "fp8 experts": {"form": "fp8", "family": "mixtral", "dtype": "bfloat16"},
     "awq": {"form": "awq", "dtype": "bfloat16"},
     "gptq experts": {"form": "gptq", "family": "mixtral"},
@@ -65,7 +65,8 @@ def resident(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 def sharded(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     """What each run gave in each of two shards."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")
-    runs = RUNS | {"faulty": {"form": "groups", "run_name": "faulty"}}
+    runs = RUNS | {"faulty": {"form": "groups", "run_name": "faulty"}, "modelopt": {"form": "modelopt"}}
+    runs["cut"] = {"form": "plain", "layers": BLOCKS - 1}
     files = {name: write(tmp_path_factory.mktemp("sharded"), memory=SHARDED, **keys) for name, keys in runs.items()}
     rendezvous = Rendezvous("127.0.0.1")
     command = [*PYTHON, "-m", "tests.support.programs.stored_quantized"]
@@ -96,6 +97,11 @@ def test_shards_give_the_resident_bits_and_never_hold_the_model(
             continue
         assert shard["peak"] < 0.8 * resident[name]["whole"]  # half, a matrix, the embeddings and the head
         assert not shard["whole matrices"]
+
+
+def test_each_shard_refuses_unscaled_weights_and_names_unused_ones(sharded: dict[str, list[Any]]) -> None:
+    assert all("misread" in shard["error"] for shard in sharded["modelopt"])
+    assert all(f"layers.{BLOCKS - 1}" in shard["log"] for shard in sharded["cut"])
 
 
 def test_a_pattern_trains_no_scales_of_streamed_layers(tmp_path: Path) -> None:

@@ -134,7 +134,7 @@ class Curator:
         """Return the release of the replica's step. Other weights, as after a rollback, get another one."""
         keys = fixed_keys(self._config)
         keys.pop("privacy.parts", None)  # they only divide the work
-        if keys.get("model_rules") in (4, 5):  # they differ from 3 only in quantization, which `base_digest` tells
+        if keys.get("model_rules") in (4, 5, 6):  # they differ from 3 only in quantization, which `base_digest` tells
             keys["model_rules"] = 3
         run = (json.dumps(keys, sort_keys=True), base_digest)
         sample_size = self.budget.account.request.terms.size_at(replica.step)

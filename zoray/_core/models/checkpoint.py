@@ -33,6 +33,7 @@ from zoray._core.models.scales import keep_packed, stays_packed
 from zoray._core.models.schemes import require_readable
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
+from zoray._core.models.tensor_check import checking_tensors
 from zoray._core.schema.conflicts import check_model_conflicts
 from zoray._core.schema.features import LATE_ATTENTION
 from zoray._core.schema.replica_keys import ModelKeys
@@ -83,6 +84,7 @@ def load_checkpoint(
         require_kind(config, settings, auto)
         scheme = fit_scheme(config, settings, lambda: meta_model(config), replaces_head)
         with (
+            checking_tensors(config, replaces_head) as unused,
             reading_format(config, settings),
             quantizing(config, lambda: meta_model(config)) as (quantization, of_experts),
         ):
@@ -97,7 +99,8 @@ def load_checkpoint(
                 output_loading_info=True,
             )
     new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
-    require_weights(config, model, sorted(new), report["unexpected_keys"])
+    left_out = report["unexpected_keys"] or unused
+    require_weights(config, model, sorted(new), left_out)
     if replaces_head:
         new.update(output_parameters(model))
     use_dtype(model, config)
@@ -113,7 +116,7 @@ def load_checkpoint(
     notes = [head.note] if head is not None and head.note else []
     if config.trainable == "full" and (quantized_layers(model) or packed_parameters(model)):
         notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; lora adapts them")
-    return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, report["unexpected_keys"]))
+    return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, left_out))
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")

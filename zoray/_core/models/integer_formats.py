@@ -6,6 +6,7 @@ In all of them, weight = (code - zero point) * scale, and a group of a row's inp
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -20,6 +21,12 @@ PARTS = {
 
 _AWQ_ORDER = [0, 4, 1, 5, 2, 6, 3, 7]
 """The nibble of an int32 into which AWQ puts each of eight values."""
+
+_WORD_OFFSETS = {2: [0x55555555], 3: [0x24924924, 0x92492492, 0x49249249], 4: [0x11111111], 8: [0x01010101]}
+"""By bits: what GPTQModel subtracts from consecutive int32 of zero points, so that a field may borrow from the next.
+
+That is 1 in each field, except with 3 bits. Since version 7, it subtracts 1 from each field of 3 bits by itself.
+"""
 
 _AT_ONCE_ON_CPU = 1 << 18
 """Weights that are dequantized at a time. They stay in the cache."""
@@ -114,6 +121,12 @@ def storage_of(scheme: Mapping[str, Any]) -> str:
     return str(scheme.get("checkpoint_format") or scheme.get("format") or default).lower()
 
 
+def gptqmodel_version(scheme: Mapping[str, Any]) -> int | None:
+    """Return the major version of GPTQModel, if that library has written the checkpoint."""
+    match = re.search(r"gptqmodel:(\d+)", str((scheme.get("meta") or {}).get("quantizer")))
+    return int(match[1]) if match else None
+
+
 class StoredMatrix:
     """A quantized layer of a checkpoint. Its shapes tell its bits and groups, which may differ from layer to layer.
 
@@ -165,20 +178,33 @@ class StoredMatrix:
         if self.layout.is_reordered:
             group_of.copy_(self._group_of)
         scales.copy_(self._scales.t())
-        zeros.copy_(self._zero_points().t())
+        zeros.copy_(self.zero_points().t())
         values = self._fields(self._codes).t().contiguous() if self._is_awq else self._fields(self._codes.t())
         for number, part in enumerate(values.chunk(self.layout.codes_per_byte, 1)):
             codes |= part << (8 * number // self.layout.codes_per_byte)
 
-    def _zero_points(self) -> torch.Tensor:
+    def contradicts_symmetry(self) -> bool:
+        """Return whether the scheme says `sym`, but all zero points are off the middle by the same amount."""
+        if not self._scheme.get("sym"):
+            return False
+        lowest, highest = self.zero_points().aminmax()
+        return int(lowest) == int(highest) != 1 << (self._bits - 1)
+
+    def zero_points(self) -> torch.Tensor:
+        """Return the zero points (groups, out)."""
         middle = 1 << (self._bits - 1)
         if self._zeros is None:
             return torch.full(self._scales.shape, middle)
         if self._zeros.dtype == torch.int8:  # early versions of compressed-tensors do not pack them
             return self._zeros.int() + middle
-        zeros = self._fields(self._zeros)[:, : self.layout.rows]
-        is_one_less = self._scheme["quant_method"] == "gptq" and storage_of(self._scheme) == "gptq"
-        return (zeros + 1) & (2 * middle - 1) if is_one_less else zeros
+        if self._scheme["quant_method"] != "gptq" or storage_of(self._scheme) != "gptq":
+            return self._fields(self._zeros)[:, : self.layout.rows]
+        version = gptqmodel_version(self._scheme)
+        if version is None or (self._bits == 3 and version >= 7):
+            return (self._fields(self._zeros)[:, : self.layout.rows] + 1) & (2 * middle - 1)
+        offsets = torch.tensor(_WORD_OFFSETS[self._bits])
+        words = self._zeros + offsets[torch.arange(self._zeros.shape[1]) % len(offsets)]
+        return self._fields(words.int())[:, : self.layout.rows]
 
     def _fields(self, words: torch.Tensor) -> torch.Tensor:
         """Split int32 (rows, n) into uint8 (rows, n * 32 / bits). Each row is a stream of bits, the lowest first."""

@@ -22,8 +22,8 @@ from zoray._core.forward.modules import is_conv1d, linear_shape
 from zoray._core.forward.packed_weights import mark_packed
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.models.experts import adapts_experts
-from zoray._core.models.integer_formats import PARTS, IntegerFormat, StoredMatrix
-from zoray._core.models.schemes import integer_scheme
+from zoray._core.models.integer_formats import PARTS, IntegerFormat, StoredMatrix, gptqmodel_version
+from zoray._core.models.schemes import avoids_misreading, integer_scheme, refuse_misreading
 from zoray._core.models.stored_tensors import Places, rewriting
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import ModelError
@@ -43,11 +43,22 @@ def reading_integers(config: ModelKeys, settings: Any) -> Iterator[None]:
 
 @dataclass
 class _Pending:
-    """A stored tensor that is made when transformers reads it, and so can go to its place before the next is."""
+    """A stored tensor that is made when transformers reads it, and so can go to its place before the next is.
+
+    Its `shape` and `dtype` are those of the dequantized matrix.
+    """
 
     packing: IntegerFormat
     matrices: Sequence[StoredMatrix]
     stays_packed: bool
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.packing.shape
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self.packing.dtype
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         packed = self.packing.pack(self.matrices)
@@ -94,17 +105,26 @@ def _take_matrices(config: ModelKeys, tensors: dict[str, Any]) -> dict[str, Stor
     """Remove the tensors of the quantized layers. Return those, by the names that their plain weights would have."""
     scheme = integer_scheme(config)
     matrices = {}
+    by_field = {}  # as AutoGPTQ would have meant them
     for layer, _, codes in [name.rpartition(".") for name in tensors]:
         if codes in PARTS:
             names = [part for part in (codes, *PARTS[codes]) if f"{layer}.{part}" in tensors]
             parts: Mapping[str, torch.Tensor] = {part: tensors.pop(f"{layer}.{part}")[...] for part in names}
             try:
                 matrices[f"{layer}.weight"] = StoredMatrix(parts, scheme)
+                if gptqmodel_version(scheme) is not None:
+                    by_field[f"{layer}.weight"] = StoredMatrix(parts, scheme | {"meta": None})
             except (KeyError, ValueError) as error:
                 raise _damaged(config, layer, f"it lacks {error}" if type(error) is KeyError else str(error)) from error
     for name in tensors:
         if name.endswith((".scales", ".weight_scale")):
             raise _damaged(config, name, "these scales belong to no codes")
+    differs = any(not matrix.zero_points().equal(matrices[name].zero_points()) for name, matrix in by_field.items())
+    if differs and not avoids_misreading(config, "the zero points of GPTQModel are read as those of AutoGPTQ"):
+        return by_field
+    if shifted := next((name for name, matrix in matrices.items() if matrix.contradicts_symmetry()), None):
+        advice = "In a copy of the model, correct checkpoint_format (gptq or gptq_v2), or name another checkpoint."
+        refuse_misreading(config, f"config.json says `sym`, but the zero points of {shifted} are off center", advice)
     return matrices
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -15,9 +16,18 @@ from zoray._core.lookup.versions import versioned
 from zoray._core.memory.arrival import announce, on_arrival, was_read
 from zoray._core.models.heads import output_layer
 from zoray._core.models.integer_loading import reading_integers
-from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS, corrects_library, loaded_format
+from zoray._core.models.schemes import (
+    BITSANDBYTES,
+    COMPRESSED_TENSORS,
+    INTEGERS,
+    avoids_misreading,
+    corrects_library,
+    loaded_format,
+    text_scheme,
+)
 from zoray._core.models.source import weight_files
-from zoray._core.models.stored_tensors import Places, rewriting
+from zoray._core.models.stored_tensors import Places, rewriting, stored_shape
+from zoray._core.models.tensor_check import WEIGHT_SCALE
 from zoray._core.schema.replica_keys import ModelKeys
 
 _SKIPPED = {BITSANDBYTES: "llm_int8_skip_modules", COMPRESSED_TENSORS: "ignore"}
@@ -41,7 +51,14 @@ def reading_format(config: ModelKeys, settings: Any) -> Iterator[None]:
         with reading_integers(config, settings):
             yield
     elif kind == "fp8":
-        with rewriting(_rename_fp8_scales), on_arrival(partial(_convert, config), is_first=True):
+        with (
+            rewriting(partial(_divide_blocks, config)),
+            rewriting(_rename_fp8_scales),
+            on_arrival(partial(_convert, config), is_first=True),
+        ):
+            yield
+    elif kind == "mxfp8":
+        with rewriting(partial(_divide_blocks, config)):
             yield
     else:
         yield
@@ -54,6 +71,31 @@ def _rename_fp8_scales(places: Places, tensors: dict[str, Any]) -> None:
             tensors[f"{name}_inv"] = tensors.pop(name)
         elif name.endswith(".input_scale"):
             del tensors[name]
+
+
+def _divide_blocks(config: ModelKeys, places: Places, tensors: dict[str, Any]) -> None:
+    """Give FP8 matrices with a smaller last block the scales of equal blocks, which transformers assumes.
+
+    For example, 960 columns in blocks of 128 have 8 scales. They get 15, for blocks of 64.
+    """
+    blocks = text_scheme(config).get("weight_block_size") or (128, 128)
+    divided: dict[str, torch.Tensor] = {}
+    for name in filter(WEIGHT_SCALE.search, tensors):
+        weight = f"{name.rpartition('.')[0]}.weight"
+        if weight not in tensors or places.find(name)[0] != places.find(weight)[0]:
+            continue
+        shape = stored_shape(tensors[weight])[-2:]
+        grid = tuple(math.ceil(size / block) for size, block in zip(shape, blocks, strict=False))
+        if len(shape) < 2 or stored_shape(tensors[name])[-2:] != grid:
+            continue  # one scale for a matrix or a row, or experts in FP4
+        for dim in (-2, -1):
+            if grid[dim] > 1 and shape[dim] % blocks[dim]:
+                starts = torch.arange(0, shape[dim], math.gcd(shape[dim], blocks[dim]))
+                scales = divided.get(name, tensors[name])[...]
+                scales = scales.float() if scales.is_floating_point() else scales  # torch cannot index all of float8
+                divided[name] = scales.index_select(dim, starts // blocks[dim])
+    if divided and avoids_misreading(config, f"{min(divided)} is applied to blocks of another size than {blocks}"):
+        tensors.update(divided)
 
 
 def _convert(config: ModelKeys, module: nn.Module, name: str, parameter: nn.Parameter) -> None:

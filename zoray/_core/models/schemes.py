@@ -23,13 +23,15 @@ INTEGERS = "integers"
 _READABLE_BITS = {("gptq", "gptq"): (2, 3, 4, 8), ("gptq", "gptq_v2"): (2, 3, 4, 8), ("awq", "gemm"): (4,)}
 """By method and storage."""
 
+_USE_ORIGINAL = "Name the unquantized model, or a checkpoint in one of the formats of docs/models.md."
+
 
 def stored_scheme(config: ModelKeys) -> dict[str, Any]:
     """Return the checkpoint's scheme, or empty if it is not quantized."""
     return dict(read_config(config).get("quantization_config") or {})
 
 
-def _text_scheme(config: ModelKeys) -> dict[str, Any]:
+def text_scheme(config: ModelKeys) -> dict[str, Any]:
     """Return the checkpoint's scheme, or else that of its language model."""
     return stored_scheme(config) or (read_config(config).get("text_config") or {}).get("quantization_config") or {}
 
@@ -43,7 +45,7 @@ def loaded_format(config: ModelKeys) -> str | None:
     """Return the quantized format in which the model is loaded: the run's, or else the checkpoint's."""
     if config.quantization:
         return BITSANDBYTES
-    return INTEGERS if integer_scheme(config) else _method(_text_scheme(config))
+    return INTEGERS if integer_scheme(config) else _method(text_scheme(config))
 
 
 @versioned("config.model_rules", rules_4="_quantized:corrects_nothing")
@@ -52,9 +54,21 @@ def corrects_library(config: ModelKeys) -> bool:
     return True
 
 
+@versioned("config.model_rules", rules_5="_quantized:keep_misreading")
+def avoids_misreading(config: ModelKeys, fault: str) -> bool:
+    """Return whether the run corrects or refuses a misreading. One that began with it warns of the `fault`."""
+    return True
+
+
+def refuse_misreading(config: ModelKeys, fault: str, advice: str = _USE_ORIGINAL) -> None:
+    """Raise ModelError for a misreading that cannot be corrected, unless the run began with it."""
+    if avoids_misreading(config, fault):
+        raise ModelError(f"{config.model} would be misread: {fault}.", where="model", advice=advice)
+
+
 def integer_scheme(config: ModelKeys) -> dict[str, Any]:
     """Return the checkpoint's scheme if `integer_loading` is to read it, and else empty."""
-    scheme = _text_scheme(config)
+    scheme = text_scheme(config)
     has_integers = _method(scheme) in ("gptq", "awq") or any(map(is_reordered, config_groups(scheme)))
     return scheme if has_integers and corrects_library(config) else {}
 
@@ -74,7 +88,7 @@ def require_readable(config: ModelKeys) -> None:
     if not corrects_library(config):
         return
     settings = read_config(config)
-    scheme = _text_scheme(config)
+    scheme = text_scheme(config)
     if not scheme and _method(settings.get("compression_config") or {}) == COMPRESSED_TENSORS:
         what = f"{config.model} has its format under `compression_config`, where transformers overlooks it."
         advice = "In a copy of the model, rename that key of config.json to quantization_config."

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
+
+_LOADERS = ("convert_and_load_state_dict_in_model", "_load_state_dict_into_zero3_model")
+"""The functions of transformers, one of which fills a model."""
 
 
 class Places:
@@ -35,23 +39,35 @@ class Places:
         return stored if stored in self._tensors else None, None
 
 
+def stored_shape(tensor: Any) -> tuple[int, ...]:
+    """Return the shape of a tensor, or of a slice of safetensors, without reading it."""
+    return tuple(tensor.get_shape() if hasattr(tensor, "get_shape") else tensor.shape)
+
+
+def has_codes(tensor: Any) -> bool:
+    """Return whether a tensor, or a slice of safetensors, has integers, or floats of at most 8 bits."""
+    if hasattr(tensor, "get_dtype"):
+        return tensor.get_dtype() not in ("BF16", "F16", "F32", "F64")
+    return not tensor.dtype.is_floating_point or tensor.dtype.itemsize == 1
+
+
 @contextmanager
 def rewriting(rewrite: Callable[[Places, dict[str, Any]], None]) -> Iterator[None]:
     """Let a function change the meta-device model and the stored tensors, when `from_pretrained` has both.
 
-    A stored tensor is anything that gives its values when it is indexed with `...`.
+    A stored tensor is a slice of safetensors, or has `shape` and `dtype`. It gives its values when indexed with `...`.
     """
     from transformers import modeling_utils
 
     library: Any = modeling_utils
-    load = library.convert_and_load_state_dict_in_model
+    loaders = {name: getattr(library, name) for name in _LOADERS}
 
-    def load_rewritten(model: Any, state_dict: dict[str, Any], load_config: Any, **others: Any) -> Any:
+    def load_rewritten(load: Any, model: Any, state_dict: dict[str, Any], load_config: Any, **others: Any) -> Any:
         rewrite(Places(model, load_config.weight_mapping), state_dict)
-        return load(model=model, state_dict=state_dict, load_config=load_config, **others)
+        return load(model, state_dict, load_config, **others)
 
-    library.convert_and_load_state_dict_in_model = load_rewritten
+    vars(library).update({name: partial(load_rewritten, load) for name, load in loaders.items()})
     try:
         yield
     finally:
-        library.convert_and_load_state_dict_in_model = load
+        vars(library).update(loaders)

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Self
 
 import torch
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.lookup.versions import versioned
 from zoray._core.memory.arrival import loading_to_device
+from zoray._core.models.checks import describe_loading
 from zoray._core.models.diagnosis import cause_in_model
-from zoray._core.models.hub_kernels import from_pretrained
+from zoray._core.models.hub_kernels import from_pretrained, no_downloads
+from zoray._core.models.prequantized import fit_scheme, reading_format
 from zoray._core.models.quiet import quiet
+from zoray._core.models.schemes import require_readable
 from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config, require_vocabulary
+from zoray._core.models.tensor_check import checking_tensors
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.reward_function import weighted_rewards
 from zoray._core.rollouts.scorer import Group, Result, Scorer
@@ -27,8 +34,7 @@ from zoray.errors import ModelError, ZorayError
 
 _ADVICE = "Name a model for sequence classification with one label, or write a function that asks this one."
 
-_MODEL_RULES = 4
-"""The first rules that had reward models. Earlier ones let a quantized checkpoint fetch kernels."""
+_log = logging.getLogger(__name__)
 
 
 class RewardModel(Scorer):
@@ -41,7 +47,17 @@ class RewardModel(Scorer):
     def __init__(self, model: str, weight: float, config: RunConfig, task: Reward) -> None:
         self.name = short_name(model)
         self.weight = weight
-        self._keys = SourceKeys(model, None, trust_remote_code=False)
+        self._keys = replace(
+            config.model_keys,
+            model=model,
+            revision=None,
+            trust_remote_code=False,
+            adapter_keys=None,
+            model_rules=_loading_rules(config.model_rules),
+            layers=None,
+            quantization=None,
+            trainable="full",
+        )
         self._has_gpu = config.gpus_per_replica > 0
         self._variables = task.settings.chat_template_kwargs or {}
         self._model: Any = None
@@ -66,18 +82,22 @@ class RewardModel(Scorer):
             return
         from transformers import AutoConfig, AutoModelForSequenceClassification
 
-        dtype = getattr(torch, best_dtype()) if device.type == "cuda" else torch.float32
+        keys = replace(self._keys, dtype=best_dtype() if device.type == "cuda" else "float32")
         with _about_reward(), quiet(), loading_to_device(device):
-            source = find(self._keys)
+            source = find(keys)
+            require_readable(keys)
             try:
-                model, loading = from_pretrained(
-                    AutoModelForSequenceClassification,
-                    **source,
-                    config=AutoConfig.from_pretrained(**source),
-                    rules=_MODEL_RULES,
-                    dtype=dtype,
-                    output_loading_info=True,
-                )
+                settings = AutoConfig.from_pretrained(**source)
+                fit_scheme(keys, settings, self._meta_model, replaces_head=False)
+                with checking_tensors(keys), reading_format(keys, settings):
+                    model, loading = from_pretrained(
+                        AutoModelForSequenceClassification,
+                        **source,
+                        config=settings,
+                        rules=keys.model_rules,
+                        dtype=getattr(torch, keys.dtype),
+                        output_loading_info=True,
+                    )
             except Exception as error:
                 if isinstance(error, ZorayError) or out_of_memory(error):
                     raise
@@ -86,11 +106,20 @@ class RewardModel(Scorer):
                 raise ModelError(f"{self._keys.model} cannot be loaded. {what}.", advice=advice) from error
             if missing := sorted(loading["missing_keys"]):
                 raise ModelError(f"{self._keys.model} lacks {missing[0]}, which would be random.", advice=_ADVICE)
+        for note in describe_loading((), loading["unexpected_keys"]):
+            _log.warning("reward model %s: %s", self.name, note)
         # As in TRL. A decoder scores the last token that is not this one.
         padding = self._tokenizer.pad_token_id
         model.config.get_text_config().pad_token_id = self._tokenizer.eos_token_id if padding is None else padding
         model.config.get_text_config().use_cache = False
         self._model = model.requires_grad_(False).eval().to(device)
+
+    def _meta_model(self) -> Any:
+        from transformers import AutoConfig, AutoModelForSequenceClassification
+
+        auto: Any = AutoModelForSequenceClassification
+        with no_downloads(), torch.device("meta"):
+            return auto.from_config(AutoConfig.from_pretrained(**find(self._keys)), trust_remote_code=False)
 
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Score each text alone, so that no result depends on the others of its pass."""
@@ -120,6 +149,12 @@ class RewardModel(Scorer):
         with torch.inference_mode():
             reward = float(self._model(**inputs.to(self._model.device)).logits[0, 0])
         return reward if math.isfinite(reward) else f"it returned {reward}"
+
+
+@versioned("rules", rules_5="_quantized:reward_model_rules")
+def _loading_rules(rules: int) -> int:
+    """Return the `model_rules` by which a run with these loads its reward models."""
+    return rules
 
 
 def check_reward_model(model: str) -> None:

@@ -5,6 +5,7 @@ At each position, that gives an unbiased gradient of KL(student || teacher), the
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -35,6 +36,8 @@ from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+_log = logging.getLogger(__name__)
 
 _TRIAL_TEXT = "The quick brown fox jumps over the lazy dog."
 """What the teacher is tried on. It is no row of the data, so all replicas come to the same result."""
@@ -107,7 +110,10 @@ class Teacher(Scorer):
         if keys.dtype == "auto":
             keys = replace(keys, dtype=best_dtype(needs_16_bits=keys.task.engine_name != "transformers"))
         with quiet(), loading_to_device(device):
-            model = load_checkpoint(keys).model.requires_grad_(False).eval()
+            checkpoint = load_checkpoint(keys)
+        for note in checkpoint.notes:
+            _log.warning("teacher: %s", note)
+        model = checkpoint.model.requires_grad_(False).eval()
         check_lengths(keys, model)
         align(model)
         model.to(device)

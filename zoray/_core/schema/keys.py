@@ -82,8 +82,8 @@ class TopLevelKeys(Section):
         min_length=1,
     )
     teacher_revision: str | None = key(None, "As `revision`, for the teacher.", fixed="content", min_length=1)
-    model_rules: Literal[1, 2, 3, 4, 5] = key(
-        5,
+    model_rules: Literal[1, 2, 3, 4, 5, 6] = key(
+        6,
         "Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the "
         "version that it began with.",
         fixed=True,
