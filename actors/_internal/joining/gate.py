@@ -152,7 +152,8 @@ class Gate:
     def _is_upload(self, path: str) -> bool:
         """Return whether every guest may read a path. A site's credentials may reach other buckets too."""
         if self.folder.store.is_remote:
-            return path.startswith(f"{self.folder.output_dir}/.inputs/") and ".." not in path.split("/")
+            places = (f"{self.folder.output_dir}/.inputs/", self.folder.store.locate(f"{INPUTS}/"))
+            return path.startswith(places) and ".." not in path.split("/")
         # Whoever writes the run can put links into it.
         inputs = os.path.join(os.path.realpath(self.folder.output_dir), self.folder.name, INPUTS, "")
         if not os.path.isabs(path) or not os.path.realpath(path).startswith(inputs):

@@ -16,33 +16,33 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import check_base
 from zoray._core.schema import RunConfig
 from zoray._core.system import files
-from zoray.errors import ResourceError
+from zoray.errors import ModelError, ResourceError
 
 
 def check_base_weights(folder: RunFolder, config: RunConfig, ledger: Ledger, overrides: Sequence[str]) -> bool:
-    """Check the base weights if this machine has them, or if an override names a model. Return whether that was done.
+    """Check the base weights if they can be read, and return whether that was done. Only an override downloads them.
 
     Raises:
         LedgerError: The run began with other weights.
-        ModelError: They cannot be loaded.
-        ResourceError: The disk has no room for the weights that change while they load.
     """
     is_named = any(override.partition("=")[0].strip() in ("model", "revision") for override in overrides)
-    if not _has_weights(config, may_download=is_named):
-        return False
-    plain_console().print(f"checking the weights of {files.shown(config.model)}")
     scratch = scratch_folder(config, files.cache_root())
     try:
+        if not _has_weights(config, may_download=is_named):
+            return False
+        plain_console().print(f"checking the weights of {files.shown(config.model)}")
         scratch.mkdir(parents=True, exist_ok=True)
         if not _files_match(folder, config, ledger, scratch):
             on_cpu = config.model_copy(update={"gpus_per_replica": 0}) if config.quantization else config
             with weights_in_files(scratch):
                 check_base(ledger.header, stored.base_replica(folder, on_cpu, ledger), str(ledger.path))
+        return True
+    except ModelError as error:
+        why = error.what
     except (OSError, ResourceError) as error:
-        what = f"The base model's weights cannot be checked: {error.__cause__ or error}."
-        advice = "set ZORAY_CACHE to a folder with room for the model"
-        raise ResourceError(what, where=str(scratch), advice=advice) from error
-    return True
+        why = f"{error.__cause__ or error}. Set ZORAY_CACHE to a folder with room for the model."
+    plain_console(stderr=True).print(f"warning: the base model's weights are not checked: {why}")
+    return False
 
 
 def scratch_folder(config: RunConfig, default: Path) -> Path:

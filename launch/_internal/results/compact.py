@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import typer
 
-from launch._internal.results.stored import base_replica, open_run, replica_without_base
+from launch._internal.results.stored import add_adapter_copy, base_replica, open_run, replica_without_base
 from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console, size
 from zoray._core.ledger.floor import first_kept
@@ -42,6 +42,7 @@ def compact(
         try:
             with ledger:
                 outcome = _compact(folder, Shelf(folder, config), ledger, before, yes, lock.term.check)
+                add_adapter_copy(folder, folder, config, ledger)
         except OSError as error:
             advice = "no step is lost; make room or fix the storage, and run this again"
             raise StorageError(f"The run cannot be compacted: {error}.", where=folder.address, advice=advice) from error

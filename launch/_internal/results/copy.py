@@ -9,11 +9,12 @@ from itertools import islice
 from typing import get_args
 
 from launch._internal.inputs import with_inputs_in_bucket
-from launch._internal.results.stored import open_run
+from launch._internal.results.stored import add_adapter_copy, open_run
 from launch._internal.terminal.console import plain_console
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder, Table, table_name
-from zoray._core.run.only_copy import SnapshotError, faults, secure
+from zoray._core.run.kept_inputs import copy_of
+from zoray._core.run.only_copy import SnapshotError, faults, secure, write_spares
 from zoray._core.run.retention import Shelf, snapshot_place
 from zoray._core.store.base import LOG, StorageError
 from zoray._core.system import files as stores
@@ -28,10 +29,10 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     Raises:
         ZorayError: The run is in progress or damaged, the place is taken, or a store fails.
     """
-    source, config, ledger = open_run(run, output_dir, overrides=overrides)
+    source, opened, ledger = open_run(run, output_dir, overrides=overrides)
     if source.store.in_progress():
         raise RunError(f"{source.name} is in progress.", advice=f"stop it first: `zoray stop {source.reference}`")
-    shelf = Shelf(source, config)
+    shelf = Shelf(source, opened)
     place = RunFolder.at(to)
     if f"{place.address}/".startswith(f"{source.address}/") or place.output_dir.endswith(":"):
         raise RunError(f"A copy cannot be at {to}.", advice="name a new folder, such as s3://BUCKET/runs/NAME")
@@ -40,8 +41,12 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     target = RunFolder.create(config, place.name)
     with ledger, target.store.lock():
         try:
-            target.write_config(with_inputs_in_bucket(config, target.output_dir))
             _copy_files(source.address, target.address, source.store.own_names)
+            add_adapter_copy(target, source, opened, ledger)
+            if opened.from_adapter and opened.from_adapter == copy_of(source, "adapter"):
+                own = {"from_adapter": copy_of(target, "adapter"), "from_adapter_revision": None}
+                config = config.model_copy(update=own)
+            target.write_config(with_inputs_in_bucket(config, target.output_dir))
             _copy_files(shelf.place, target.snapshots_of(config))
             _copy_texts(source, target, ledger)
             # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.
@@ -71,6 +76,7 @@ def _copy_floor(source: Ledger, source_shelf: Shelf, target: Ledger, target_shel
         except SnapshotError:
             place = snapshot_place(source.floor_folder, step, floor.digests[step])
             _copy_files(place, f"{target.floor_folder}/step-{step}-{floor.digests[step]}")
+    write_spares(target, target_shelf)
     for step, error in faults(target, target_shelf).items():
         if not faults(source, source_shelf, [step]):
             what = f"The snapshot of step {step} has not arrived whole."

@@ -52,7 +52,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
 def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[str]) -> tuple[int, Metric, Evaluation]:
     """Return the step that `evaluate` takes, the run's metric, and the result."""
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
-    step = step_to_load(folder, config, ledger.next_step, step)
+    step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config.model_keys), folder.address)

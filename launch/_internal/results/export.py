@@ -53,7 +53,7 @@ def export(
         NumericsError: The export, loaded again, is not the trained model. Nothing of it is left.
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
-    with replaying(run, output_dir, trust):
+    with replaying(run, output_dir, trust, salvages=True):
         _export(run, to, step, adapter, output_dir, overrides, check_base)
 
 
@@ -64,7 +64,7 @@ def _export(
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = files.expanded(to)
     folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides, salvages=True)
-    step = step_to_load(folder, config, ledger.next_step, step)
+    step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
     stored.require_step(ledger, step)
     _require_exportable(config, folder.name, adapter)
     try:
@@ -104,7 +104,7 @@ def _export(
         _report(comparison, merged=exporter.merges_adapter)
     else:
         plain_console().print("the replay gives the run's recorded digest, and peft loads every tensor of the adapter")
-        weights = "" if is_base_checked else "the base model's weights, which are not here, and "
+        weights = "" if is_base_checked else "the base model's weights, which cannot be read here, and "
         plain_console().print(f"not checked: {weights}the export's logits (--check-base)")
     plain_console().print(f"{described}: {to}")
 
@@ -183,10 +183,11 @@ def _prompt_of(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: 
     """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
     if not isinstance(config.task, LabelWordsTask):
         return None
-    if stored.has_examples(config):
+    recorded = ledger.header.get("prompt")
+    if recorded is None and stored.has_examples(config):
         # This checks that the data, and so the examples, are still the run's.
         stored.open_task(config, ledger, tokenizer, folder.address)
-    prompt = prompt_with_examples(config, tokenizer)
+    prompt = recorded or prompt_with_examples(config, tokenizer)
     if not is_masked(config.model_keys):
         return prompt
     before, after = MASK.split(prompt)

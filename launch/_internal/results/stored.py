@@ -19,16 +19,17 @@ from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.load import load_task
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
+from zoray._core.ledger.floor import FOLDER, SPARE
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.disk import loading_to_disk
-from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import check_adapter, check_base, check_settings
+from zoray._core.run.identity import RESPELLED_ADAPTER, check_adapter, check_base, check_settings, identify_adapter
+from zoray._core.run.kept_inputs import copy_of, keep, with_kept_adapter, with_kept_tokenizer
 from zoray._core.run.model_settings import read_settings
 from zoray._core.run.only_copy import SnapshotError
 from zoray._core.run.retention import Shelf
@@ -37,6 +38,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.schema.section import listed, named
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.store.base import CONFIG
 from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import exists
 from zoray._core.system.progress import printing_progress
@@ -51,15 +53,18 @@ def open_run(
     Args:
         quick: Whether to check only the ledger's end (see `Ledger.open`).
         overrides: `key=value` for what does not change the run, such as where its model and its data are.
-        salvages: Whether a damaged commit is only a warning, until it is read.
+        salvages: Whether damage to config.yaml or the ledger is only a warning, until a lost commit is read.
 
     Raises:
         RunError: There is no such run, it has no ledger, or an override would make it another run.
         LedgerError: The ledger is damaged, or config.yaml was edited to compute something else.
     """
-    folder = RunFolder.find(run, output_dir)
+    folder = RunFolder.find(run, output_dir, salvages)
+    if folder.config_name != CONFIG:
+        _warn(f"{CONFIG} is missing, damaged or incomplete: {folder.config_name} is used")
+    stored = folder.config()
     config = folder.config(list(overrides))
-    for key, old, new in changed(folder.config(), config):
+    for key, old, new in changed(stored, config):
         what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
         advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="
         raise RunError(what, where=f"the command line, {key}", advice=advice)
@@ -69,22 +74,43 @@ def open_run(
         if keys.get(key) != recorded:
             text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
             raise LedgerError(text, where=folder.store.locate("config.yaml"), advice="put the old value back")
-    return folder, config, ledger
+    return folder, with_kept_tokenizer(folder, with_kept_adapter(folder, config, stored)), ledger
 
 
 def _salvaged(folder: RunFolder, config: RunConfig) -> Ledger:
-    if not folder.store.has_ledger():
+    if not folder.store.has_ledger() and not folder.store.has(f"{FOLDER}/{SPARE}"):
         return open_ledger(folder)  # it says why there is none
+    # Before the ledger is read: a run in progress records later steps.
+    reached = max((row["step"] for row in folder.scan("digests")), default=0)
     ledger = open_salvaged(folder.store)
-    # A damaged last commit looks like one that a crash has cut short, but no snapshot would follow that.
-    end = ledger.next_step + 1
-    with suppress(OSError):
-        if ledger.warnings and end in Shelf(folder, config).look(end, None).usable:
-            ledger.close()
-            ledger = open_salvaged(folder.store, end)
+    if reached > ledger.next_step:
+        with suppress(OSError):
+            newest = max(Shelf(folder, config).look(reached, None).usable, default=0)
+            if newest > ledger.next_step:
+                ledger.close()
+                ledger = open_salvaged(folder.store, newest)
     for text in ledger.warnings:
-        plain_console(stderr=True).print(f"warning: {text}")
+        _warn(text)
+    if reached > ledger.next_step:
+        _warn(f"the run has reached step {reached}, but its ledger ends at step {ledger.next_step}")
     return ledger
+
+
+def _warn(text: str) -> None:
+    plain_console(stderr=True).print(f"warning: {text}")
+
+
+def add_adapter_copy(target: RunFolder, folder: RunFolder, config: RunConfig, ledger: Ledger) -> None:
+    """Give a run of release 0.6.0, or its copy, the adapter that it has continued, or warn that it lacks it."""
+    if config.adapter_keys is None or copy_of(target, "adapter"):
+        return
+    try:
+        if not _check_adapter(config, ledger):
+            check_base(ledger.header, base_replica(folder, config, ledger), str(ledger.path))
+    except (LedgerError, ModelError) as error:
+        _warn(f"{target.name} lacks its first adapter, which an export needs as from_adapter=FOLDER. {error.what}")
+        return
+    keep(target, "adapter", config.adapter_keys)
 
 
 def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tuple[RunFolder, RunConfig, Ledger]:
@@ -105,6 +131,8 @@ def require_model(config: RunConfig) -> None:
 def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
     """Load a replica of the run's base model, at step 0. Raise ModelError if it cannot be loaded any more."""
     _prepare_loading(config, ledger)
+    if not _check_adapter(config, ledger):
+        _warn(RESPELLED_ADAPTER)
 
     def load() -> Replica:
         with on_disk(config):
@@ -119,9 +147,15 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
 def replica_without_base(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica | None:
     """Return a replica at step 0 that has only the run's adapter, or None if that depends on the base weights."""
     _prepare_loading(config, ledger)
+    if not _check_adapter(config, ledger):
+        return None
     replica = adapter_replica(config, labels_of(ledger), folder.read_trainable_file(ledger))
     # Only the checkpoint tells whether a pooler is new, or which dtypes its own quantization gives.
     return replica if replica and replica.layout.identity == ledger.header["identity"]["layout"] else None
+
+
+def _check_adapter(config: RunConfig, ledger: Ledger) -> bool:
+    return check_adapter(ledger.header, identify_adapter(config), str(ledger.path))
 
 
 def _prepare_loading(config: RunConfig, ledger: Ledger) -> None:
@@ -129,7 +163,6 @@ def _prepare_loading(config: RunConfig, ledger: Ledger) -> None:
 
     require_model(config)
     check_settings(ledger.header, read_settings(config.model_keys), str(ledger.path))
-    check_adapter(ledger.header, adapter_digest(config.adapter_keys), str(ledger.path))
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 
@@ -245,7 +278,7 @@ def advance_weights(replica: Replica, folder: RunFolder, config: RunConfig, ledg
     except SnapshotError:
         if ledger.floor is None or not load_weights(replica, ledger, folder.snapshots_of(config), step):
             raise
-        plain_console(stderr=True).print(f"warning: the snapshot of step {step} is damaged, but its weights are intact")
+        _warn(f"the snapshot of step {step} is damaged, but its weights are intact")
         return ledger.floor.digests[step]
     return f"{replica.digest():016x}"
 

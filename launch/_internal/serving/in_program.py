@@ -19,6 +19,7 @@ from launch._internal.serving.generation import Delta, Prompts, complete
 from launch._internal.serving.request import RequestError, parse
 from zoray._core.data.prompting import with_stops
 from zoray._core.ledger.header import Prompting
+from zoray._core.models.adapter_source import only_whole_weights
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.checkpoint import load_checkpoint, load_export
 from zoray._core.models.masked import is_masked
@@ -52,7 +53,8 @@ class Exported:
         with torch.random.fork_rng(devices=[]), quiet():
             model: Any
             if self.is_adapter:
-                base = load_checkpoint(keys, **self.labels).model
+                with only_whole_weights(keys):
+                    base = load_checkpoint(keys, **self.labels).model
                 base.config.use_cache = base.config.get_text_config().use_cache = True
                 model = peft.PeftModel.from_pretrained(base, self.folder)
             else:

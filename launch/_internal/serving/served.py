@@ -64,8 +64,9 @@ class Served:
         if self._generates and (is_classifier or config.trainable_rule.is_linear_probe):
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
-        is_finished = progress_at(ledger.next_step, pace_before(ledger)) >= config.max_steps
-        self._fixed_step = step_to_load(self._folder, config, ledger.next_step) if is_finished else None
+        end = ledger.next_step
+        is_finished = progress_at(end, pace_before(ledger)) >= config.max_steps
+        self._fixed_step = step_to_load(self._folder, config, end, None, ledger.floor) if is_finished else None
         self._replica = restore(self._folder, config, ledger, self._fixed_step)
         self.name = self._folder.name
         self.genesis = ledger.genesis

@@ -39,7 +39,7 @@ def stored_keys(folder: RunFolder) -> dict[str, Any]:
     from zoray._core.config.load import stored_document
 
     folder.require_current()
-    with folder.store.local_file(CONFIG) as path:
+    with folder.store.local_file(folder.config_name) as path:
         return stored_document(path).data
 
 
@@ -64,18 +64,19 @@ def outline(folder: RunFolder) -> Outline:
 
 
 @contextmanager
-def replaying(run: str, output_dir: str, trust: bool) -> Iterator[None]:
+def replaying(run: str, output_dir: str, trust: bool, salvages: bool = False) -> Iterator[None]:
     """Let a block replay a run without loading stored code. A stand-in takes the place of a stored loss.
 
     Args:
         trust: Whether to load the classes that replay cannot do without.
+        salvages: As for `RunFolder.find`.
 
     Raises:
         ConfigError: The run has such a class, and is not trusted.
     """
     from zoray._core.gradients.losses import Loss
 
-    folder = RunFolder.find(run, output_dir)
+    folder = RunFolder.find(run, output_dir, salvages)
     keys = stored_keys(folder)
     task = keys["task"] if isinstance(keys.get("task"), dict) else {}
     needed = [str(name) for name in (keys.get("optimizer"), task.get("kind")) if _entry(name, task)]

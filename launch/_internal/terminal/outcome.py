@@ -11,9 +11,10 @@ from statistics import fmean, stdev
 from actors._internal.reporting.status import evaluation_of
 from launch._internal.terminal.console import plain_console
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray._core.ledger.floor import Floor
 from zoray._core.lookup.old_names import old_arguments
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import best_of, eval_losses
+from zoray._core.run.folder import RunFolder, table_name
+from zoray._core.run.retention import best_of, best_step, eval_losses
 from zoray._core.schema import RunConfig
 
 
@@ -92,11 +93,16 @@ def better_than_last(folder: RunFolder, end: int) -> int | None:
     return None if best is None or best == max(losses) else best
 
 
-def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | None = None) -> int | None:
+def step_to_load(
+    folder: RunFolder, config: RunConfig, end: int, asked: int | None = None, floor: Floor | None = None
+) -> int | None:
     """Return the step that a command takes: the one asked for, or the best if the run says so. None is the last one."""
     if asked is not None or not config.load_best_model_at_end:
         return asked
-    best = best_of(eval_losses(folder, end))
+    best, fault = best_step(folder, end, floor)
+    if fault:
+        taken = f"the last step, {end}," if best is None else "the best step that is known"
+        plain_console(stderr=True).print(f"warning: {table_name('evaluations')} {fault}: {taken} is taken")
     if best is not None:
         plain_console(stderr=True).print(f"load_best_model_at_end: step {best} of {end} has the best evaluation")
     return best

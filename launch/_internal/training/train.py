@@ -37,6 +37,7 @@ from zoray._core.pacing.pace import pace_before, progress_at
 from zoray._core.protocol.messages import Finish
 from zoray._core.recipe import make_recipe
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray._core.run.only_copy import restore_floor
 from zoray._core.run.retention import Shelf
 from zoray._core.schema import RunConfig
@@ -126,6 +127,7 @@ def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break
                 RunTokens(folder.address).end_turns()
                 remove_start_error(folder)
             check_snapshots(folder, config)
+            keep_inputs(folder, config)
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
             in_job.keep_uploads(config, folder)
             folder.write_config(config)
@@ -163,11 +165,13 @@ def resume(
     """
     folder = in_job.find_run(run, output_dir)
     config = folder.config(overrides)
-    for key, old, new in changed(folder.config(), config):
+    stored = folder.config()
+    for key, old, new in changed(stored, config):
         advice = f"resume without it, or start a new run{length_advice(folder, key)}"
         what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
         raise RunError(what, where=f"{folder.address}/config.yaml, {key}", advice=advice)
     given = {override.partition("=")[0].partition(".")[0].strip() for override in overrides}
+    config = with_kept_adapter(folder, config, stored)
     continue_run(folder, config, break_lock, repair, given, host)
 
 
@@ -201,12 +205,12 @@ def continue_run(
             for fault in restore_floor(ledger, Shelf(folder, config), lock.term.check, reads_all=repair):
                 plain_console(stderr=True).print(f"warning: {fault}")
         check_length(config, step, pace)
-        status = stored_status(folder)
-        if status.state == "done" and progress_at(step, pace) >= config.max_steps:
+        if progress_at(step, pace) >= config.max_steps and (status := stored_status(folder)).state == "done":
             remove_start_error(folder)
             show_end(folder, status, f"{folder.name} is finished: {status.text}")
             return
         check_upload(config)
+        warn_of_other_tokenizer(folder, config)
         RunTokens(folder.address).end_turns()
         check_machine(scaled(folder, config, given))
         forget_replaced(folder, step, config, given)

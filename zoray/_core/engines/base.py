@@ -31,9 +31,11 @@ class Engine(EngineRules[RunConfig]):
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
         """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
+        from zoray._core.models.adapter_source import only_whole_weights
         from zoray._core.models.checkpoint import load_checkpoint
 
-        return load_checkpoint(self._keys, **labels)
+        with only_whole_weights(self._keys):
+            return load_checkpoint(self._keys, **labels)
 
     def release_base(self, model: nn.Module) -> None:
         """Drop what a replica does not need of the base model, once the trained parameters are chosen."""

@@ -25,6 +25,7 @@ from zoray._core.forward.slots import Point, Slots
 from zoray._core.lookup.versions import frozen_part
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
+from zoray._core.models.adapter_source import only_whole_weights
 from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
 from zoray._core.models.generator import Completion
 from zoray._core.models.quiet import quiet
@@ -137,7 +138,7 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
         if frozen_part("_quantized:can_dequantize")(scheme):
             model: Any = frozen_part("_quantized:load_quantized")(config)
         else:
-            with quiet():
+            with quiet(), only_whole_weights(config):
                 model = load_checkpoint(config).model.requires_grad_(False).eval()
             align(model)
         if hasattr(model, "set_experts_implementation"):

@@ -10,6 +10,9 @@ from zoray.errors import LedgerError
 FOLDER = "ledger/floor"
 """Where a run keeps the snapshots of its floor. Replicas never write there, and only a new floor prunes it."""
 
+SPARE = "headers.bin"
+"""File in `FOLDER` with a second copy of what a compacted ledger begins with: its floor, and its header."""
+
 CONTEXT = 5
 """Commits before the floor that stay. A run goes on from their pace, their method's state, and which were null."""
 

@@ -92,6 +92,7 @@ class Header(Prepared):
         labels: The classes, so that the model can be rebuilt without the training data.
         mathematics: The keys of the configuration that decide what is computed (`zoray._core.schema.fixed`).
         prompting: What a run on chats needs to be served and exported without the training data.
+        prompt: The prompt of label words with its few-shot examples, for an export without the training data.
         scale: SHA-256 (hex) of the run's core.safetensors, if it has one.
         sites: The data of each site. `identity.data` is then a digest of their digests.
         privacy: The noise of a private run. With sites, each of them has its own.
@@ -102,6 +103,7 @@ class Header(Prepared):
     labels: Labels
     mathematics: dict[str, Any]
     prompting: NotRequired[Prompting]
+    prompt: NotRequired[str]
     scale: NotRequired[str]
     sites: NotRequired[dict[str, RecordedSite]]
     privacy: NotRequired[RecordedPrivacy]

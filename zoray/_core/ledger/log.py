@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
-from zoray._core.ledger.floor import Floor
+from zoray._core.ledger.floor import SPARE, Floor
 from zoray._core.ledger.header import Header
 from zoray._core.system.files import flush_to_disk, new_files
 from zoray.errors import LedgerError
@@ -117,12 +117,15 @@ class Ledger(AbstractContextManager["Ledger"]):
                     draft.unlink(missing_ok=True)
             self._fd = files.open(self.path, os.O_RDWR if writable else os.O_RDONLY)
             try:
-                self._read_start(*self._read_floor())
+                spare = self._read_start_or_spare()
                 if quick and not repair:
                     self._skip_old_records()
                 self._check_records(repair)
                 self._require_floor()
+                if spare:
+                    self.warnings.append(f"the start of {self.path} is damaged: its copy in floor/{SPARE} is used")
                 if writable:
+                    self._write_at(self._fd, spare, 0)  # the records have shown that it is of this floor
                     self._truncate_and_sync()
             except BaseException:
                 self.close()
@@ -315,7 +318,7 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def _rewrite(self, floor: Floor, offsets: Sequence[int], confirm: Callable[[], None]) -> None:
         """Replace the file by one with this floor, and the records between these offsets."""
-        start = _framed(COMPACTED_MAGIC, floor.as_json()) + self.stored_header
+        start = encode_start(floor, self.stored_header)
         shift = len(start) - offsets[0]
         draft = self.path.with_name(f"{_DRAFT}{secrets.token_hex(8)}")
         with self._writing(f"no commit is dropped, which needs {offsets[-1] + shift:,} free bytes for a moment"):
@@ -406,6 +409,22 @@ class Ledger(AbstractContextManager["Ledger"]):
     def _has_only_zeros(self, start: int, stop: int) -> bool:
         chunks = (self._read(at, min(at + READ_CHUNK, stop)) for at in range(start, stop, READ_CHUNK))
         return not any(chunk.strip(b"\0") for chunk in chunks)
+
+    def _read_start_or_spare(self) -> bytes:
+        """Read the floor and the header. If they are damaged, read their second copy, and return it."""
+        try:
+            self._read_start(*self._read_floor())
+            return b""
+        except LedgerError:
+            path = Path(self.floor_folder, SPARE)
+            if not path.exists():
+                raise
+        spare = path.read_bytes()
+        self.floor, self.stored_header = decode_start(spare, str(path))
+        self.header, self.genesis = decode_header(self.stored_header, str(path))
+        self.head = self.floor.previous
+        self._offsets = array("Q", [len(spare)])
+        return spare
 
     def _read_floor(self) -> tuple[Floor | None, int]:
         """Return the floor, if the file begins with one, and the offset of the header."""
@@ -502,6 +521,18 @@ def encode_header(header: Mapping[str, Any]) -> bytes:
 def decode_header(data: bytes, where: str) -> tuple[Header, bytes]:
     """Return the header that `encode_header` was given, and its hash."""
     return _unframed(MAGIC, data, where), data[-HASH_SIZE:]
+
+
+def encode_start(floor: Floor, stored_header: bytes) -> bytes:
+    """Return the bytes that a compacted ledger begins with."""
+    return _framed(COMPACTED_MAGIC, floor.as_json()) + stored_header
+
+
+def decode_start(data: bytes, where: str) -> tuple[Floor, bytes]:
+    """Return what `encode_start` was given, or raise a `LedgerError` if either is damaged."""
+    end = _START.size + _START.unpack_from(data.ljust(_START.size))[1] + HASH_SIZE
+    decode_header(data[end:], where)
+    return Floor.from_json(_unframed(COMPACTED_MAGIC, data[:end], where), where), data[end:]
 
 
 def _framed(magic: bytes, value: Mapping[str, Any]) -> bytes:

@@ -5,17 +5,24 @@ Importing this module needs neither torch nor peft.
 
 from __future__ import annotations
 
+import filecmp
 import json
+import logging
 import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel, Field, PositiveInt, ValidationError
 
 from zoray._core.models.bucket import ADAPTER_CONFIG
-from zoray._core.models.source import WEIGHTS, about, digest_of, find, model_file, needs_download
+from zoray._core.models.source import WEIGHTS, about, digest_of, find, model_file, needs_download, weight_files
 from zoray._core.schema.replica_keys import AdapterKeys, ModelKeys, SourceKeys
+from zoray._core.system.files import shown
 from zoray.errors import ModelError, reason
+
+_log = logging.getLogger(__name__)
 
 MERGE = "Merge it into its base model (peft's merge_and_unload), save that with its tokenizer, and name it as model."
 
@@ -75,20 +82,50 @@ def is_adapter(keys: SourceKeys) -> bool:
     return any(file.rfilename == ADAPTER_CONFIG for file in files or ())
 
 
-def require_no_adapter(keys: ModelKeys) -> None:
-    """Refuse a base model with an adapter beside its weights: transformers would load it, and a new one replace it."""
+def leaves_adapter_out(keys: ModelKeys) -> bool:
+    """Return whether an adapter lies beside the base model's weights, and the run loads only those."""
     from zoray._core.models.schemes import corrects_library
 
-    if not corrects_library(keys):
-        return
     source = find(keys, weights=False)
-    if all(model_file(source, name) for name in (ADAPTER_CONFIG, "config.json")):
-        what = f"{keys.model} has both a model and an adapter, and nothing tells whether its weights are merged."
-        advice = (
-            f"Name a copy without {ADAPTER_CONFIG} as model. If the weights are not merged, also continue the adapter: "
-            f"from_adapter={keys.model}."
-        )
+    return corrects_library(keys) and all(model_file(source, name) for name in (ADAPTER_CONFIG, "config.json"))
+
+
+def require_no_adapter(keys: ModelKeys) -> None:
+    """Warn of an adapter beside the base model's weights, and refuse it if they are known to lack its training."""
+    if keys.adapter_keys or not leaves_adapter_out(keys):
+        return
+    name = shown(keys.model)
+    if _has_weights_of_adapters_base(keys):
+        what = f"{name} has an adapter, and the weights of that adapter's base model: they are not merged."
+        advice = f"To continue the adapter, add from_adapter={name}. To do without it, rename its {ADAPTER_CONFIG}."
         raise ModelError(what, where="model", advice=advice)
+    text = "the adapter in %s is not used, only the weights beside it. If they are not merged, add from_adapter=%s"
+    _log.warning(text, name, name)
+
+
+def _has_weights_of_adapters_base(keys: ModelKeys) -> bool:
+    """Return whether a local folder's adapter names a local base model with the same weight files."""
+    folder = Path(keys.model).expanduser()
+    try:
+        base = Path(json.loads((folder / ADAPTER_CONFIG).read_bytes())["base_model_name_or_path"])
+        return all(filecmp.cmp(file, base / file.name, shallow=False) for file in weight_files(keys))
+    except (OSError, KeyError, TypeError, ValueError):
+        return False
+
+
+@contextmanager
+def only_whole_weights(keys: ModelKeys) -> Iterator[None]:
+    """Keep transformers from loading an adapter beside the base model during the block. It has no argument for that."""
+    with ExitStack() as stack:
+        if leaves_adapter_out(keys):
+            from transformers.integrations import peft
+            from transformers.models.auto import auto_factory
+
+            name = "find_adapter_config_file"
+            for module in (auto_factory, peft):
+                stack.callback(setattr, module, name, getattr(module, name))
+                setattr(module, name, lambda *_, **__: None)
+        yield
 
 
 def adapter_file(keys: AdapterKeys, name: str) -> Path | None:
@@ -135,7 +172,7 @@ def weight_file(keys: AdapterKeys) -> Path:
 
 
 def adapter_digest(keys: AdapterKeys | None) -> str:
-    """Return a digest (hex) of an adapter's weights and settings, or an empty text for a run without one."""
+    """Return a digest (hex) of the bytes of an adapter's two files, or an empty text for a run without one."""
     if keys is None:
         return ""
     return f"{digest_of(filter(None, [adapter_file(keys, ADAPTER_CONFIG), weight_file(keys)])):016x}"

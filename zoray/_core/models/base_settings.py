@@ -19,12 +19,11 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from zoray._core.models.bucket import ADAPTER_CONFIG
 from zoray._core.models.quiet import quiet
 from zoray._core.models.shards import save_in_shards
-from zoray._core.models.source import find, model_file, read_config, tokenizer_keys, weight_files
+from zoray._core.models.source import find, matching_files, model_file, read_config, tokenizer_keys, weight_files
 from zoray._core.models.stored_tensors import Places
-from zoray._core.schema.replica_keys import ModelKeys, SourceKeys
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import shorten
 
 if TYPE_CHECKING:
@@ -145,11 +144,11 @@ def save_tokenizer(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, folder
     tokenizer.save_pretrained(folder)
     saved = json.loads((folder / _TOKENIZER_CONFIG).read_bytes())
     origin = tokenizer_keys(config)
-    files = _base_files(origin, [*_TOKENIZER_FILES, *tokenizer.vocab_files_names.values()])
+    files = matching_files(origin, [*_TOKENIZER_FILES, *tokenizer.vocab_files_names.values()])
     settings_file = next((file for file in files if file.name == _TOKENIZER_CONFIG), None)
     stored: dict[str, Any] = {} if settings_file is None else json.loads(settings_file.read_bytes())
     template: Any = tokenizer.chat_template
-    if template and ("chat_template" in stored or not _base_files(origin, ["chat_template.jinja"])):
+    if template and ("chat_template" in stored or not matching_files(origin, ["chat_template.jinja"])):
         is_named = isinstance(template, dict)
         named = [{"name": name, "template": text} for name, text in template.items()] if is_named else None
         stored["chat_template"] = named or template
@@ -194,23 +193,12 @@ def _write_json(path: Path, settings: Mapping[str, Any]) -> None:
     path.write_text(json.dumps(settings, indent=2) + "\n")
 
 
-def _base_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
-    """Return the base model's files whose names match a pattern. Those on the hub are downloaded first."""
-    from huggingface_hub import snapshot_download
-
-    source = find(config, weights=False)
-    if "revision" in source and not source["local_files_only"]:
-        snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
-    settings = model_file(source, "config.json") or model_file(source, ADAPTER_CONFIG)
-    assert settings is not None
-    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
-
-
 def copy_processor(config: ModelKeys, folder: Path) -> None:
     """Copy the processor's files, and the vocabularies that converters read. Files that are there already stay."""
     # A processor would prefer this file to the template that the run has named.
     outdated = {"chat_template.json"} if getattr(config.task, "chat_template", None) else set()
-    for file in _base_files(config, _PROCESSOR_FILES):
+    kept = matching_files(tokenizer_keys(config), _PROCESSOR_FILES) if config.tokenizer_copy else []
+    for file in (*kept, *matching_files(config, _PROCESSOR_FILES)):
         if file.name not in outdated and not (folder / file.name).exists():
             shutil.copyfile(file, folder / file.name)
 

@@ -94,7 +94,12 @@ def merge_adapter(model: Any, settings: Any, weights: Mapping[str, torch.Tensor]
 def _merge(wrapped: Any) -> Any:
     _untie_if_adapted(wrapped.get_base_model())
     with quiet():
-        return wrapped.cpu().merge_and_unload()
+        model = wrapped.cpu().merge_and_unload()
+    # Up to `model_rules: 4`, transformers has loaded an adapter beside the base model, and would now save only that.
+    if getattr(model, "_hf_peft_config_loaded", False):
+        model._hf_peft_config_loaded = False
+        model._weight_conversions = None  # they are the adapter's
+    return model
 
 
 def _untie_if_adapted(model: Any) -> None:

@@ -10,7 +10,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -147,6 +147,8 @@ def has_remote_code(config: SourceKeys) -> bool:
 
 def tokenizer_keys(config: SourceKeys) -> SourceKeys:
     """Return where a run's tokenizer is. One that was saved with an adapter has the chat template of its training."""
+    if config.tokenizer_copy:
+        return AdapterKeys(config.tokenizer_copy, None, config.trust_remote_code)  # it may lack config.json too
     if config.adapter_keys is None:
         return config
     with about("from_adapter"):
@@ -232,6 +234,22 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
     except OSError as error:
         what = f"{name} of {model} cannot be downloaded: {reason(error)}."
         raise ModelError(what, where="model", advice="Check the network and HF_TOKEN.") from error
+
+
+def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
+    """Return a model's files whose names match a pattern, or raise ModelError. Those on the hub are downloaded."""
+    source = find(config, weights=False)
+    if "revision" in source and not source["local_files_only"]:
+        from huggingface_hub import snapshot_download
+
+        try:
+            snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
+        except OSError as error:
+            what = f"The files of {config.model} cannot be downloaded: {reason(error)}."
+            raise ModelError(what, where="model", advice="Check the network and HF_TOKEN.") from error
+    settings = model_file(source, "config.json") or model_file(source, ADAPTER_CONFIG)
+    assert settings is not None
+    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
 
 
 def is_path(name: str) -> bool:

@@ -14,7 +14,7 @@ from zoray._core.ledger.floor import Floor, Home, Kept, first_kept
 from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.history import recorded_sizes
 from zoray._core.run.keeping import Reason, Stock, kept_steps
-from zoray._core.run.only_copy import SnapshotError, secure
+from zoray._core.run.only_copy import SnapshotError, secure, write_spares
 from zoray._core.run.retention import Shelf, snapshot_names
 from zoray._core.system import files as stores
 
@@ -84,6 +84,7 @@ def sweep(ledger: Ledger, shelf: Shelf, confirm: Callable[[], None]) -> None:
     for name, (step, digest) in on_shelf.items():
         if digest and step <= floor.step and (floor.holds(step) or digest != floor.digests.get(step)):
             stores.remove(f"{shelf.place}/{name}")
+    write_spares(ledger, shelf)  # last, when a full disk has room again
 
 
 def _home(shelf: Shelf, reason: Reason, is_floor: bool) -> Home:

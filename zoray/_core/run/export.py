@@ -17,6 +17,7 @@ from torch import nn
 from zoray._core.forward.packed_weights import unpack_parameters
 from zoray._core.loading.adapter import move_trained
 from zoray._core.loading.load import without_store
+from zoray._core.models.adapter_source import leaves_adapter_out, only_whole_weights
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
 from zoray._core.models.bnb import (
     eight_bit_layers,
@@ -193,6 +194,8 @@ class Export:
         """Say how to load the base model, also in the export: whoever gets it has not seen the notes."""
         settings = quantization_code(self._keys) if self._note_experts() else None
         write_adapter_card(self._keys, base, settings, folder, self.notes)
+        if leaves_adapter_out(self._keys):
+            self.notes.append("load the base model without the adapter in its folder, as the export's README.md shows")
         if settings:
             self.notes.append(f"load the base model with {settings}, as the export's README.md shows")
 
@@ -219,7 +222,7 @@ class Export:
         weights = load_file(folder / "adapter_model.safetensors")
         if not self._can_run:
             return None, self._as_peft_loads(folder, weights)
-        with quiet():
+        with quiet(), only_whole_weights(self._keys):
             base = load_checkpoint(self._keys, **self._labels).model
             return peft.PeftModel.from_pretrained(base, folder).eval(), weights
 

@@ -1,11 +1,11 @@
 """The folder of a run. A bucket holds the same, in another layout (docs/formats.md).
 
-config.yaml      the configuration as resolved
+config.yaml      the configuration as resolved; a compacted run has it again in config.spare.yaml
 ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshots in their place
 core.safetensors the scale of a linear probe, or what adapters take from the data
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl, events.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
-inputs/          the rows and the code that `zoray.train` was given as objects
+inputs/          the tokenizer, the adapter that the run continues, uploads, and the objects given to `zoray.train`
 log.txt          what happened, in words
 state.json       who runs it and where, or how it ended
 handover.json    while a job runs: what a coordinator leaves for its successor
@@ -35,13 +35,14 @@ from zoray._core.store.base import StorageError as StorageError
 from zoray._core.store.base import storage_error as storage_error
 from zoray._core.store.folder import FolderStore
 from zoray._core.system.files import absolute, is_uri
-from zoray.errors import RunError
+from zoray.errors import ConfigError, RunError
 
 if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
     from zoray._core.schema import RunConfig
 
 TRAINABLE_FILE = "core.safetensors"
+SPARE_CONFIG = "config.spare.yaml"
 _TAIL = 1 << 20
 """Bytes at the end of a table that are read for its latest rows: it may have a million."""
 
@@ -52,6 +53,9 @@ _DRAWS = 20
 
 Table = Literal["steps", "evaluations", "digests", "scaling", "events"]
 
+_COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",)}
+"""The columns without which a row is damaged, in the tables that choose a step or a snapshot."""
+
 
 @old_members(
     read_core="read_trainable_file", write_core="write_trainable_file", set_aside="zoray.compat._members:set_aside"
@@ -61,6 +65,7 @@ class RunFolder:
 
     Attributes:
         address: Path or URI of the run: `output_dir`, a slash, and its `name`.
+        config_name: Name of the file from which the configuration is read.
         path, config_path, ledger, snapshots, log, state_path, token_path: Paths of the folder, and of the files that
             this module's docstring lists. A run in a bucket does not have these attributes.
     """
@@ -75,6 +80,7 @@ class RunFolder:
             self.log = self.path / LOG
             self.state_path = self.path / STATE
             self.token_path = self.path / TOKEN
+        self.config_name = CONFIG
         self.address = self.store.address
         self.output_dir, self.name = os.path.split(self.address)
 
@@ -109,8 +115,11 @@ class RunFolder:
         raise RunError(f"The run {folder.name} exists already.", where=folder.address, advice=advice)
 
     @staticmethod
-    def find(run: str, output_dir: str = "runs") -> RunFolder:
+    def find(run: str, output_dir: str = "runs", salvages: bool = False) -> RunFolder:
         """Find the folder of a run, given by its path, its URI, or its name under `output_dir`.
+
+        Args:
+            salvages: Whether a compacted run's spare stands in for a config.yaml that is unreadable or lacks keys.
 
         Raises:
             RunError: There is no such run, its configuration is missing, or it is from before release 0.2.0.
@@ -121,11 +130,15 @@ class RunFolder:
         elif not (is_uri(output_dir) and os.path.dirname(run)):
             places.append(RunFolder.at(output_dir, run))
         for folder in places:
-            if folder.store.has(CONFIG):
+            if salvages and folder.store.has(SPARE_CONFIG) and folder._needs_spare():
+                folder.config_name = SPARE_CONFIG
+            if folder.store.has(folder.config_name):
                 folder.require_current()
                 return folder
             if "ledger" in folder.store.names():
                 advice = "copy the configuration it was started with to that place"
+                if folder.store.has(SPARE_CONFIG):
+                    advice = f"copy its {SPARE_CONFIG} to that name"
                 raise RunError(f"The run {run} has no config.yaml.", where=folder.address, advice=advice)
         known = ", ".join(folder.name for folder in RunFolder.all(output_dir))
         advice = f"give one of: {known}" if known else "start one with `zoray train CONFIG`"
@@ -137,6 +150,16 @@ class RunFolder:
     def all(output_dir: str = "runs") -> list[RunFolder]:
         """Return the runs under `output_dir`, by name."""
         return [RunFolder.at(output_dir, name) for name in RunFolder.at(output_dir).store.run_names()]
+
+    def _needs_spare(self) -> bool:
+        from zoray._core.config.yaml12 import read_document
+
+        def keys_of(name: str) -> set[str]:
+            with suppress(ConfigError), self.store.local_file(name) as path:
+                return set(read_document(path).data)
+            return set()
+
+        return keys_of(CONFIG) < keys_of(SPARE_CONFIG)
 
     def snapshots_of(self, config: RunConfig) -> str:
         """Return the path or URI of the run's snapshots."""
@@ -207,14 +230,17 @@ class RunFolder:
         """Write the configuration as resolved."""
         from zoray._core.config.load import dump
 
-        self.store.write(CONFIG, dump(config).encode())
+        content = dump(config).encode()
+        self.store.write(CONFIG, content)
+        if self.store.has(SPARE_CONFIG):
+            self.store.write(SPARE_CONFIG, content)
 
     def config(self, overrides: list[str] | None = None) -> RunConfig:
         """Return the run's configuration, with overrides of the form `key=value`."""
         from zoray._core.config.load import load
 
         self.require_current()
-        with self.store.local_file(CONFIG) as path:
+        with self.store.local_file(self.config_name) as path:
             return load(path, overrides or [], stored=True)
 
     def write_state(self, state: Mapping[str, Any]) -> None:
@@ -254,7 +280,9 @@ class RunFolder:
         whole_lines = islice(self.store.lines(table_name(table), start), 1 if start else 0, None)
         for line in whole_lines:
             with suppress(ValueError):  # a crash cut the line short
-                yield json.loads(line)
+                row = json.loads(line)
+                if isinstance(row, dict) and all(column in row for column in _COLUMNS.get(table, ())):
+                    yield row
 
     def sample(self, table: Table) -> Iterator[dict[str, Any]]:
         """Yield the latest rows of a table, after a few thousand that are evenly spread over the earlier ones."""

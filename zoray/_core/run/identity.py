@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
@@ -14,10 +15,11 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray._core import __version__
 from zoray._core.ledger.header import Header, RecordedIdentity
 from zoray._core.lookup.versions import versioned
-from zoray._core.models.adapter_source import adapter_digest
+from zoray._core.models.adapter_source import adapter_digest, adapter_settings
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system.sources import code_digest as code_digest
 from zoray._core.user_code.functions import SOURCE, source_digests
 from zoray.errors import LedgerError, RunError
@@ -27,6 +29,15 @@ if TYPE_CHECKING:
     from zoray._core.data.base import Task
     from zoray._core.replica import Replica
 
+_log = logging.getLogger(__name__)
+
+RESPELLED_ADAPTER = (
+    "from_adapter has other files than at the run's start. Its weights and lora_alpha are compared, but release 0.6.0 "
+    "has not recorded use_rslora and alpha_pattern: make sure that they are unchanged"
+)
+
+_DIGITS_OF_FILES = 16
+"""Length of the digest of an adapter's files. That of its content is longer."""
 
 _WORDS = {
     "version": "version of Zoray",
@@ -54,7 +65,7 @@ class Identity:
         proof: How the model is run, as the JSON of a `SelfCheck`.
         objective: What the run minimizes; of a user's function, with a digest of its source.
         settings: What changes the outputs in the base model's config.json, as JSON. Empty if it has no such file.
-        adapter: Digest (hex) of the files of `from_adapter`. Empty without one.
+        adapter: What `identify_adapter` returns. Replicas must agree in its first word.
     """
 
     version: str
@@ -101,8 +112,22 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
         objective=SOURCE.join([replica.objective.identity, *own_classes]),
         settings=read_settings(config.model_keys) if is_pretrained else "",
-        adapter=adapter_digest(config.adapter_keys),
+        adapter=identify_adapter(config),
     )
+
+
+def identify_adapter(config: RunConfig) -> str:
+    """Return three words on the adapter that a run continues, or an empty text.
+
+    The first is the digest of its content. Ledgers of release 0.6.0 have only the other two: the digest of its files,
+    and its rounded `lora_alpha`.
+    """
+    keys = config.adapter_keys
+    if keys is None:
+        return ""
+    from zoray._core.trainables.saved_adapter import SavedAdapter
+
+    return f"{SavedAdapter(keys).digest} {adapter_digest(keys)} {max(1, round(adapter_settings(keys).lora_alpha))}"
 
 
 def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
@@ -127,12 +152,23 @@ def ledger_header(
     if identity.settings:
         header["identity"]["settings"] = identity.settings
     if identity.adapter:
-        header["identity"]["adapter"] = identity.adapter
+        header["identity"]["adapter"] = identity.adapter.partition(" ")[0]
     if prompting := getattr(task, "prompting", None):
         header["prompting"] = prompting
+    if prompt := _few_shot_prompt(config, task):
+        header["prompt"] = prompt
     if core:
         header["scale"] = hashlib.sha256(core).hexdigest()
     return cast(Header, {**(prepared or {}), **header})
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _few_shot_prompt(config: RunConfig, task: Task) -> str | None:
+    """Return the prompt of label words, if it begins with examples from the training data."""
+    if config.hides_data or not isinstance(config.task, LabelWordsTask):
+        return None
+    section = task.encoder.task
+    return section.prompt if isinstance(section, LabelWordsTask) and section.prompt != config.task.prompt else None
 
 
 def check_header(header: Header, identity: Identity, config: RunConfig, where: str) -> None:
@@ -145,7 +181,8 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
             advice = f"resume with {key}={old[key]}, or start a new run"
             raise LedgerError(what, where=f"{where}, {key}", advice=advice)
     check_settings(header, identity.settings, where)
-    check_adapter(header, identity.adapter, where)
+    if not check_adapter(header, identity.adapter, where):
+        _log.warning(RESPELLED_ADAPTER)
     facts = dict(_recorded(identity))
     _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
@@ -170,12 +207,22 @@ def check_settings(header: Header, settings: str, where: str) -> None:
         raise LedgerError(what, where=f"{where}, identity.settings", advice=advice)
 
 
-def check_adapter(header: Header, digest: str, where: str) -> None:
-    """Refuse another adapter than the one that the run has continued. `digest` is from `adapter_digest`."""
-    if digest != header["identity"].get("adapter", ""):
-        what = "The run did not begin from this adapter: its weights or its adapter_config.json differ."
-        advice = "put the old files back, or start a new run; from_adapter=FOLDER names other files"
-        raise LedgerError(what, where=f"{where}, identity.adapter", advice=advice)
+def check_adapter(header: Header, digest: str, where: str) -> bool:
+    """Refuse another adapter than the one that the run has continued. `digest` is from `identify_adapter`.
+
+    Returns:
+        Whether that proves its tensors. If not, the ledger is of release 0.6.0 and knows other files. The caller must
+        then compare the digest of the base model, which covers them.
+    """
+    recorded = header["identity"].get("adapter", "")
+    words = digest.split(" ")
+    if recorded in words[:2]:
+        return True
+    if len(recorded) == _DIGITS_OF_FILES and words[2:] == [str(header["mathematics"].get("trainable.lora.lora_alpha"))]:
+        return False
+    what = "The run did not begin from this adapter: its weights or its scales differ."
+    advice = "put the old files back, or start a new run; from_adapter=FOLDER names other files, as those in inputs/"
+    raise LedgerError(what, where=f"{where}, identity.adapter", advice=advice)
 
 
 def check_base(header: Header, replica: Replica, where: str) -> None:
@@ -211,12 +258,16 @@ def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> Non
             if field == "base":
                 rules = (UNRECORDED | header.get("mathematics", {}))["model_rules"]
                 advice += "; model=FOLDER or revision=COMMIT names other files" + _machine_advice(header, rules)
+                if "adapter" in recorded:
+                    advice += "; the digest also covers the weights of from_adapter"
             raise LedgerError(what, where=f"{where}, identity.{field}", advice=advice)
 
 
 def _differ(field: str, one: Any, other: Any) -> bool:
     if field == "proof":  # a replica takes `by_row` from the ledger (`Replica.adopt_self_check`)
         return {**one, "by_row": None} != {**other, "by_row": None}
+    if field == "adapter":
+        return bool(one.partition(" ")[0] != other.partition(" ")[0])
     return bool(one != other)
 
 

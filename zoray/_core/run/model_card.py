@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.uploads import as_submitted
+from zoray._core.models.adapter_source import leaves_adapter_out
 from zoray._core.models.bnb import four_bit_type, quantization_arguments, unquantized_modules
 from zoray._core.models.checkpoint import AUTO, model_kind
 from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
@@ -44,6 +45,8 @@ base = {model_class}.from_pretrained(
     {arguments},
 )
 model = PeftModel.from_pretrained(base, folder)"""
+
+_DELETE_ADAPTER = 'base.delete_adapter("default")  # transformers has loaded the adapter that lies beside the weights'
 
 _DOWNLOAD_BASE = """import tempfile
 
@@ -128,6 +131,8 @@ def write_adapter_card(
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
     code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
+    if leaves_adapter_out(config):
+        code = code.replace("\nmodel = ", f"\n{_DELETE_ADAPTER}\nmodel = ")
     if is_uri(name):
         code = _DOWNLOAD_BASE.format(uri=shown(name)) + code
     _write(config, folder, "peft", "A LoRA adapter", code, notes)

@@ -10,8 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zoray._core.ledger.log import Ledger
+from zoray._core.ledger.floor import FOLDER, SPARE
+from zoray._core.ledger.log import Ledger, encode_start
+from zoray._core.run.folder import SPARE_CONFIG
 from zoray._core.run.retention import MANIFEST, MOMENTS, Shelf, part_names, snapshot_names, snapshot_place
+from zoray._core.store.base import CONFIG
 from zoray._core.system import files as stores
 from zoray.errors import LedgerError
 
@@ -91,6 +94,17 @@ def secure(folder: str, snapshots: str, step: int, digest: str, confirm: Callabl
     return weights
 
 
+def write_spares(ledger: Ledger, shelf: Shelf) -> None:
+    """Keep a second copy of the small records without which no snapshot can be exported."""
+    if ledger.floor is None or not ledger.floor.kept:  # a floor of release 0.5.0 is stored in another form
+        return
+    store = shelf.folder.store
+    spares = {f"{FOLDER}/{SPARE}": encode_start(ledger.floor, ledger.stored_header), SPARE_CONFIG: store.read(CONFIG)}
+    for name, content in spares.items():
+        if content and content != store.read(name):
+            store.write(name, content)
+
+
 def faults(ledger: Ledger, shelf: Shelf, steps: Collection[int] | None = None) -> dict[int, SnapshotError]:
     """Return an error for each kept step up to the floor that has no whole snapshot. With `steps`, read only these."""
     floor = ledger.floor
@@ -147,6 +161,8 @@ def restore_floor(ledger: Ledger, shelf: Shelf, confirm: Callable[[], None], rea
         later = (step for step in stock.usable if step > floor.step)
         if floor.step in errors and not any(is_whole(shelf.place, step, stock.usable[step]) for step in later):
             raise errors[floor.step]
+        confirm()
+        write_spares(ledger, shelf)
     except OSError as error:
         return [_unreadable(error)]  # replicas need only one of the two folders
     return list(errors.values())

@@ -16,7 +16,7 @@ from typing import Any
 
 from zoray._core.evaluation import comparable_rows
 from zoray._core.ledger.floor import Floor
-from zoray._core.run.folder import RunFolder
+from zoray._core.run.folder import RunFolder, table_name
 from zoray._core.run.keeping import Stock, unneeded_steps
 from zoray._core.run.keeping import best_of as best_of
 from zoray._core.run.keeping import kept_by_replica as kept_by_replica
@@ -45,7 +45,7 @@ class Shelf:
 
     def __init__(self, folder: RunFolder, config: RunConfig) -> None:
         self.place = folder.snapshots_of(config)
-        self._folder = folder
+        self.folder = folder
         self.config = config
         self._complete: set[int] = set()
 
@@ -62,7 +62,7 @@ class Shelf:
         """Return what is stored up to a step, whose evaluation and digest are in the tables."""
         steps = (step for step in _numbers(self.place, "step-") if step <= end)
         self._complete = {step for step in steps if step in self._complete or is_complete(self.place, step)}
-        rows = [row for row in self._folder.scan("digests") if row["step"] in self._complete or row.get("saved")]
+        rows = [row for row in self.folder.scan("digests") if row["step"] in self._complete or row.get("saved")]
         usable = {int(row["step"]): str(row["digest"]) for row in rows if row["step"] in self._complete}
         interval = self.config.save_steps
         # The table also knows those of an earlier `save_steps`, and of a batch that has grown.
@@ -72,7 +72,7 @@ class Shelf:
             promised |= {step for step, entry in floor.kept.items() if entry.is_promised}
             if not floor.kept:  # release 0.5.0 did not record which snapshots it had promised
                 promised |= {step for step in usable if step <= floor.step}
-        return Stock(frozenset(self._complete), usable, frozenset(promised), _series(self._folder, end), floor)
+        return Stock(frozenset(self._complete), usable, frozenset(promised), _series(self.folder, end), floor)
 
     def prune(self, stock: Stock, spared: Container[int] = ()) -> Stock:
         """Delete the snapshots that are neither kept nor `spared`, and return what is left."""
@@ -101,15 +101,51 @@ def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
     return _comparable_losses(folder.rows("evaluations"), end)
 
 
+def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | None, str]:
+    """Return the step with the best evaluation, and what is wrong with their table, if anything is.
+
+    Up to the floor its record counts, because the table has no checksum.
+    """
+    rows = [row for row in folder.rows("evaluations") if _has_loss(row) and 0 < row["step"] <= end]
+    losses = eval_losses(folder, end)
+    best = best_of(losses)
+    lines = sum(1 for _ in folder.store.lines(table_name("evaluations")))
+    fault = ""
+    if not rows and end:
+        fault = "has no evaluation of a trained step"
+    elif sum(map(_has_loss, folder.scan("evaluations"))) < lines:
+        fault = "has damaged rows"
+    elif rows and rows[-1]["step"] < end:
+        fault = f"has no evaluation after step {rows[-1]['step']}"
+    kept = sorted(floor.kept.items()) if floor else []
+    recorded = [(series, step, loss) for step, entry in kept for series, loss in entry.best.items()]
+    if floor is None or not recorded:
+        return best, fault
+    latest = _series_of(rows[-1]) if rows else recorded[-1][0]
+    of_floor = {step: loss for series, step, loss in recorded if series == latest}
+    if not of_floor:
+        return best, fault or f"ends with other held-out data than those on which step {recorded[-1][1]} was the best"
+    chosen = best_of({step: loss for step, loss in losses.items() if step >= floor.step} | of_floor)
+    return chosen, fault or ("" if chosen == best else "differs from what the ledger has recorded")
+
+
+def _has_loss(row: dict[str, Any]) -> bool:
+    return row.keys() >= {"loss_sum", "count", "part_losses"}
+
+
+def _series_of(row: dict[str, Any]) -> str:
+    return f"{row.get('data', '')}/{len(row['part_losses'])}"
+
+
 def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
     """Return the losses of each series of evaluations. A resume with other held-out data or batches begins one."""
-    rows = [row for row in folder.scan("evaluations") if row["step"] <= end]
-    stops = {f"{row.get('data', '')}/{len(row['part_losses'])}": stop for stop, row in enumerate(rows, 1)}
+    rows = [row for row in folder.scan("evaluations") if _has_loss(row) and row["step"] <= end]
+    stops = {_series_of(row): stop for stop, row in enumerate(rows, 1)}
     return {series: _comparable_losses(rows[:stop], end) for series, stop in stops.items()}
 
 
 def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
-    rows = [row for row in comparable_rows(evaluations) if 0 < row["step"] <= end]
+    rows = [row for row in comparable_rows(filter(_has_loss, evaluations)) if 0 < row["step"] <= end]
     comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
 

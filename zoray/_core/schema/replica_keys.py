@@ -34,6 +34,7 @@ class SourceKeys(Keys):
     revision: str | None
     trust_remote_code: bool
     adapter_keys: AdapterKeys | None = field(default=None, kw_only=True)
+    tokenizer_copy: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)

@@ -60,6 +60,7 @@ class RunConfig(TopLevelKeys):
 
     # `batch_size` and `directions` are the first size. A field for the later ones would be a key of run files.
     _schedule: BatchSchedule | None = None
+    _tokenizer_copy: str | None = None
 
     @property
     def later_sizes(self) -> tuple[tuple[int, int], ...]:
@@ -248,11 +249,22 @@ class RunConfig(TopLevelKeys):
         return replica_keys.AdapterKeys(self.from_adapter, self.from_adapter_revision, self.trust_remote_code)
 
     @property
+    def tokenizer_copy(self) -> str | None:
+        """Return the local folder with a stored run's own tokenizer, if that stands in for the model's."""
+        return self._tokenizer_copy
+
+    def with_tokenizer_copy(self, folder: str) -> RunConfig:
+        """Return the configuration with a `tokenizer_copy`, which is no key, and is never stored."""
+        config = self.model_copy()
+        config._tokenizer_copy = folder
+        return config
+
+    @property
     def teacher_keys(self) -> replica_keys.ModelKeys | None:
         """Return the keys for finding and loading the teacher, which is neither cut nor quantized."""
         if self.teacher is None:
             return None
-        keys = replace(self.model_keys, adapter_keys=None)
+        keys = replace(self.model_keys, adapter_keys=None, tokenizer_copy=None)
         return replace(keys, model=self.teacher, revision=self.teacher_revision, layers=None, quantization=None)
 
     @property

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import mmap
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from zoray._core.ledger.commits import HEADER_SIZE, read_header
-from zoray._core.ledger.log import Files, Ledger
+from zoray._core.ledger.floor import FOLDER, SPARE, Floor
+from zoray._core.ledger.log import COMPACTED_MAGIC, Files, Ledger, decode_start
 from zoray._core.store.base import RunStore, StorageError
 from zoray._core.store.bucket import BucketStore
 from zoray._core.store.ledger import HEADER, BucketLedger
@@ -24,15 +26,21 @@ def open_salvaged(store: RunStore, committed: int = 0) -> Ledger:
         committed: A step that the run is known to have reached. A last record before it is damaged, and not incomplete.
     """
     if isinstance(store, BucketStore):
-        header = store.read(HEADER) or b""
-        return _InBucket(store.objects, header, lambda: None, writable=False, repair=False, quick=True)
+        return _InBucket(store, committed)
     return _InFile(Path(store.locate("ledger")), committed)
 
 
 class _InFile(Ledger):
     def __init__(self, folder: Path, committed: int) -> None:
         self._committed = committed
-        super().__init__(folder, writable=False, repair=False, files=Files(), quick=True)
+        commits = folder / "commits.bin"
+        spare = folder.parent / FOLDER / SPARE
+        is_lost = spare.exists() and (not commits.exists() or commits.stat().st_size < spare.stat().st_size)
+        # The spare is a ledger without records.
+        files = Files(open=lambda _, flags: os.open(spare, flags)) if is_lost else Files()
+        super().__init__(folder, writable=False, repair=False, files=files, quick=True)
+        if is_lost:
+            self.warnings = [f"{commits} is missing or cut short: only steps with a snapshot are left"]
 
     def _check_records(self, repair: bool) -> None:
         end = max(self._committed, self.floor_step)
@@ -63,6 +71,17 @@ class _InFile(Ledger):
 
 
 class _InBucket(BucketLedger):
+    def __init__(self, store: BucketStore, committed: int) -> None:
+        self._committed = committed
+        self._spare_floor: Floor | None = None
+        stored = header = store.read(HEADER) or b""
+        spare = store.read(f"{FOLDER}/{SPARE}") or b""
+        with suppress(LedgerError):
+            self._spare_floor, header = decode_start(spare, SPARE)
+        super().__init__(store.objects, header, lambda: None, writable=False, repair=False, quick=True)
+        if stored.removeprefix(COMPACTED_MAGIC) != self.stored_header:
+            self.warnings.append(f"{store.locate(HEADER)} is missing or damaged: its copy in floor/{SPARE} is used")
+
     def hash_before(self, step: int) -> bytes:
         try:
             return super().hash_before(step)
@@ -73,6 +92,16 @@ class _InBucket(BucketLedger):
 
     def _find_end(self, repair: bool) -> None:
         super()._find_end(repair=True)
-        if self.warnings and self._spans:
+        spare = self._spare_floor
+        if spare and spare.step > self.floor_step:
+            self.warnings = [f"the marker with the floor is missing or damaged: its copy in floor/{SPARE} is used"]
+            self.floor = spare
+        elif self.warnings and self._spans:
             self.warnings = [f"the commit of step {self.next_step} is missing or damaged"]
             self._next_step += self._slots.end - self._slot(self.next_step)
+        if (end := max(self._committed, self.floor_step)) > self.next_step:
+            self.warnings.append(f"commits before step {end} are missing or damaged")
+            self._next_step = end
+
+    def _slot(self, step: int) -> int:
+        return super()._slot(step) if self._spans else self._slots.end  # without a marker, no commit can be found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -33,7 +34,17 @@ def write_adapter(settings: Any, weights: Mapping[str, torch.Tensor], folder: Pa
     """Write a `peft.LoraConfig` and an adapter's state dict into a folder."""
     folder.mkdir(exist_ok=True)
     save_file({name: tensor.contiguous() for name, tensor in weights.items()}, folder / "adapter_model.safetensors")
-    settings.save_pretrained(folder)
+    _save_settings(settings, folder)
+
+
+def _save_settings(settings: Any, folder: Path) -> None:
+    """Write adapter_config.json. peft would write sets in their own order, which differs in each process."""
+    ordered = copy.copy(settings)
+    vars(ordered).update({name: sorted(value) for name, value in vars(settings).items() if isinstance(value, set)})
+    for name in ("target_parameters", "modules_to_save"):
+        if names := getattr(settings, name, None):
+            setattr(ordered, name, sorted(names))
+    ordered.save_pretrained(folder)
 
 
 def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifier: bool) -> Mapping[str, torch.Tensor]:
@@ -45,7 +56,7 @@ def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifie
     settings.inference_mode = True
     token_rows = export_token_rows(model, settings)
     model.save_pretrained(folder, save_embedding_layers=False)  # peft would add the base model's head
-    settings.save_pretrained(folder)
+    _save_settings(settings, folder)
     if is_classifier:  # the files of an adapter have no place for the classes
         (folder / "id2label.json").write_text(json.dumps(model.config.id2label, indent=2) + "\n")
     saved: Mapping[str, torch.Tensor] = peft.get_peft_model_state_dict(model, save_embedding_layers=False)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import logging
 import re
 from collections.abc import Collection
@@ -18,6 +20,7 @@ from zoray._core.models.adapter_source import MERGE, adapter_settings, read_json
 from zoray._core.models.diagnosis import Cause, lfs_pointers
 from zoray._core.models.first_weights import begin_with
 from zoray._core.models.heads import default_names
+from zoray._core.models.mapped import bytes_of
 from zoray._core.models.peft import literal_names
 from zoray._core.schema.replica_keys import AdapterKeys
 from zoray._core.trainables.new_tokens import add_token_rows
@@ -60,6 +63,18 @@ class SavedAdapter:
     def beyond_factors(self) -> list[str]:
         """Return the tensors and settings by which it is more than LoRA factors of one rank and scale."""
         return self.whole_weights + [key for key in ("rank_pattern", "alpha_pattern") if getattr(self._settings, key)]
+
+    @property
+    def digest(self) -> str:
+        """Return 32 hexadecimal digits of its tensors and scales. The tensors' names tell which layers it has."""
+        settings = self._settings
+        alphas = [(pattern, float(alpha)) for pattern, alpha in settings.alpha_pattern.items()]  # the first match wins
+        effective = [float(settings.lora_alpha), alphas, settings.use_rslora, settings.trainable_token_indices]
+        digest = hashlib.sha256(json.dumps(effective, sort_keys=True).encode())
+        for name, tensor in sorted(self._tensors.items()):
+            digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}".encode())
+            digest.update(bytes_of(tensor))
+        return digest.hexdigest()[:32]
 
     def wrap(self, model: Any, task_type: str | None, heads: Collection[str]) -> nn.Module:
         """Return a `PeftModel` with the adapter's weights. The modules `heads` are trained whole."""
