@@ -78,6 +78,7 @@ class Journal:
         self._is_takeover = False
         self._eval_digest = ""
         self._held_out_digests: dict[str, str] = {}
+        self._stored_digests: list[str] = []
         self._tokens = 0.0
         self._step_factor = 0.0
         self._sent = 0
@@ -116,8 +117,8 @@ class Journal:
         Args:
             tokens: Number of training tokens in a step of the first size.
             weights, trainable: Numbers of the model's weights, and of those that are trained.
+            eval_digest: Digest of what evaluations measure. Equivalent ones of earlier releases follow, after spaces.
         """
-        self._eval_digest = eval_digest
         self._tokens = tokens
         self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
         self.rewind(step)
@@ -125,7 +126,10 @@ class Journal:
         self._speed.begin(step, self.folder.last("steps") or {}, self._is_takeover, delay)
         self.warn(*self._trackers.warnings)
         is_comparable = True
-        for row in self.folder.rows("evaluations"):
+        evaluations = list(self.folder.rows("evaluations"))
+        self._stored_digests = list(dict.fromkeys(row.get("data", "") for row in reversed(evaluations)))
+        self._eval_digest = eval_digest = self._as_stored(eval_digest)
+        for row in evaluations:
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
                 self._evaluated(evaluation_of(row))
@@ -237,6 +241,11 @@ class Journal:
         for handler in self._log.handlers:
             handler.close()
 
+    def _as_stored(self, digests: str) -> str:
+        """Return that of some equivalent digests which the run's evaluations had last, or else the first."""
+        stored = (digest for data in self._stored_digests for digest in digests.split() if digest in data)
+        return next(stored, digests.partition(" ")[0])
+
     def _read_losses(self, recent: deque[dict[str, Any]]) -> Iterator[tuple[int, float]]:
         """Yield steps with their losses, and leave the last rows in `recent`. A long table is only sampled."""
         for row in self.folder.sample("steps"):
@@ -259,7 +268,7 @@ class Journal:
         return {
             "sites": {site: _columns(evaluation) for site, evaluation in by_site.items()},
             # Totals over different sites are not compared, and sites are no random parts that give a standard error.
-            "data": " ".join(f"{site}:{self._held_out_digests[site]}" for site in by_site),
+            "data": " ".join(f"{site}:{self._as_stored(self._held_out_digests[site])}" for site in by_site),
             "part_losses": (),
         }
 

@@ -37,6 +37,9 @@ SOURCE = ", source "
 _REWARDS_DIGEST = "438a0e8e5adb6a5b"
 """Stands for the source of `zoray.rewards`. With another digest, resumed runs would discard their evaluations."""
 
+_BUILT_IN = {"zoray.rewards": _REWARDS_DIGEST, "zoray._llm_judge": "llm_judge"}
+"""What stands for the source of Zoray's own functions: an upgrade is no edit of the user's function."""
+
 _PACKAGE = "_beside_run_file"
 """The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
 
@@ -159,6 +162,11 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     Raises:
         ConfigError: It cannot be imported here, or is not a function.
     """
+    return import_name(name, where, folder), f"{name}{SOURCE}{digest_of_sources(sources_of(name, where, folder))}"
+
+
+def sources_of(name: str, where: str, folder: str | None) -> dict[str, str]:
+    """Return the sources that identify a function, by their modules. Arguments and errors are `import_function`'s."""
     function = import_name(name, where, folder)
     module = import_module_of(name, folder)
     if not callable(function):
@@ -167,19 +175,23 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     is_stored = is_stub(module) or isinstance(module.__loader__, RestoringLoader)
     modules = {module} if is_stored else {module, inspect.getmodule(function) or module}
     try:
-        source = "".join(sorted(map(source_of, modules)))
+        return {module.__name__: source_of(module) for module in modules}
     except (OSError, TypeError) as error:
         what = f"{name} has no source, which replicas compare: {error}."
         raise ConfigError(what, where=where, advice="define it in a .py file") from error
-    digest = source if source == _REWARDS_DIGEST else hashlib.sha256(source.encode()).hexdigest()[:16]
-    return function, f"{name}{SOURCE}{digest}"
+
+
+def digest_of_sources(sources: Mapping[str, str]) -> str:
+    """Return the short digest (hex) of what `sources_of` returns."""
+    source = "".join(sorted(sources.values()))
+    return source if source == _REWARDS_DIGEST else hashlib.sha256(source.encode()).hexdigest()[:16]
 
 
 def source_of(module: ModuleType) -> str:
     """Return the source of a module that replicas compare, or raise what `inspect.getsource` does."""
     if isinstance(module.__loader__, RestoringLoader):  # its `__file__` may be the original
         return module.__loader__.get_source(module.__name__) or ""
-    return _REWARDS_DIGEST if module.__name__ == "zoray.rewards" else inspect.getsource(module)
+    return _BUILT_IN.get(module.__name__) or inspect.getsource(module)
 
 
 def is_model(name: str) -> bool:
