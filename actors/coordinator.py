@@ -64,6 +64,9 @@ from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 _GC_THRESHOLD = 100_000
 """Allocations between two garbage collections. At Python's 700 they slow a coordinator of many replicas."""
 
+_REPORT_TIMEOUT = 5.0
+"""Seconds that replicas have to say why their rewards fail, before the run ends."""
+
 _KEPT_READS = 3
 """Runs of commits that stay in memory. With a delay, replicas lack different ones at the same time."""
 
@@ -127,6 +130,8 @@ class Coordinator:
             finish = await self._loop(time.monotonic)
             if finish.reason == "done" and self.ledger is not None:
                 await self._keeper.finish(self.ledger)
+            if finish.lacks_rewards:
+                self.finish = finish = await self._with_reward_failure(finish)
             return finish
         finally:
             gc.set_threshold(*thresholds)
@@ -136,7 +141,7 @@ class Coordinator:
             self._cancel_computation()
             self._thread.shutdown(wait=False)
             if self.finish is not None and self.finish.reason not in ("done", "stopped"):
-                await self._frontend.export_failure(self.finish.reason)
+                await self._frontend.export_failure("reward" if self.finish.lacks_rewards else self.finish.reason)
             await self._close()
 
     async def _loop(self, clock: Callable[[], float]) -> Finish:
@@ -445,6 +450,17 @@ class Coordinator:
             self.config = self.config.with_dtype(self.fleet.handshake.dtype)
             self.folder.write_config(self.config)
             self.journal.say(f"dtype: auto is {self.config.dtype}, by the first replica's device")
+
+    async def _with_reward_failure(self, finish: Finish) -> Finish:
+        """Add why the completions had no reward. Replicas report that only when they are asked."""
+        earlier = self.journal.reward_failure
+        self.journal.reward_failure = ""
+        self.fleet.ask_for_reports()
+        deadline = time.monotonic() + _REPORT_TIMEOUT
+        while not self.journal.reward_failure and time.monotonic() < deadline:
+            await asyncio.sleep(0.1)
+        cause = self.journal.reward_failure or earlier
+        return replace(finish, text=f"{finish.text}: {cause}") if cause else finish
 
     async def _tick(self) -> None:
         """Let the state machine look for stragglers, ten times a second."""

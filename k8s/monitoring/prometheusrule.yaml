@@ -127,10 +127,25 @@ spec:
             summary: Coordinators of the run {{ $labels.run }} keep dying.
             description: >-
               There were {{ $value | humanize }} takeovers in 15 minutes. The run's log says why; often memory is short.
+        - alert: ZorayRewardFailing
+          expr: increase(zoray_failed_rewards_total[10m]) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: Completions of the run {{ $labels.run }} get no reward.
+            description: >-
+              A reward function or a judge raises, takes too long, or returns no number. The run's log says which, with
+              the traceback. Five steps in a row without any reward end the run.
         - alert: ZorayNonFiniteScalars
+          # Not if missing rewards explain half of them. Replicas report those some seconds after the step.
           expr: >-
-            rate(zoray_nonfinite_directions_total[10m]) / rate(zoray_directions_total[10m]) > 0.01
-            or increase(zoray_skipped_steps_total[10m]) > 0
+            (
+              rate(zoray_nonfinite_directions_total[10m]) / rate(zoray_directions_total[10m]) > 0.01
+              or increase(zoray_skipped_steps_total[10m]) > 0
+            )
+            unless rate(zoray_failed_rewards_total[10m]) / rate(zoray_answers_total[10m])
+            > 0.5 * rate(zoray_nonfinite_directions_total[10m]) / rate(zoray_directions_total[10m])
+          for: 1m
           labels:
             severity: warning
           annotations:

@@ -36,6 +36,10 @@ def finite(bad: str, probed: str, skipped: str = "0+0x60") -> dict[str, str]:
     }
 
 
+def rewards(failing: str) -> dict[str, str]:
+    return {"zoray_failed_rewards_total": failing, "zoray_answers_total": "0+80x60"}
+
+
 def append(writing: str, commits: str = "0+10x60") -> dict[str, str]:
     """Steps follow each other without a pause. `writing` counts the seconds of them that went to their commits."""
     return {
@@ -121,6 +125,11 @@ CASES = (
     Case("ZorayNonFiniteScalars", True, 15, finite("0+1x60", "0+16x60")),
     Case("ZorayNonFiniteScalars", True, 15, finite("0+0x60", "0+1600x60", "0+0x8 1+0x50")),
     Case("ZorayNonFiniteScalars", False, 15, finite("0+1x60", "0+1600x60")),
+    # Missing rewards explain the skipped steps, or are too few for that.
+    Case("ZorayNonFiniteScalars", False, 15, finite("0+8x60", "0+16x60", "0+1x60") | rewards("0+40x60")),
+    Case("ZorayNonFiniteScalars", True, 15, finite("0+8x60", "0+16x60", "0+1x60") | rewards("0+1x60")),
+    Case("ZorayRewardFailing", True, 15, rewards("0+0x8 1+0x50")),
+    Case("ZorayRewardFailing", False, 25, rewards("0+0x8 1+0x50")),
     Case("ZorayLedgerWriteSlow", True, 30, append("0+20x60")),
     # Healthy buckets: a second for each step of 30 s, and 50 ms for each step of 100 ms.
     Case("ZorayLedgerWriteSlow", False, 30, append("0+2x60", "0+2x60")),

@@ -87,7 +87,10 @@ def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) 
     (inputs.folder / "judge").unlink(missing_ok=True)
     config = inputs.config(replicas=1, task=task(inputs, "with_judge"), max_steps=5)
     first = launch(config)
-    assert first.finish.reason == "numerics" and "reward" in first.finish.text
+    assert first.finish.reason == "numerics" and "with_judge" in first.finish.text
+    assert first.logged("Traceback", ".py:", "in with_judge")
+    families = first.coordinator.exporter.registry.collect()
+    assert any(sample.labels.get("reason") == "reward" for family in families for sample in family.samples)
     (inputs.folder / "judge").touch()
     again = launch(config, first.folder)
     assert again.finish.reason == "done"

@@ -139,7 +139,7 @@ class Exporter:
         self._failure = make(
             Gauge,
             "failure_timestamp_seconds",
-            "When the run failed. The reason is numerics, storage or failed.",
+            "When the run failed. The reason is numerics, reward, storage or failed.",
             "reason",
         )
         # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
@@ -221,7 +221,7 @@ class Exporter:
         self._faults = counters
 
     def failed(self, reason: str) -> None:
-        """Record that the run ends with an error. `reason` is that of `Finish`."""
+        """Record that the run ends with an error. `reason` is that of `Finish`, or `reward`."""
         self._failure.labels(self._run, reason).set_to_current_time()
         self._set_state("failed")
 

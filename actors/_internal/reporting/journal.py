@@ -49,6 +49,7 @@ class Journal:
 
     Attributes:
         events: The writer of the timeline. That of a private run is never begun.
+        reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
     """
@@ -85,6 +86,7 @@ class Journal:
         self._received = 0
         self._log = file_logger(folder, private=private)
         self.ledger: Ledger | None = None
+        self.reward_failure = ""
 
     def write_during(self, term: Term) -> None:
         """Write no more lines in the log once this term is over."""
@@ -200,6 +202,7 @@ class Journal:
         """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
         if report.answers:
             self.exporter.count_completions(report)
+            self.reward_failure = "".join(report.reasons[-1:])
             if math.isfinite(report.best[0]):  # none of an evaluation, or without rewards
                 self.progress = replace(self.progress, answers=(report.best, report.worst))
                 self._samples = {"best_completion": report.best[1], "worst_completion": report.worst[1]}
@@ -337,6 +340,8 @@ class Journal:
         if update.share_left_out and update.commit.applied:
             share = f"{update.share_left_out:.0%}"
             cause = "the usual causes are dtype float16, and too high a learning_rate"
+            if self.progress.metric != LOSS:
+                cause = f"unless their completions had no {self.progress.metric.name}, {cause}"
             self.warn(f"step {step} leaves out {share} of its passes: loss or gradient are not finite; {cause}")
         if update.outliers:
             self.warn(f"step {step}: {update.outliers} of its passes lie far from the others")

@@ -388,6 +388,7 @@ class Finish:
     advice: str | None = None
     digest: int | None = None
     lacks_resources: bool = False
+    lacks_rewards: bool = False
 
 
 Action = Assign | AppendCommit | Rewind | Report | Release | Avoid | Warn | Finish | Compute

@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import time
+import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from zoray.errors import reason
+
+_log = logging.getLogger(__name__)
+
+_traced: set[tuple[type, str]] = set()
+"""The class and the traceback of each exception that this process has logged."""
+
+_MOST_TRACEBACKS = 3
+_MOST_FRAMES = 12
 
 _runner = asyncio.Runner()
 """One event loop for all calls of a process: a client that a module keeps cannot go on in another loop."""
@@ -113,6 +124,23 @@ async def _wait(result: Awaitable[Any] | object, seconds: float | None) -> Any:
 def describe(error: BaseException) -> str:
     """Return why a call has failed, in one line."""
     return str(error) if isinstance(error, _CallTimeoutError) else f"{type(error).__name__}: {reason(error)}"
+
+
+def log_traceback(name: str, error: BaseException) -> None:
+    """Log where the function `name` has raised an exception, unless that is known. It takes one line of a run's log."""
+    if len(_traced) >= _MOST_TRACEBACKS:
+        return
+    frames = [
+        f"{Path(*Path(frame.filename).parts[-2:])}:{frame.lineno} in {frame.name}: {frame.line}".removesuffix(": ")
+        for frame in traceback.extract_tb(error.__traceback__)
+        if Path(frame.filename).parent != Path(__file__).parent
+    ]
+    if len(frames) > _MOST_FRAMES:
+        frames[_MOST_FRAMES // 2 : -_MOST_FRAMES // 2] = ["..."]
+    path = " -> ".join(frames)
+    if path and (type(error), path) not in _traced:
+        _traced.add((type(error), path))
+        _log.warning("%s raises %s. Traceback (most recent call last): %s", name, describe(error), path)
 
 
 def is_async(function: Callable[..., Any]) -> bool:

@@ -12,7 +12,7 @@ from functools import partial
 from numbers import Integral
 from typing import Any, NamedTuple
 
-from zoray._core.user_code.calls import accepted, call_all, describe, is_async, required
+from zoray._core.user_code.calls import accepted, call_all, describe, is_async, log_traceback, required
 from zoray._core.user_code.early_calls import EarlyCall
 from zoray._core.user_code.functions import import_function
 from zoray._core.user_code.rewards import FunctionProcess
@@ -146,6 +146,7 @@ def _verdict(function: Callable[..., Any], outcome: Any, count: int) -> Verdict:
     if isinstance(outcome, ConfigError):
         raise TypeError(f"{outcome.what} {outcome.advice or ''}".strip())
     if isinstance(outcome, BaseException):
+        log_traceback(name, outcome)
         return describe(outcome)
     if outcome is None:
         return "it gave no verdict"

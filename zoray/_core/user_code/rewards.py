@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from functools import partial
 from typing import Any
 
-from zoray._core.user_code.calls import accepted, begin_call, call_all, describe, ended_calls, is_async
+from zoray._core.user_code.calls import accepted, begin_call, call_all, describe, ended_calls, is_async, log_traceback
 from zoray._core.user_code.early_calls import EarlyCall, EarlyCalls
 from zoray._core.user_code.functions import import_function, import_name
 from zoray._core.user_code.host import ServiceHost
@@ -195,6 +195,8 @@ def rate(
     if not is_async(function) or (awaits_batch and count > 1 and id(function) not in _for_one):
         call = partial(_call_with, arguments, loggers, function)
         (result,) = call_all([partial(_serial_awaits.watch, call, count) if is_async(function) else call], seconds)
+        if isinstance(result, BaseException) and not is_async(function):  # an `async` one may take only one completion
+            log_traceback(getattr(function, "__name__", "the reward function"), result)
         if count == 1 or not isinstance(result, BaseException):
             if not is_async(function) or (isinstance(result, Sized) and len(result) != 1):
                 return _checked(function, result, count)
@@ -224,9 +226,10 @@ def _reward_of_one(function: Callable[..., Any], result: Any) -> Result:
 
 
 def _checked(function: Callable[..., Any], result: Any, count: int) -> list[Result]:
-    if isinstance(result, BaseException):
-        return [describe(result)] * count
     name = getattr(function, "__name__", "the reward function")
+    if isinstance(result, BaseException):
+        log_traceback(name, result)
+        return [describe(result)] * count
     if isinstance(result, str) or not hasattr(result, "__len__") or getattr(result, "shape", None) == ():
         raise TypeError(f"{name} returns {result!r:.60}, not a list of numbers.")
     if len(result) != count:
