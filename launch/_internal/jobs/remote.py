@@ -49,9 +49,9 @@ def logs(run: str, address: str | None, follow: bool = False) -> None:
         print(f"note: {run} began outside of this head's jobs; log.txt in its folder has it all", file=sys.stderr)
     for number, (job, lines) in enumerate(zip(jobs, outputs, strict=True), 1):
         if len(jobs) > 1:
-            print(f"--- job {number} of {len(jobs)}: {job['submission_id']}, {_state(job)} ---", flush=True)
+            print(f"--- job {number} of {len(jobs)}: {job['submission_id']}, {_state(job)} ---", file=sys.stderr)
         if not follow or number < len(jobs):
-            print(for_remote_user("\n".join(lines), server.address, job))
+            print(for_remote_user("\n".join(lines), server.address, job), flush=True)
     if follow:
         print_output(server, latest["submission_id"], run, follow=True)
 

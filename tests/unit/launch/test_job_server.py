@@ -83,7 +83,9 @@ def test_logs_have_all_jobs_of_a_run_and_advice_that_works_here(head: Head, caps
         "GET again/logs": {"logs": "  zoray export a --to DIR\n"},
     }
     logs("a", head.address)
-    heading, first, next_heading, second = capsys.readouterr().out.splitlines()
+    printed = capsys.readouterr()
+    heading, next_heading = (line for line in printed.err.splitlines() if line.startswith("---"))
+    first, second = printed.out.splitlines()
     assert "failed" in heading and "again" in next_heading
     assert f"`zoray resume a --address http://{head.address}`" in first
     assert shlex.split(second) == ["zoray", "export", "a", "--to", "DIR", "--address", f"http://{head.address}"]
