@@ -47,11 +47,6 @@ class Input:
         """Return the files that the run reads of it."""
         return self.find_files(self.path)
 
-    @property
-    def evidence(self) -> Path:
-        """Return the path that shows whether another machine has it too. The folder of code may be any home folder."""
-        return self.files[0] if self.is_code else self.path
-
 
 @dataclass(frozen=True)
 class _Input:

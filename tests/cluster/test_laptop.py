@@ -8,6 +8,7 @@ from __future__ import annotations
 import filecmp
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -24,6 +25,7 @@ from tests.support.manual import readme_commands
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
 from zoray._core.run.folder import RunFolder
+from zoray.errors import NumericsError
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 
@@ -193,6 +195,42 @@ def test_code_and_a_runtime_environment_reach_the_workers_also_after_a_resume(ap
     apart.shell("zoray resume own max_steps=2 --follow")
     steps = (apart.runs / "own/metrics/steps.jsonl").read_text().splitlines()
     assert [json.loads(step)["loss"] <= -1000 for step in steps] == [True, True]
+
+
+def small_project(apart: Apart, name: str, bonus: str) -> Path:
+    """Return a folder with a run whose reward is the expression `bonus`, in a module that the named one imports."""
+    folder = apart.laptop / name
+    shutil.copytree(apart.model, folder / "model")
+    (folder / "rows.jsonl").write_text('{"prompt": "Return the"}\n{"prompt": "If the"}\n')
+    (folder / "scores.py").write_text("import helper\ndef score(answers): return [helper.bonus()] * len(answers)")
+    (folder / "helper.py").write_text(f"def bonus(): return {bonus}")
+    task = {"prompts": "rows.jsonl", "reward": "scores:score", "max_new_tokens": 2, "samples": 2}
+    keys = {"model": "model", "task": task, "optimizer": "adamw", "lr_scheduler_type": "constant", "replicas": 1}
+    (folder / "run.yaml").write_text(json.dumps(keys | {"run_name": name, "batch_size": 2}))
+    if apart.machine == "head":
+        apart.add_worker("two")
+    return folder
+
+
+def test_a_fixed_reward_arrives_by_the_command_that_its_error_prints(apart: Apart) -> None:
+    project = small_project(apart, "fixed", "{}['bonus']")
+    said = apart.shell("zoray submit fixed/run.yaml max_steps=6 -f", code=NumericsError.exit_code)
+    assert "helper.py:1" in said and "KeyError" in said.rpartition("error: ")[2]
+    (project / "helper.py").write_text("def bonus(): return 7")
+    apart.shell(re.findall(r"zoray resume [^#`\n]+", said)[-1] + " -f")
+    shutil.rmtree(project)
+    apart.shell("zoray resume fixed max_steps=7 -f")
+    assert [row["loss"] for row in RunFolder(apart.runs / "fixed").rows("steps")] == [-7] * 7
+    assert "--- job" not in apart.shell("zoray logs fixed 2>/dev/null")
+
+
+def test_a_resumed_module_has_the_files_beside_it_and_the_run_its_own_data(apart: Apart) -> None:
+    project = small_project(apart, "beside", "int(open(__file__ + '.txt').read())")
+    (project / "helper.py.txt").write_text("7")
+    apart.shell("cd beside && zoray submit run.yaml max_steps=1 --working-dir . -f")
+    (project / "rows.jsonl").write_text('{"prompt": "For the next run"}\n')
+    apart.shell("zoray resume beside max_steps=2 -f")
+    assert [row["loss"] for row in RunFolder(apart.runs / "beside").rows("steps")] == [-7, -7]
 
 
 def test_the_other_commands_read_the_run(apart: Apart) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import tempfile
 from pathlib import Path
 from typing import Annotated
@@ -39,6 +40,35 @@ def train(name: str, keys: str) -> None:
             if "HF_TOKEN" in (error.advice or "") and not get_token():
                 error.advice = f"The head has no HF_TOKEN: `--env HF_TOKEN` sends yours. {error.advice}"
             raise
+
+
+@app.command()
+def code(run: str) -> None:
+    """Print the modules that a run would import, with their digests."""
+    from launch._internal.jobs.in_job import find_run
+    from launch._internal.jobs.run_code import code_of
+
+    print(json.dumps({"code": code_of(find_run(run, "runs"))}))
+
+
+@app.command()
+def resume(
+    run: str,
+    code: Annotated[str, typer.Option()],
+    overrides: Annotated[list[str] | None, typer.Argument()] = None,
+    break_lock: bool = False,
+    repair: bool = False,
+) -> None:
+    """Resume a run with the code at a path of the job's package, or at a relative path of its working directory."""
+    from launch._internal.commands.train import resume as resume_run
+    from launch._internal.jobs.in_job import lasting, with_unpacked_paths
+    from launch._internal.jobs.run_code import CODE_KEY
+
+    folder = os.path.abspath(with_unpacked_paths({"code": code})["code"])
+    if not os.path.isabs(code):
+        os.chdir(lasting("."))  # so that the model and the data stay the run's own copies
+    override = f"{CODE_KEY}={json.dumps(folder, ensure_ascii=False)}"
+    resume_run(run, [*(overrides or ()), override], break_lock=break_lock, repair=repair)
 
 
 @app.command()

@@ -100,9 +100,11 @@ def resume(
         return
     refuse_without_address({"--env": env, "--runtime-env": runtime_env})
     from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
+    from launch._internal.jobs.in_job import report_copied_code
     from launch._internal.training import train
 
     warn_if_unscheduled()
+    report_copied_code(run, overrides or [], output_dir)
     train.resume(run, overrides or [], output_dir, break_lock, repair)
 
 

@@ -14,11 +14,12 @@ from typing import Any
 import psutil
 
 from launch._internal.inputs import inputs_of, with_inputs_at
+from launch._internal.jobs.run_code import CODE_KEY, code_of, names_code, report_changes
 from zoray._core.config.uploads import KEPT, UPLOAD, with_texts, within_upload
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import exists, is_uri, new_files
-from zoray.errors import ConfigError, ResourceError, reason
+from zoray.errors import ConfigError, ResourceError, ZorayError, reason
 
 JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Variable from which `ray.init` takes the job's runtime environment."""
@@ -54,6 +55,15 @@ def find_run(run: str, output_dir: str) -> RunFolder:
     place = lasting(run if os.path.dirname(run) else os.path.join(output_dir, run))
     is_in_upload = within_upload(os.getcwd()) is not None
     return RunFolder.find(place if is_in_upload and exists(place) else run, output_dir)
+
+
+def report_copied_code(run: str, overrides: Sequence[str], output_dir: str) -> None:
+    """Say if a run that is resumed here has another copy of its code. For a job, the submitting machine says it."""
+    if JOB_CONFIG in os.environ or names_code(overrides):
+        return
+    with suppress(ZorayError):  # the resume itself says what is wrong with the run
+        if (code := code_of(find_run(run, output_dir))) and code.is_copy:
+            report_changes(code, f"{CODE_KEY}={{}}")
 
 
 def leave_deleted_folder() -> None:

@@ -8,6 +8,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 from zipfile import ZIP_DEFLATED, ZipFile
@@ -34,9 +35,14 @@ _CHUNK = 1 << 20
 
 
 def describe_paths(paths: Sequence[str]) -> dict[str, Any]:
-    """Return this machine's version of Zoray, and the paths that it has, each with its size if it is a file."""
+    """Return this machine's version of Zoray, and the paths that it has, with the sizes and digests of files."""
     sizes = {path: Path(path).stat().st_size if Path(path).is_file() else None for path in paths if exists(path)}
-    return {"version": __version__, "sizes": sizes}
+    digests = {}
+    for path, length in sizes.items():
+        if length is not None and length <= _LARGEST_PACKAGE:  # larger data would hold up every submission
+            with suppress(OSError), open(path, "rb") as file:
+                digests[path] = hashlib.file_digest(file, "sha256").hexdigest()
+    return {"version": __version__, "sizes": sizes, "digests": digests}
 
 
 def upload_inputs(
@@ -44,54 +50,67 @@ def upload_inputs(
 ) -> tuple[RunConfig, list[str]]:
     """Upload what the head lacks. Return the configuration with those paths below `/UPLOAD`, and the package's URI.
 
+    Code counts as lacking unless the head has each of its files with the same content.
+
     Args:
         config: The run. Its relative paths are the cluster's, or those of the job's working directory.
         root: Folder at which the names in the upload begin.
 
     Raises:
-        ResourceError: The head has another version of Zoray.
+        ResourceError: The head cannot take a run from this version of Zoray.
         ConfigError: The inputs are too large, or cannot be read.
     """
     local = [source for source in inputs_of(config) if Path(source.written).is_absolute()]
-    at_head = _ask_head(server, [str(source.evidence) for source in local], runtime_env)
-    missing = [source for source in local if str(source.evidence) not in at_head]
-    _report_what_stays(config, local, at_head)
+    at_head = _ask_head(server, [path for source in local for path in _paths_of(source)], runtime_env)
+    here = describe_paths(list(at_head))
+    same = {path for path, digest in here["digests"].items() if digest == at_head[path]}
+    missing = [source for source in local if set(_paths_of(source)).difference(same if source.is_code else at_head)]
+    staying = [path for source in local if source not in missing for path in _paths_of(source)]
+    different = [path for path in staying if path not in same and at_head[path] != here["sizes"][path]]
+    _report_what_stays(config, local, staying, different)
     if not missing:
         return config, []
     places = {source.written: str(Path("/", UPLOAD, name_in_upload(source.path, root))) for source in missing}
     files = {name_in_upload(file, root): file for source in missing for file in source.files}
-    hidden = set(policy_of(config).hidden_data(root))
-    if secret := [str(file) for file in files.values() if is_private_file(file, hidden)]:
-        what = f"{shorten(secret)} would be uploaded, and lies among hidden data or in the folder of a privacy key."
-        raise ConfigError(what, advice="move it to another folder, or put it on the cluster")
     named = [path for source in missing for path in (source.files if source.is_code else [source.path])]
     names = ", ".join(dict.fromkeys(str(path.relative_to(root) if root in path.parents else path) for path in named))
-    uri = _upload(server, files, names)
+    uri = upload_files(server, files, names, set(policy_of(config).hidden_data(root)))
     return with_inputs_at(config, lambda source: places.get(source.written, source.written)), [uri]
 
 
-def _ask_head(server: JobServer, paths: Sequence[str], runtime_env: dict[str, Any]) -> dict[str, int | None]:
+def _paths_of(source: Input) -> list[str]:
+    """Return the paths that show whether the head has an input too. The folder of code may be any home folder."""
+    return list(map(str, source.files if source.is_code else [source.path]))
+
+
+def _ask_head(server: JobServer, paths: Sequence[str], runtime_env: dict[str, Any]) -> dict[str, str | int | None]:
+    """Return the paths that the head has, each with its digest, or else with its size if it is a file."""
     output, _ = server.run_command("job", "look", *paths, runtime_env=runtime_env)
     reply = json.loads(next((line for line in output.splitlines() if line.startswith('{"version"')), "{}"))
-    if reply.get("version") != __version__:
+    if not reply:
         server.check_version(runtime_env)
         raise ResourceError(f"The head cannot run a job: {output}", where=server.address)
-    return dict(reply["sizes"])
+    if reply["version"] != __version__:
+        versions = f"the cluster has Zoray {reply['version']}, and this machine has {__version__}"
+        print(f"warning: {versions}. If it refuses a key, install the same version on both", file=sys.stderr)
+    return {**reply["sizes"], **reply.get("digests", {})}
 
 
-def _report_what_stays(config: RunConfig, local: Sequence[Input], at_head: Mapping[str, int | None]) -> None:
-    if at_head:
-        print(f"note: not uploaded, because the head has these paths: {', '.join(at_head)}", file=sys.stderr)
-    for path, length in describe_paths(list(at_head))["sizes"].items():
-        if length != at_head[path]:
-            print(f"warning: the run reads the head's {path}, which differs from this machine's", file=sys.stderr)
+def _report_what_stays(config: RunConfig, local: Sequence[Input], staying: list[str], different: list[str]) -> None:
+    if staying:
+        print(f"note: not uploaded, because the head has these paths: {', '.join(staying)}", file=sys.stderr)
+    for path in different:
+        print(f"warning: the run reads the head's {path}, which differs from this machine's", file=sys.stderr)
     for path in config.files:
         if Path(path).is_absolute() and exists(path) and all(source.written != path for source in local):
             print(f"note: {path} is private, and stays here. The cluster must have it at this path", file=sys.stderr)
 
 
-def _upload(server: JobServer, files: Mapping[str, Path], names: str) -> str:
+def upload_files(server: JobServer, files: Mapping[str, Path], names: str, hidden: set[Path]) -> str:
     """Upload files under their names, unless the head has that package. Return its URI."""
+    if secret := [str(file) for file in files.values() if is_private_file(file, hidden)]:
+        what = f"{shorten(secret)} would be uploaded, and lies among hidden data or in the folder of a privacy key."
+        raise ConfigError(what, advice="move it to another folder, or put it on the cluster")
     with tempfile.TemporaryFile() as archive:
         try:
             total = sum(file.stat().st_size for file in files.values())

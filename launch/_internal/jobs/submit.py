@@ -14,20 +14,29 @@ from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-from launch._internal.inputs import paths_relative_to, with_inputs_in_bucket
+from launch._internal.inputs import inputs_of, paths_relative_to, with_inputs_in_bucket
 from launch._internal.jobs import environment
+from launch._internal.jobs.code_update import code_at_head, upload_code
 from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, JobServer, entrypoint
 from launch._internal.jobs.package import upload_inputs
 from launch._internal.jobs.remote import WORKING_DIR_KEY, print_output
+from launch._internal.jobs.run_code import RunCode, names_code, report_changes
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from zoray._core.config.load import RunFile
+from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
 from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, RunError, shorten
 
 _HIDDEN_KEY = "zoray_hidden_data"
 """Key in a job's metadata for the paths that its upload has left out, as JSON. `resume` leaves them out too."""
+
+_CODE_KEY = "zoray_code"
+"""Key for the folder of the run's modules on the submitting machine. It is empty if that machine has none of them."""
+
+_PROJECT_KEY = "zoray_project"
+"""Key for the absolute path of the run's latest `--working-dir` on that machine."""
 
 
 def submit(
@@ -58,6 +67,7 @@ def submit(
     if name in runs and runs[name]["status"] != "FAILED":
         raise RunError(f"The cluster has a run {name} already.", where=server.address, advice="choose another run_name")
     config = config.model_copy(update={"run_name": name})
+    code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     config = with_inputs_in_bucket(config, config.output_dir)
     working_dir = working_dir or _local_working_dir(runtime_env or {})
     root = (working_dir or Path()).resolve()
@@ -70,7 +80,8 @@ def submit(
     if packages:
         runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]}
     command = entrypoint("job", "train", name, json.dumps(config.model_dump(mode="json"), ensure_ascii=False))
-    _start(server, command, _metadata(os.path.join(config.output_dir, name), working_dir, hidden), runtime_env, follow)
+    metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
+    _start(server, command, metadata, runtime_env, follow)
 
 
 def resume(
@@ -82,7 +93,7 @@ def resume(
     working_dir: Path | None = None,
     runtime_env: dict[str, Any] | None = None,
 ) -> None:
-    """Run `zoray resume RUN ARGUMENTS` on a cluster that has the run's folder.
+    """Run `zoray resume RUN ARGUMENTS` on a cluster that has the run's folder, with the code as it is on this machine.
 
     `runtime_env` changes that of the run's last job. `submit` describes the other arguments and errors.
 
@@ -98,9 +109,66 @@ def resume(
     hidden = [Path(path) for path in json.loads(job["metadata"].get(_HIDDEN_KEY, "[]"))] if job else []
     working_dir = working_dir or _local_working_dir(runtime_env or {})
     runtime_env = _with_uploads(environment.of_run(server, run, runtime_env), working_dir, hidden)
-    _start(
-        server, entrypoint("resume", folder, *arguments), _metadata(folder, working_dir, hidden), runtime_env, follow
-    )
+    metadata = _metadata(folder, working_dir, hidden)
+    command = ["resume"]
+    if not (names_code(arguments) or is_uri(runtime_env.get("working_dir") or "")):
+        metadata = _origins(server, folder) | metadata
+        code = None if metadata.get(_CODE_KEY) == "" else code_at_head(server, folder, runtime_env)
+        if code and (original := _original(code, metadata.get(_CODE_KEY), working_dir)):
+            metadata[_CODE_KEY] = str(original)
+            project = None if working_dir else metadata.get(_PROJECT_KEY)
+            command, runtime_env = _with_code(server, code, original, project, runtime_env, hidden)
+    _start(server, entrypoint(*command, folder, *arguments), metadata, runtime_env, follow)
+
+
+def _origins(server: JobServer, folder: str) -> dict[str, str]:
+    """Return where the code of a run's last job came from. A job that was refused may be of another project."""
+    last: dict[str, str] = {}
+    for _, job in server.history():
+        shorter, longer = sorted((PurePath(path).parts for path in (folder, job["metadata"][FOLDER_KEY])), key=len)
+        if job.get("job_id") and longer[-len(shorter) :] == shorter:  # one of the paths may be relative
+            last = job["metadata"]
+    return {key: last[key] for key in (_CODE_KEY, _PROJECT_KEY) if key in last}
+
+
+def _original(code: RunCode, recorded: str | None, working_dir: Path | None) -> Path | None:
+    """Return the folder on this machine from which a run takes its code. Tell the user if there is none."""
+    if working_dir is not None and (folder := code.original_from(working_dir.resolve())):
+        return folder
+    if recorded and code.is_in(Path(recorded)):
+        return Path(recorded)
+    return report_changes(code, "--working-dir {}")
+
+
+def _with_code(
+    server: JobServer,
+    code: RunCode,
+    original: Path,
+    project: str | None,
+    runtime_env: dict[str, Any],
+    hidden: Sequence[Path],
+) -> tuple[list[str], dict[str, Any]]:
+    """Return the words and the runtime environment of a job that resumes a run with the code in `original`.
+
+    Args:
+        project: The `--working-dir` of an earlier job. It goes up again, since the code may open the files there.
+    """
+    if changed := code.changes_in(original):
+        print(f"note: the run goes on with your changes to {shorten(changed)}", file=sys.stderr)
+    if project and original.is_relative_to(project) and within_upload(code.folder):
+        print(f"uploading {project} again, the run's --working-dir", file=sys.stderr)
+        with_project = _with_uploads(runtime_env, Path(project), hidden)
+        try:
+            server.run_command("--version", runtime_env=with_project)  # the folder may have grown too large
+        except ConfigError as error:
+            print(f"warning: the run gets only its modules from there. {error.what}", file=sys.stderr)
+        else:
+            return ["job", "resume", f"--code={original.relative_to(project)}"], with_project
+    if not changed:
+        return ["resume"], runtime_env
+    place, package = upload_code(server, code, original, set(hidden))
+    modules = [package, *runtime_env.get("py_modules", ())]
+    return ["job", "resume", f"--code={place}"], runtime_env | {"py_modules": modules}
 
 
 def _local_working_dir(runtime_env: dict[str, Any]) -> Path | None:
@@ -132,6 +200,7 @@ def _metadata(folder: str, working_dir: Path | None, hidden: Sequence[Path]) -> 
     metadata = {FOLDER_KEY: folder, NAME_KEY: PurePath(folder).name}
     if working_dir is not None:
         metadata[WORKING_DIR_KEY] = str(working_dir)
+        metadata[_PROJECT_KEY] = str(working_dir.resolve())
     if hidden:
         metadata[_HIDDEN_KEY] = json.dumps([str(path) for path in hidden])
     return metadata

@@ -47,6 +47,7 @@ def test_the_folder_of_the_runs_stays_text(name: str, tmp_path: Path, monkeypatc
     assert load(tmp_path / "run.yaml", overrides).output_dir == f"/my start/{name}"
 
     sent = list[str]()
+    monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
     monkeypatch.setattr(JobServer, "history", lambda _: [])
     monkeypatch.setattr("launch._internal.jobs.submit._start", lambda server, command, *_: sent.append(command))
     resume("a", [], "head:8265", output_dir=name, working_dir=Path("code"))
@@ -56,6 +57,7 @@ def test_the_folder_of_the_runs_stays_text(name: str, tmp_path: Path, monkeypatc
 @pytest.mark.parametrize(("run", "working_dir"), [("far", None), ("runs/far", None), ("far", Path("code"))])
 def test_a_run_is_resumed_where_it_is(run: str, working_dir: Path | None, monkeypatch: pytest.MonkeyPatch) -> None:
     sent = list[Any]()
+    monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
     job = {"status": "FAILED", "metadata": {FOLDER_KEY: "runs/far"}}
     monkeypatch.setattr(JobServer, "history", lambda _: [("far", job)])
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: sent.append(job))

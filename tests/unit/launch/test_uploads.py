@@ -15,7 +15,8 @@ from launch._internal.commands import job as on_head
 from launch._internal.jobs import in_job, package
 from launch._internal.jobs.job_client import JobServer
 from launch._internal.jobs.remote import for_remote_user
-from launch._internal.jobs.submit import submit
+from launch._internal.jobs.run_code import code_of
+from launch._internal.jobs.submit import resume, submit
 from zoray._core import __version__
 from zoray._core.config.load import load
 from zoray._core.config.uploads import KEPT, UPLOAD, as_submitted, name_in_upload
@@ -34,6 +35,7 @@ FILES = {
     "unused.py": "",
     ".env": "HF_TOKEN=secret",
 }
+WITH_CODE = ["objective=scores:score", "method=mezo", "learning_rate=0.1"]
 PRIVATE = ["optimizer=adamw", "privacy={epsilon: 3, delta: 1.0e-5, key: key}"]
 
 
@@ -44,15 +46,17 @@ def head(tmp_path, monkeypatch):
         (tmp_path / "project" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "project" / name).write_text(text)
     monkeypatch.chdir(tmp_path / "project")
-    head = SimpleNamespace(version=__version__, sizes={}, jobs=[], package=None)
+    head = SimpleNamespace(version=__version__, sizes={}, digests={}, jobs=[], package=None)
 
     def run_command(server, *words, runtime_env):
         if words == ("--version",):
             return f"zoray {head.version}", 0
         if head.version == "0.4.0":
             return "No such command 'job'", 2
+        if words[1] == "code":
+            return json.dumps({"code": code_of(RunFolder.find(words[-1]))}), 0
         sizes = {path: size for path, size in head.sizes.items() if path in words}
-        return json.dumps({"version": head.version, "sizes": sizes}), 0
+        return json.dumps({"version": head.version, "sizes": sizes, "digests": head.digests}), 0
 
     def put_package(server, uri, chunks, size):
         head.package = ZipFile(io.BytesIO(b"".join(chunks)))
@@ -135,12 +139,95 @@ def test_what_is_too_large_is_refused_before_the_job(limit, head, monkeypatch):
     assert head.package is None and not head.jobs
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "9.0.0"])
-def test_another_version_is_named_before_the_job(version, head):
-    head.version = version
-    with pytest.raises(ResourceError, match=f"{version}.*{__version__}"):
+def test_a_head_that_is_too_old_is_named_before_the_job(head):
+    head.version = "0.4.0"
+    with pytest.raises(ResourceError, match=f"{head.version}.*{__version__}"):
         submit("run.yaml", [], ADDRESS)
     assert head.package is None and not head.jobs
+
+
+def test_another_version_is_named_and_gets_the_job(head, capsys):
+    head.version = "9.0.0"
+    submit("run.yaml", [], ADDRESS)
+    assert head.jobs and head.version in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+def test_code_stays_behind_only_if_the_head_has_every_file_alike(limit, head):
+    Path("helper.py").write_text("LIMIT = 1")
+    vars(head).update(package.describe_paths([os.path.abspath(name) for name in ("scores.py", "helper.py")]))
+    Path("helper.py").write_text(f"LIMIT = {limit}")
+    submit("run.yaml", WITH_CODE, ADDRESS)
+    assert head.names & {"scores.py", "helper.py"} == ({"scores.py", "helper.py"} if limit == 2 else set())
+
+
+@pytest.fixture
+def failed(head, tmp_path, monkeypatch):
+    """The folder of a submitted run that has its copy of the code. The head remembers its job."""
+    submit("run.yaml", [*WITH_CODE, f"output_dir={tmp_path}/runs"], ADDRESS)
+    unpack(head, tmp_path / "py_modules_files/first", monkeypatch)
+    config = RunConfig.model_validate(in_job.with_unpacked_paths(sent_keys(head)))
+    folder = RunFolder.create(config, "")
+    in_job.keep_uploads(config, folder)
+    ended = {"status": "FAILED", "job_id": "01"}
+    monkeypatch.setattr(JobServer, "history", lambda _: [("a", ended | {"metadata": job[1]}) for job in head.jobs])
+    head.package = None
+    return folder
+
+
+def unpack(head, folder, monkeypatch):
+    head.package.extractall(folder)
+    monkeypatch.syspath_prepend(folder)
+
+
+def test_a_fixed_module_arrives_with_a_plain_resume_from_any_folder(failed, head, tmp_path, monkeypatch):
+    resume("a", [], ADDRESS)
+    assert head.package is None
+    Path("helper.py").write_text("import unused")
+    monkeypatch.chdir(tmp_path)
+    resume("a", ["replicas=3", "--repair"], ADDRESS)
+    unpack(head, tmp_path / "py_modules_files/second", monkeypatch)
+    configs = []
+    monkeypatch.setattr("launch._internal.training.train.continue_run", lambda _, config, *__: configs.append(config))
+    on_head.app(shlex.split(head.jobs[-1][0])[3:], standalone_mode=False)
+    assert Path(configs[0].task.functions_dir, "helper.py").read_text() == "import unused"
+    assert head.names == {"scores.py", "helper.py", "unused.py"} and configs[0].replicas == 3
+
+
+def test_code_of_an_unknown_folder_is_named_and_taken_only_on_request(failed, head, capsys):
+    head.jobs.clear()
+    Path("helper.py").write_text("LIMIT = 2")
+    capsys.readouterr()
+    resume(failed.address, [], ADDRESS)
+    in_job.report_copied_code(failed.address, [], "runs")
+    remote, local = capsys.readouterr().err.splitlines()
+    assert "helper.py" in remote and remote.endswith("--working-dir .") and head.package is None
+    assert "helper.py" in local and local.endswith("task.functions_dir=.")
+    resume(failed.address, [], ADDRESS, working_dir=Path("."))
+    assert head.package.read(f"{UPLOAD}/helper.py") == b"LIMIT = 2"
+
+
+def test_a_fix_with_bad_syntax_is_refused_before_the_job(failed, head):
+    Path("helper.py").write_text("def")
+    with pytest.raises(ConfigError, match=r"helper\.py"):
+        resume("a", [], ADDRESS)
+    assert len(head.jobs) == 1
+
+
+def test_a_working_directory_goes_up_again_unless_it_has_grown_too_large(failed, head, monkeypatch, capsys):
+    resume("a", [], ADDRESS, working_dir=Path("."))
+    resume("a", [], ADDRESS)
+    assert head.jobs[-1][2]["working_dir"] == os.getcwd()
+    run_command = JobServer.run_command
+
+    def refuse_folders(server, *words, runtime_env):
+        if "working_dir" in runtime_env:
+            raise ConfigError("It is too large.")
+        return run_command(server, *words, runtime_env=runtime_env)
+
+    monkeypatch.setattr(JobServer, "run_command", refuse_folders)
+    resume("a", [], ADDRESS)
+    assert "working_dir" not in head.jobs[-1][2] and "too large" in capsys.readouterr().err
 
 
 def test_the_advice_to_resume_has_the_working_directory(head):

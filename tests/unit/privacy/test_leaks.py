@@ -191,6 +191,7 @@ def uploaded(monkeypatch, tmp_path):
         JobServer, "history", lambda _: [("r", {"status": "FAILED", "metadata": job[1]}) for job in jobs]
     )
     monkeypatch.setattr("launch._internal.jobs.package._ask_head", lambda _, paths, __: dict.fromkeys(paths))
+    monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: jobs.append(job))
     monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
 
