@@ -31,14 +31,17 @@ def train(
     ] = False,
 ) -> None:
     """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
-    from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
-    from launch._internal.training import repeat, train
+    from launch._internal.runtime.cluster import importing_ahead
 
-    if or_resume:
-        repeat.train_or_resume(config, overrides or [])
-    else:
-        warn_if_unscheduled()
-        train.train(config, overrides or [])
+    with importing_ahead():  # beside this command's own imports
+        from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
+        from launch._internal.training import repeat, train
+
+        if or_resume:
+            repeat.train_or_resume(config, overrides or [])
+        else:
+            warn_if_unscheduled()
+            train.train(config, overrides or [])
 
 
 def join(
@@ -99,13 +102,16 @@ def resume(
         submit.resume(run, words, server, output_dir, follow, working_dir, environment.given(env or (), runtime_env))
         return
     refuse_without_address({"--env": env, "--runtime-env": runtime_env})
-    from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
-    from launch._internal.jobs.in_job import report_copied_code
-    from launch._internal.training import train
+    from launch._internal.runtime.cluster import importing_ahead
 
-    warn_if_unscheduled()
-    report_copied_code(run, overrides or [], output_dir)
-    train.resume(run, overrides or [], output_dir, break_lock, repair)
+    with importing_ahead():  # beside this command's own imports
+        from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
+        from launch._internal.jobs.in_job import report_copied_code
+        from launch._internal.training import train
+
+        warn_if_unscheduled()
+        report_copied_code(run, overrides or [], output_dir)
+        train.resume(run, overrides or [], output_dir, break_lock, repair)
 
 
 def scale(
