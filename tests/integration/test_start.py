@@ -18,6 +18,8 @@ def note(what):
     open(os.path.join(os.path.dirname(__file__), "notes", f"{what}.{os.getpid()}"), "w").close()
 
 def on_event(event, arguments):
+    if event == "subprocess.Popen" and os.path.basename(arguments[0]) in ("cc", "c++", "gcc", "g++", "ninja"):
+        note("compiler")
     if event == "exec":
         for library in ("torch", "transformers", "deepspeed"):
             if getattr(arguments[0], "co_filename", "").endswith(f"-packages/{library}/__init__.py"):

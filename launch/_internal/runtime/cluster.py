@@ -6,6 +6,7 @@ This module imports little, because a command calls `importing_ahead` before its
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import secrets
@@ -121,6 +122,7 @@ def connect(config: RunConfig | None = None) -> bool:
         signal.raise_signal(signal.SIGTERM)
     except (Exception, Overdue) as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
+    atexit.register(ray.shutdown)  # before Ray's own hook, which first sleeps for logs that nobody prints
     return not address
 
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from importlib import import_module
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakSet
@@ -216,9 +217,9 @@ def import_deepspeed() -> None:
         import deepspeed
     except ImportError as error:
         raise _missing("deepspeed") from error
-    # Otherwise DeepSpeed starts a compiler for an all-reduce that nothing here uses.
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    deepspeed.init_distributed(verbose=False)
+    # Otherwise DeepSpeed tries a compiler on all its kernels, and builds an all-reduce that nothing here uses.
+    with patch.object(import_module("deepspeed.comm.torch"), "build_shm_op", lambda: None):
+        deepspeed.init_distributed(verbose=False)
     if torch.cuda.is_available():
         pin_exact_sizes()  # for the parts that are offloaded
 
