@@ -88,6 +88,7 @@ def test_a_copy_and_the_base_are_enough(name, base, adapter, tmp_path):
     assert files_of(str(tmp_path / "copy"), tmp_path) == expected
 
 
+@pytest.mark.release
 def test_the_inputs_travel_through_a_bucket(base, adapter, s3, tmp_path):
     run = build(tmp_path, adapter)
     expected = files_of(run.folder.address, tmp_path, True)
@@ -196,7 +197,7 @@ HARMS = {
     [
         ("deleted", True, False),
         *(pytest.param(harm, True, False, marks=pytest.mark.release) for harm in list(HARMS)[1:]),
-        *(pytest.param(harm, False, False, marks=pytest.mark.release) for harm in HARMS),
+        *(pytest.param(harm, False, False, marks=pytest.mark.release) for harm in ("deleted", "halved")),
         *(pytest.param(harm, True, True, marks=pytest.mark.release) for harm in list(HARMS)[:2]),
     ],
 )

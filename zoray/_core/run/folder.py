@@ -17,6 +17,7 @@ trackers/        the run's id in W&B and MLflow
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import secrets
@@ -35,11 +36,13 @@ from zoray._core.store.base import StorageError as StorageError
 from zoray._core.store.base import storage_error as storage_error
 from zoray._core.store.folder import FolderStore
 from zoray._core.system.files import absolute, is_uri
-from zoray.errors import ConfigError, RunError
+from zoray.errors import ConfigError, LedgerError, RunError
 
 if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
     from zoray._core.schema import RunConfig
+
+_log = logging.getLogger(__name__)
 
 TRAINABLE_FILE = "core.safetensors"
 SPARE_CONFIG = "config.spare.yaml"
@@ -81,6 +84,8 @@ class RunFolder:
             self.state_path = self.path / STATE
             self.token_path = self.path / TOKEN
         self.config_name = CONFIG
+        self._salvages = False
+        self._damaged_tables: set[Table] = set()
         self.address = self.store.address
         self.output_dir, self.name = os.path.split(self.address)
 
@@ -119,7 +124,8 @@ class RunFolder:
         """Find the folder of a run, given by its path, its URI, or its name under `output_dir`.
 
         Args:
-            salvages: Whether a compacted run's spare stands in for a config.yaml that is unreadable or lacks keys.
+            salvages: Whether a compacted run's spare stands in for a config.yaml that is unreadable or lacks keys,
+                and a table in a bucket ends at a damaged object, with a warning.
 
         Raises:
             RunError: There is no such run, its configuration is missing, or it is from before release 0.2.0.
@@ -130,6 +136,7 @@ class RunFolder:
         elif not (is_uri(output_dir) and os.path.dirname(run)):
             places.append(RunFolder.at(output_dir, run))
         for folder in places:
+            folder._salvages = salvages
             if salvages and folder.store.has(SPARE_CONFIG) and folder._needs_spare():
                 folder.config_name = SPARE_CONFIG
             if folder.store.has(folder.config_name):
@@ -277,12 +284,23 @@ class RunFolder:
     def scan(self, table: Table, tail: int | None = None) -> Iterator[dict[str, Any]]:
         """Yield the rows as they were written, one at a time: all, or those in the last `tail` bytes."""
         start = max(0, self.store.size(table_name(table)) - tail) if tail else 0
-        whole_lines = islice(self.store.lines(table_name(table), start), 1 if start else 0, None)
+        whole_lines = islice(self.lines(table, start), 1 if start else 0, None)
         for line in whole_lines:
             with suppress(ValueError):  # a crash cut the line short
                 row = json.loads(line)
                 if isinstance(row, dict) and all(column in row for column in _COLUMNS.get(table, ())):
                     yield row
+
+    def lines(self, table: Table, start: int = 0) -> Iterator[bytes]:
+        """Yield the lines of a table from a byte on."""
+        try:
+            yield from self.store.lines(table_name(table), start)
+        except LedgerError as error:
+            if not self._salvages or isinstance(error, StorageError):  # an outage is no damage
+                raise
+            if table not in self._damaged_tables:
+                _log.warning("rows of %s are left out: %s is missing or damaged", table_name(table), error.where)
+            self._damaged_tables.add(table)
 
     def sample(self, table: Table) -> Iterator[dict[str, Any]]:
         """Yield the latest rows of a table, after a few thousand that are evenly spread over the earlier ones."""

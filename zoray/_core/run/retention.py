@@ -16,7 +16,7 @@ from typing import Any
 
 from zoray._core.evaluation import comparable_rows
 from zoray._core.ledger.floor import Floor
-from zoray._core.run.folder import RunFolder, table_name
+from zoray._core.run.folder import RunFolder
 from zoray._core.run.keeping import Stock, unneeded_steps
 from zoray._core.run.keeping import best_of as best_of
 from zoray._core.run.keeping import kept_by_replica as kept_by_replica
@@ -109,7 +109,7 @@ def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | N
     rows = [row for row in folder.rows("evaluations") if _has_loss(row) and 0 < row["step"] <= end]
     losses = eval_losses(folder, end)
     best = best_of(losses)
-    lines = sum(1 for _ in folder.store.lines(table_name("evaluations")))
+    lines = sum(1 for _ in folder.lines("evaluations"))
     fault = ""
     if not rows and end:
         fault = "has no evaluation of a trained step"
