@@ -163,8 +163,9 @@ def resume(proxy: Proxy, work: Path) -> list[Figure]:
     for steps in range(101, 101 + PAIRS):
         in_bucket.append(zoray(proxy, "resume", address, f"max_steps={steps}"))
         in_folder.append(zoray(proxy, "resume", str(work / "100"), f"max_steps={steps}"))
-    times = paired([cost.seconds for cost in in_bucket], [cost.seconds for cost in in_folder])
-    return [Figure("resume-folder", **times, requests=max(cost.requests for cost in in_bucket))]
+    ours = [cost.seconds for cost in in_bucket]
+    baseline = [cost.seconds for cost in in_folder]
+    return [Figure("resume-folder", **paired(ours, baseline), requests=max(cost.requests for cost in in_bucket))]
 
 
 def main() -> None:

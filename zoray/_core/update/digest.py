@@ -62,7 +62,7 @@ def base_tensor_digest(name: str, values: torch.Tensor, start: int, model_rules:
     sums = factors.new_empty(math.ceil((offset + len(flat)) / _ROW))
     chunk = 2 * _CHUNK * torch.get_num_threads() if flat.device.type == "cpu" else _CHUNK_ON_GPU
     buffer = factors.new_empty(min(chunk, len(sums) * _ROW))
-    for number, of_chunk in enumerate(sums.split(chunk // _ROW)):
+    for number, of_chunk in enumerate(torch.split(sums, chunk // _ROW)):
         begin = number * chunk - offset
         bits = flat[max(0, begin) : begin + chunk]
         rows = buffer[: len(of_chunk) * _ROW]
