@@ -106,7 +106,9 @@ def main() -> None:
     for phase in ours[0] if theirs else ():
         print(phase, paired(*([start[phase] for start in side] for side in (ours, theirs))))
     medians = {phase: statistics.median(start[phase] for start in ours) for phase in ours[0]}
-    record(__file__, [Figure("seconds", **medians), Figure("limits", **limits())], is_trial=bool(args.overrides))
+    of_products = limits()
+    figures = [Figure(phase, seconds=seconds, limit=of_products.get(phase)) for phase, seconds in medians.items()]
+    record(__file__, figures, is_trial=bool(args.overrides))
 
 
 if __name__ == "__main__":

@@ -136,21 +136,17 @@ def lengthened(short: RunFolder, steps: int, address: str) -> str:
 
 
 def length(proxy: Proxy, work: Path) -> list[Figure]:
-    """Compare commands on runs of 100, 10,000 and 100,000 steps."""
+    """Compare commands on runs of 10,000 and 100,000 steps."""
     short_run = one_step(proxy, work)
-    runs = {steps: lengthened(short_run, steps, f"{RUNS}/{steps}/run") for steps in (100, 10_000, 100_000)}
+    runs = {steps: lengthened(short_run, steps, f"{RUNS}/{steps}/run") for steps in (10_000, 100_000)}
     status = zoray(proxy, "status", runs[100_000]).requests
     costs = {
         "list": [zoray(proxy, "list", "--output-dir", f"{RUNS}/{steps}") for steps in (10_000, 100_000)],
         "verify": [zoray(proxy, "verify", runs[steps]) for steps in (10_000, 100_000)],
         "resume": [zoray(proxy, "resume", run, f"max_steps={steps + 1}") for steps, run in runs.items()],
     }
-    early, _, late = costs["resume"]
-    figures = [
-        Figure("status", requests=status),
-        Figure("resume-100", seconds=early.seconds, requests=[late.requests, early.requests]),
-    ]
-    for verb, (*_, short, long) in costs.items():
+    figures = [Figure("status", requests=status)]
+    for verb, (short, long) in costs.items():
         figures.append(Figure(verb, ours=long.seconds, baseline=short.seconds, mib=[long.mebibytes, short.mebibytes]))
     return figures
 

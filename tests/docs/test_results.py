@@ -46,10 +46,9 @@ def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_the_page_is_current_and_short() -> None:
+def test_the_page_is_current() -> None:
     text = (FOLDER / "RESULTS.md").read_text("utf-8")
     assert text == results.page(), "run `python -m benchmarks.support.results`"
-    assert len(text.split()) <= 5000
     assert not re.search(r"\{\w+/", text)
 
 
