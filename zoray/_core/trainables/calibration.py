@@ -63,9 +63,6 @@ _TOKENS_PER_EXAMPLE = 32
 _TOKENS = 512
 """Number of recorded tokens after which no further batch is read."""
 
-_SORTED_AT_ONCE = _TOKENS
-"""Examples of a classification that are sorted by length together, so that their batches have little padding."""
-
 _FEWEST_SCALE_EXAMPLES = 16
 _MOST_SCALE_EXAMPLES = 32
 
@@ -173,20 +170,12 @@ def _no_factors(why: str) -> DataError:
 
 def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Batch]:
     """Yield the examples on the model's device. A task with rewards samples its completions when they are needed."""
-    at_once = _SORTED_AT_ONCE if _has_one_label_each(task) else 4 * _BATCH_SIZE
+    at_once = 4 * _BATCH_SIZE
     for start in range(0, len(ids), at_once):
         part = ids[start : start + at_once]
         whole_batches = np.resize(part, _BATCH_SIZE * math.ceil(len(part) / _BATCH_SIZE))
         for batch, _ in task.gradient_batches(model, whole_batches, _BATCH_SIZE):
             yield moved(batch, model.device)
-
-
-def _has_one_label_each(task: Task) -> bool:
-    """Return whether each example has one recorded token. Otherwise recording may end after the longest few."""
-    if not task.settings.classifies:
-        return False
-    example = task.batch([0])
-    return "words" in example or not are_tokens(example["labels"])
 
 
 def _trial_row(batch: Batch, task: Task) -> Batch:
