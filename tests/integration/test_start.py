@@ -10,6 +10,8 @@ from collections import Counter
 
 import pytest
 
+from tests.support.ray_runs import after, grow_to
+
 WATCHER = """
 import os, sys
 import safetensors
@@ -57,3 +59,16 @@ def test_the_fork_server_starts_before_the_large_imports_of_the_command():
     code = "import sys, launch.cli, launch._internal.runtime.cluster; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert {"numpy", "pydantic", "ray", "torch"}.isdisjoint(modules)
+
+
+@pytest.mark.slow
+def test_only_the_first_replica_runs_the_whole_self_check_also_after_a_resume(inputs, launch):
+    are_whole = []
+
+    def note(coordinator):
+        are_whole.extend(bool(reply.self_check) for reply in coordinator.fleet.handshake.replies.values())
+
+    keys = {"replicas": 1, "lr_scheduler_type": "constant"}
+    ran = launch(inputs.config(max_steps=3, **keys), at=after({1: grow_to(2), 2: note}))
+    launch(inputs.config(max_steps=5, **keys), ran.folder, at=after({4: note}))
+    assert are_whole == [True, False, False]
