@@ -83,6 +83,8 @@ class Replica:
     has_base = True
     """Whether the model has its frozen weights too. Without them, the replica can only apply commits."""
 
+    _digest_rules = 1
+
     def __init__(
         self,
         model: nn.Module,
@@ -334,14 +336,18 @@ class Replica:
         of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
         return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
 
-    def base_digest(self, model_rules: int = 1) -> int:
-        """Return the digest of everything the model computes with now, trained or not.
-
-        Args:
-            model_rules: Those of the run whose ledger records the digest. From 6 on, it is a faster hash.
-        """
+    def base_digest(self) -> int:
+        """Return the digest of everything the model computes with now, trained or not."""
         self.memory.free_copies()
-        return self.memory.total(base_digest(self.model, model_rules))
+        return self.memory.total(base_digest(self.model, self._digest_rules))
+
+    def recorded_base_digest(self, model_rules: int) -> int:
+        """Return `base_digest` as the ledger of a run with these rules records it. From 6 on, it is a faster hash."""
+        self._digest_rules = model_rules  # no argument, because a program's own `base_digest` takes none
+        try:
+            return self.base_digest()
+        finally:
+            del self._digest_rules
 
     def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
         """Replace the weights and the optimizer's moments by those of a snapshot at `step`."""

@@ -106,7 +106,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         version=__version__,
         code=code_digest(),
         config=_config_digest(config),
-        base=base or f"{replica.base_digest(config.model_rules):016x}",
+        base=base or f"{replica.recorded_base_digest(config.model_rules):016x}",
         layout=replica.layout.identity,
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
@@ -235,7 +235,7 @@ def check_base(header: Header, replica: Replica, where: str) -> None:
 
 def base_as_recorded(header: Header, replica: Replica) -> str:
     """Return the digest (hex) of a replica's model, by the rules of a ledger."""
-    return f"{replica.base_digest(header.get('mathematics', {}).get('model_rules', 1)):016x}"
+    return f"{replica.recorded_base_digest(header.get('mathematics', {}).get('model_rules', 1)):016x}"
 
 
 def check_optimizer(header: Header, replica: Replica, where: str) -> None:
