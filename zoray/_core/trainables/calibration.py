@@ -15,7 +15,7 @@ from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -50,8 +50,12 @@ _OTHERS_PER_BATCH = 5
 """One more than a batch has rows, so that they lie at different places of the prompt."""
 
 _JOINED_ROWS = 16
-_JOINED_TOKENS = 640
+_JOINED_TOKENS = 384
 """Limits of a forward that joins several batches. With few tokens, most of its time goes into reading the weights."""
+
+_PLACE = "_place"
+_OTHERS = "_others"
+"""Names of a batch's tensors with the number of each row among all that are read, and with its `_other_positions`."""
 
 _LEAST_FILL = 0.75
 """Width of the narrowest batch in such a forward, relative to the widest."""
@@ -91,12 +95,14 @@ class _Recording:
     """What the examples have shown of a layer: inputs (tokens, in), their labels (tokens, n), and typical sizes.
 
     Attributes:
+        places: Number of the row from which each input comes.
         others: A few of its inputs at positions without a label.
         gains: Sizes of its block's input, relative to what the block adds to it.
     """
 
     inputs: list[torch.Tensor] = field(default_factory=list)
     labels: list[torch.Tensor] = field(default_factory=list)
+    places: list[torch.Tensor] = field(default_factory=list)
     others: list[torch.Tensor] = field(default_factory=list)
     sizes: list[float] = field(default_factory=list)
     gains: list[float] = field(default_factory=list)
@@ -107,6 +113,7 @@ class _Recording:
         for part in parts:
             whole.inputs += part.inputs
             whole.labels += part.labels
+            whole.places += part.places
             whole.others += part.others
             whole.sizes += part.sizes
             whole.gains += part.gains
@@ -223,22 +230,21 @@ def _record(
     Args:
         until: Share of the calibration that is done afterwards.
     """
-    read = []
+    read: list[Batch] = []
     tokens = 0
     rows = 0
     for batch in batches:
-        read.append(batch)
         positions, labels = _trained_positions(loss, batch)
+        places = torch.arange(rows, rows + len(positions), device=positions.device)
+        read += _unpadded(loss, {**batch, _PLACE: places, _OTHERS: _other_positions(positions, batch)})
         tokens += len(labels)
         rows += len(positions)
         if tokens >= _TOKENS:
             break
-    groups = _groups(read)
-    expect_forwards(len(groups) / memory.size, until)
-    forwards = [partial(_record_batches, loss, targets, [read[index] for index in group]) for group in groups]
-    by_index = dict(zip(chain(*groups), chain(*memory.divide(forwards)), strict=True))
-    of_batches = [by_index[index] for index in range(len(read))]
-    recordings = {name: _Recording.joined(of_batch[name] for of_batch in of_batches) for name in targets}
+    joined = [_joined(loss, [read[index] for index in group]) for group in _groups(read)]
+    expect_forwards(len(joined) / memory.size, until)
+    of_forwards = memory.divide([partial(_record_batch, loss, targets, batch) for batch in joined])
+    recordings = {name: _Recording.joined(of_forward[name] for of_forward in of_forwards) for name in targets}
     # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
     for name, target in targets.items():
         recording = recordings[name]
@@ -250,77 +256,55 @@ def _record(
     return recordings, rows
 
 
-class _Recorder:
-    """Records one batch of a joined forward, as if it ran alone.
-
-    Args:
-        rows: The batch's rows in that forward.
-        shape: Rows and positions of that forward.
-    """
-
-    def __init__(
-        self, loss: ModelLoss, targets: Mapping[str, Target], batch: Batch, rows: slice, shape: torch.Size
-    ) -> None:
-        self._targets = targets
-        self._rows = rows
-        self._shape = shape
-        self._positions, self._labels = _trained_positions(loss, batch)
-        self._others = _other_positions(self._positions, batch)
-        self._gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
-        self.recordings = {name: _Recording(gains=self._gains[target.block]) for name, target in targets.items()}
-
-    def note_layer(self, name: str, inputs: torch.Tensor, output: torch.Tensor) -> None:
-        recording = self.recordings[name]
-        has_all_tokens = inputs.shape[:-1].numel() == self._shape.numel()
-        inputs = self._own(inputs)
-        if has_all_tokens:
-            recording.others.append(inputs[self._others].to("cpu", torch.bfloat16))
-            inputs = inputs[self._positions.flatten()]
-        elif self._targets[name].block is not None or len(inputs) != len(self._labels):
-            return  # it gets only some of the tokens
-        recording.inputs.append(inputs.to("cpu", torch.bfloat16, copy=True))
-        recording.labels.append(self._labels.cpu())
-        recording.sizes.append(_typical_size(self._own(output)))
-
-    def note_block(self, block: nn.Module, before: torch.Tensor, after: torch.Tensor) -> None:
-        own = self._own(before)
-        change = _typical_size(self._own(after) - own) if after.shape == before.shape else 0.0
-        self._gains[block].append(_typical_size(own) / change if change else 1.0)
-
-    def _own(self, values: torch.Tensor) -> torch.Tensor:
-        """Return the batch's part of values for each token or each row, as (n, features). Others are kept whole."""
-        values = values.flatten(0, -2)
-        if len(values) == self._shape.numel():
-            return values.view(*self._shape, -1)[self._rows, : self._positions.shape[1]].flatten(0, 1)
-        return values[self._rows] if len(values) == self._shape[0] else values
+def _unpadded(loss: ModelLoss, batch: Batch) -> list[Batch]:
+    """Return each row of a batch without its padding. A batch with other tensors than those of one text stays whole."""
+    model: Any = loss.model
+    of_tokens = {"input_ids", "attention_mask", "token_type_ids", _OTHERS}
+    matrices = {name for name, tensor in batch.items() if tensor.dim() > 1}
+    if model.config.is_encoder_decoder or not {"attention_mask"} <= matrices <= {*of_tokens, "labels", "words"}:
+        return [batch]
+    if are_tokens(batch["labels"]):
+        of_tokens.add("labels")
+    ends = (batch["attention_mask"].cumsum(1).argmax(1) + 1).tolist()
+    rows = zip(split_batch(batch, [1] * len(ends)), ends, strict=True)
+    return [{**row, **{name: row[name][:, :end] for name in of_tokens & matrices}} for row, end in rows]
 
 
-def _record_batches(
-    loss: ModelLoss, targets: Mapping[str, Target], batches: Sequence[Batch]
-) -> list[dict[str, _Recording]]:
-    """Return what each batch shows of each layer, from one forward."""
-    joined = _joined(loss, batches)
-    shape = _trained_positions(loss, joined)[0].shape
-    spans = pairwise(accumulate(map(count_rows, batches), initial=0))
-    recorders = [_Recorder(loss, targets, batch, slice(*next(spans)), shape) for batch in batches]
+def _record_batch(loss: ModelLoss, targets: Mapping[str, Target], batch: Batch) -> dict[str, _Recording]:
+    """Return what one forward shows of each layer."""
+    positions, labels = _trained_positions(loss, batch)
+    places = batch[_PLACE][:, None].expand_as(positions)[positions].cpu()
+    gains: dict[nn.Module | None, list[float]] = {target.block: [] for target in targets.values()}
+    recordings = {name: _Recording(gains=gains[target.block]) for name, target in targets.items()}
 
     def run_layer(name: str, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         output = forward(*args, **kwargs)
-        for recorder in recorders:
-            recorder.note_layer(name, args[0], output)
+        recording = recordings[name]
+        inputs = args[0].flatten(0, -2)
+        if len(inputs) == positions.numel():
+            recording.others.append(inputs[batch[_OTHERS].flatten()].to("cpu", torch.bfloat16))
+            inputs = inputs[positions.flatten()]
+        elif targets[name].block is not None or len(inputs) != len(labels):
+            return output  # it gets only some of the tokens
+        recording.inputs.append(inputs.to("cpu", torch.bfloat16, copy=True))
+        recording.labels.append(labels.cpu())
+        recording.places.append(places)
+        recording.sizes.append(_typical_size(output))
         return output
 
     def run_block(block: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         output = forward(*args, **kwargs)
-        for recorder in recorders:
-            recorder.note_block(block, args[0] if args else kwargs["hidden_states"], tree_leaves(output)[0])
+        before = args[0] if args else kwargs["hidden_states"]
+        after = tree_leaves(output)[0]
+        change = _typical_size(after - before) if after.shape == before.shape else 0.0
+        gains[block].append(_typical_size(before) / change if change else 1.0)
         return output
 
     forwards = {layer: partial(run_layer, name, layer.forward) for name, (layer, _) in targets.items()}
     forwards |= {block: partial(run_block, block, block.forward) for _, block in targets.values() if block is not None}
     with replaced_forwards(forwards):
-        loss(joined)
-    return [recorder.recordings for recorder in recorders]
+        loss(batch)
+    return recordings
 
 
 def _typical_size(values: torch.Tensor) -> float:
@@ -350,11 +334,11 @@ def _trained_positions(loss: ModelLoss, batch: Batch) -> tuple[torch.Tensor, tor
 
 
 def _other_positions(trained: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Return the flat indices of the first token that is not `trained`, and of a few others, evenly spaced."""
+    """Return a mask of the first token that is not `trained`, and of a few others, evenly spaced."""
     mask = batch.get("attention_mask")
     is_other = ~trained & (mask != 0) if mask is not None and mask.shape == trained.shape else ~trained
-    places = is_other.flatten().nonzero().squeeze(1)
-    return places[:: len(places) // _OTHERS_PER_BATCH + 1]
+    stride = int(is_other.sum()) // _OTHERS_PER_BATCH + 1
+    return is_other & ((is_other.flatten().cumsum(0) - 1) % stride == 0).view_as(is_other)
 
 
 # 2. Directions, and 3. sizes
@@ -366,7 +350,10 @@ def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool, fo
     inputs = torch.cat([factor[:0], *recording.inputs]).float()
     if not (inputs.any() and inputs.isfinite().all()):
         return factor
-    labels = torch.cat(recording.labels)
+    # In the order of reading: that of the forwards would give eigenvectors other signs.
+    order = torch.cat(recording.places).argsort(stable=True)
+    inputs = inputs[order]
+    labels = torch.cat(recording.labels)[order]
     if for_classes:
         rows, sizes = class_directions(inputs, labels, torch.cat([inputs[:0], *recording.others]), rank)
     else:
