@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pyarrow import Table, feather, parquet
 
 from tests.support.chats import PLAIN, TOKENIZER, assistant, opened, user
 from tests.support.configs import task_config
@@ -40,6 +42,24 @@ def test_processes_give_the_same_examples_and_show_progress(
     assert any("40 rows" in line for line in caplog.messages)
     with pytest.raises(DataError, match=r"(?s)assistant.*row 41"):
         opened(tmp_path, [*rows, {"messages": [user("a")]}], PLAIN, CHATS)
+
+
+@pytest.mark.usefixtures("in_processes")
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet", "feather"])
+def test_the_share_of_tokenized_data_advances_over_all_files(suffix, tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(parallel, "usable_cpus", lambda: 1)
+    rows = [{"text": f"row {number}"} for number in range(3)]
+    for number in range(4):
+        path = tmp_path / f"train-{number}.{suffix}"
+        if suffix == "jsonl":
+            jsonl(path, rows)
+        else:
+            {"parquet": parquet.write_table, "feather": feather.write_feather}[suffix](Table.from_pylist(rows), path)
+    with caplog.at_level(logging.INFO, "zoray.progress"):
+        load_task(task_config({"kind": "causal_lm", "train": f"{tmp_path}/train-*", "max_length": 4}), TOKENIZER)
+    shares = [int(percent) for percent in re.findall(r"tokenizing .*: (\d+)%", caplog.text)]
+    assert shares == sorted(shares)
+    assert {50, 75} <= set(shares)
 
 
 @pytest.mark.usefixtures("in_processes")

@@ -29,6 +29,7 @@ from zoray._core.data.parts.contents import Shared, key_of, local_key
 from zoray._core.data.preparation import current_preparation
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.prompting import template_inputs
+from zoray._core.data.readers.position import share_read
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
@@ -283,22 +284,21 @@ class Task(ABC, Generic[_Section]):
         run = preparation.run_for(files)
         shared = Shared(run, files, recipe, partial(split.files, path)) if run else None
         cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, shared)
+        reading = partial(with_progress, share=lambda _: share_read(files))
 
         def make() -> Iterator[Example]:
             ids: set[int] | None = None
             if count is not None:
                 of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
-                total = sum(
-                    1 for _ in with_progress(itertools.chain.from_iterable(of_forms), f"counting {named(path)}")
-                )
+                total = sum(1 for _ in reading(itertools.chain.from_iterable(of_forms), f"counting {named(path)}"))
                 ids = set(first_epoch(seed, total, 0, count, self._rules).tolist())
             numbers = itertools.count()
             for task, form, of_form in parts:
                 rows = split.rows(task.encoder, of_form, warnings.append)
                 if ids is not None:
-                    rows = (row for row in with_progress(rows, f"sampling {named(path)}") if next(numbers) in ids)
+                    rows = (row for row in reading(rows, f"sampling {named(path)}") if next(numbers) in ids)
                 job = self._job(task, form, split)
-                examples = encode_all(job, rows, named(path), preparation.spread, cache)
+                examples = encode_all(job, rows, named(path), preparation.spread, cache, files)
                 yield from split.finish(task.encoder, examples, warnings.append)
 
         examples = open_examples(key, make, warnings, cache=cache)

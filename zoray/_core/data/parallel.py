@@ -14,7 +14,7 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from itertools import chain
@@ -22,11 +22,13 @@ from typing import NamedTuple
 
 from zoray._core.data.parts.cache import Cache
 from zoray._core.data.parts.drafts import decode_draft, encode_draft
+from zoray._core.data.readers.position import share_read
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, sized_chunks
 from zoray._core.system.cpus import logical_cpus
 from zoray._core.system.devices import free_host_bytes
-from zoray._core.system.progress import Ticker
+from zoray._core.system.files import File
+from zoray._core.system.progress import Ticker, count_line
 from zoray._core.system.progress import progress as progress
 from zoray.errors import ResourceError
 
@@ -102,35 +104,40 @@ def in_processes(job: Job, pieces: Iterator[Piece]) -> Iterator[bytes]:
 
 
 def encode_all(
-    encode: Encode | Job, rows: Iterator[Row], name: str, spread: Spread = in_processes, cache: Cache | None = None
+    encode: Encode | Job,
+    rows: Iterator[Row],
+    name: str,
+    spread: Spread = in_processes,
+    cache: Cache | None = None,
+    files: Sequence[File] = (),
 ) -> Iterator[Example]:
     """Yield the examples of all rows in their order. Rows are read as needed.
 
     Args:
         name: Name of the data in progress lines.
         cache: Place of the drafts. Rows that have one are read again, for their warnings, but not tokenized.
+        files: All files of the data set, for the share in progress lines.
     """
     job = encode if isinstance(encode, Job) else Job(encode)
-    reader = _Reader(rows, job.form)
+    reader = _Reader(rows, job.form, files)
     ticker = Ticker()
     row_count = token_count = 0
     for doing, label, examples in _examples_by_piece(job, reader, spread, cache):
         yield from examples
         row_count += label.rows
         token_count += sum([len(example["tokens"]) for example in examples])
-        if row_count:
-            ticker.say("{} {}: {:,} rows and {:,} tokens so far", doing, name, row_count, token_count)
-        else:  # within one long document
-            ticker.say("{} {}: {:,} tokens so far", doing, name, token_count)
+        whole_rows = f"{row_count:,} rows and " if row_count else ""  # none within one long document
+        ticker.say("{}", count_line(f"{doing} {name}", f"{whole_rows}{token_count:,} tokens", label.share))
     if reader.error is not None:
         raise reader.error
 
 
 class _Label(NamedTuple):
-    """The name of a piece's draft, and the number of rows that end in the piece."""
+    """The name of a piece's draft, the number of rows that end in the piece, and the share of the data up to it."""
 
     draft: str
     rows: int
+    share: float | None
 
 
 class _Reader:
@@ -141,17 +148,19 @@ class _Reader:
         error: What has ended the rows. It must wait for the errors of earlier chunks, however far reading is ahead.
     """
 
-    def __init__(self, rows: Iterator[Row], form: int) -> None:
+    def __init__(self, rows: Iterator[Row], form: int, files: Sequence[File]) -> None:
         self.labels: deque[_Label] = deque()
         self.error: Exception | None = None
         self._rows = rows
         self._form = form
+        self._files = files
 
     def pieces(self) -> Iterator[Piece]:
         for number, piece in enumerate(sized_chunks(self._chunks(), lambda _: 1, _PIECE_CHUNKS)):
             extent = ascii((self._form, [(len(chunk), chunk[-1][1].rpartition("/")[2]) for chunk in piece]))
             rows = sum([not cells.get(CONTINUED) for chunk in piece for cells, _ in chunk])
-            self.labels.append(_Label(f"{number}-{hashlib.sha256(extent.encode()).hexdigest()[:16]}", rows))
+            draft = f"{number}-{hashlib.sha256(extent.encode()).hexdigest()[:16]}"
+            self.labels.append(_Label(draft, rows, share_read(self._files)))
             yield piece
 
     def _chunks(self) -> Iterator[list[Row]]:

@@ -29,9 +29,13 @@ class Ticker:
     def __init__(self) -> None:
         self._last = time.monotonic()
 
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() - self._last >= _PROGRESS_SECONDS
+
     def say(self, line: str, *arguments: object) -> None:
         """Log a line that `str.format` fills in, if one is due."""
-        if time.monotonic() - self._last >= _PROGRESS_SECONDS:
+        if self.is_due:
             progress.info("%s", line.format(*arguments))
             self._last = time.monotonic()
 
@@ -108,12 +112,24 @@ def expect_forwards(forwards: float, until: float = 1.0) -> None:
         meter.expect(forwards, until)
 
 
-def with_progress(items: Iterable[_T], doing: str, unit: str = "rows") -> Iterator[_T]:
-    """Yield the items, and say now and then how many have passed."""
+def count_line(doing: str, counted: str, share: float | None) -> str:
+    """Return a line such as "counting a.csv: 40%, 5,000 rows so far", or one without a share if that is unknown."""
+    return f"{doing}: {counted} so far" if share is None else f"{share_line(doing, share)}, {counted} so far"
+
+
+def with_progress(
+    items: Iterable[_T], doing: str, unit: str = "rows", share: Callable[[int], float | None] = lambda _: None
+) -> Iterator[_T]:
+    """Yield the items, and say now and then how many have passed.
+
+    Args:
+        share: Function from that number to the share of all items, if it is known.
+    """
     ticker = Ticker()
     for number, item in enumerate(items, start=1):
         yield item
-        ticker.say("{}: {:,} {} so far", doing, number, unit)
+        if ticker.is_due:
+            ticker.say("{}", count_line(doing, f"{number:,} {unit}", share(number)))
 
 
 @contextmanager

@@ -123,7 +123,8 @@ class Cache:
                 run.write(f"parts/{part.name}", (self.folder / part.name).read_bytes())
 
         with ThreadPoolExecutor(TRANSFERS if is_uri(run.address) else 1) as threads:
-            list(with_progress(threads.map(upload, lacking), "storing the tokens", "parts"))
+            uploads = threads.map(upload, lacking)
+            list(with_progress(uploads, "storing the tokens", "parts", lambda stored: stored / len(lacking)))
         run.write(f"{self._shared.key}.json", index.encode())
         run.remove(f"drafts/{self._key}")
         for part in lacking if run.is_full else ():  # without the others they only take the ledger's room

@@ -18,7 +18,7 @@ from zoray._core.data.parts.index import read_file, write_file
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.system import files as stores
 from zoray._core.system.files import File
-from zoray._core.system.progress import Ticker
+from zoray._core.system.progress import Ticker, share_line
 from zoray._core.system.sources import code_digest
 from zoray.errors import DataError, reason
 
@@ -119,6 +119,7 @@ def _if_whole(digest: bytes | None) -> bytes | None:
 def _read_digest(files: list[File]) -> bytes:
     digest = hashlib.sha256()
     ticker = Ticker()
+    total = max(1, sum(file.size for file in files))
     done = 0
     for file in files:
         try:
@@ -126,7 +127,7 @@ def _read_digest(files: list[File]) -> bytes:
                 while block := stream.read(_BLOCK_BYTES):
                     digest.update(block)
                     done += len(block)
-                    ticker.say("hashing the data: {:,} MiB so far", done >> 20)
+                    ticker.say("{}", share_line("hashing the data", done / total))
         except Exception as error:  # the client of an object store has its own kinds
             what = f"The file cannot be read: {reason(error)}."
             raise DataError(what, where=file.path, advice="Check its permissions, and its storage.") from error

@@ -151,7 +151,9 @@ def write_parts(folder: Path, examples: Iterable[Example], warnings: Sequence[st
         parts.append(_write_part(folder, b"".join(content), len(batch), counts, mode))
     parts = [_widened(folder, part, len(columns), mode) for part in parts]
     digest = hashlib.sha256()
-    for block in with_progress(_digested(folder, parts, len(columns), present), "hashing the tokens", "blocks"):
+    blocks = _digested(folder, parts, len(columns), present)
+    block_count = len(columns) * (2 * len(parts) + 1)
+    for block in with_progress(blocks, "hashing the tokens", "blocks", lambda hashed: hashed / block_count):
         digest.update(block)
     return Index(
         digest=digest.hexdigest(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -12,6 +13,7 @@ import pyarrow.parquet
 
 from zoray._core.data.readers.columns import Cells, Warn, find_column
 from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
+from zoray._core.data.readers.position import note_position
 from zoray._core.data.readers.streams import suffix
 from zoray._core.system import files as stores
 
@@ -22,6 +24,7 @@ _BUFFER_BYTES = 1 << 20
 def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
     """Yield the rows of a Parquet file."""
     with stores.open_file(path) as stream:
+        file_size = stream.seek(0, os.SEEK_END)
         file = pa.parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
         wanted = _columns_to_read(file.schema_arrow.names, columns)
         before = 0
@@ -36,6 +39,7 @@ def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cell
             row_size = max(1, size // max(1, group.num_rows), 0 if first is None else first.nbytes)
             rows = max(1, min(_BATCH_ROWS, MAX_ROW // row_size))
             for batch in file.iter_batches(rows, row_groups=[number], columns=wanted):
+                note_position(path, file_size * before // file.metadata.num_rows)
                 yield from _rows(batch, path, before)
                 before += len(batch)
 
@@ -43,10 +47,13 @@ def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cell
 def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
     """Yield the rows of an Arrow file, in the stream format or the file format (Feather)."""
     before = 0
+    offset = 0  # too large if the batches are compressed
     with _open_arrow(path) as (schema, batches):
         wanted = _columns_to_read(schema.names, columns)
         for batch in batches:
+            note_position(path, offset)
             yield from _rows(batch.select(wanted), path, before)
+            offset += batch.nbytes
             before += len(batch)
 
 

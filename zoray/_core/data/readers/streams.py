@@ -12,6 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 from zoray._core.data.readers.limits import MAX_RATIO, RATIO_FREE_BYTES, check_expansion
+from zoray._core.data.readers.position import note_position
 from zoray._core.system import files as stores
 from zoray.errors import DataError
 
@@ -111,4 +112,5 @@ class _Decompressed(io.RawIOBase):
         count: int = self._stream.readinto(buffer)
         self._size += count
         check_expansion(self._compressed.tell(), self._size, self._path)
+        note_position(self._path, self._compressed.tell())
         return count
