@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -96,10 +97,22 @@ def prequantized_dtype(model: Any) -> torch.dtype | None:
     return dtype
 
 
-def identify_by_checkpoint(model: nn.Module, config: ModelKeys) -> None:
-    """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently."""
+def identify_by_checkpoint(model: nn.Module, config: ModelKeys, digest: Future[int] | None = None) -> None:
+    """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently.
+
+    Args:
+        digest: What `start_hashing` has returned, if it was called.
+    """
     salt = int.from_bytes(b"nf4") if four_bit_type(config) == "nf4" else 0  # the same files give another model
-    setattr(model, _CHECKPOINT_DIGEST, digest_of(weight_files(config)) ^ salt)
+    setattr(model, _CHECKPOINT_DIGEST, (digest or start_hashing(config)).result() ^ salt)
+
+
+def start_hashing(config: ModelKeys) -> Future[int]:
+    """Hash a checkpoint's files in a thread. Beside `from_pretrained`, both then share one read of the disk."""
+    thread = ThreadPoolExecutor(1, "hashing")
+    digest = thread.submit(digest_of, weight_files(config))
+    thread.shutdown(wait=False)
+    return digest
 
 
 def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,7 +18,7 @@ from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
-from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, use_dtype
+from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, start_hashing, use_dtype
 from zoray._core.models.bnb_cpu import correct_dequantization, quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
@@ -88,6 +89,7 @@ def load_checkpoint(
             reading_format(config, settings),
             quantizing(config, lambda: meta_model(config)) as (quantization, of_experts),
         ):
+            digest = start_hashing(config) if config.quantization else None
             model, report = from_pretrained(
                 auto,
                 **source,
@@ -110,7 +112,7 @@ def load_checkpoint(
         replace_forwards(model, config)
     else:
         unpack(model, config)
-    _make_portable(model, new, config)
+    _make_portable(model, new, config, digest)
     _avoid_faulty_4_bit_kernels(model)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
@@ -126,11 +128,11 @@ def _head(config: ModelKeys, num_labels: int | None, id2label: Mapping[int, str]
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
-def _make_portable(model: nn.Module, new: set[str], config: ModelKeys) -> None:
+def _make_portable(model: nn.Module, new: set[str], config: ModelKeys, digest: Future[int] | None) -> None:
     """Give the model the same digest on every machine, although it has new or quantized weights."""
     initialize_head(model, new, config.seed)
     if config.quantization:
-        identify_by_checkpoint(model, config)
+        identify_by_checkpoint(model, config, digest)
 
 
 def load_export(config: ModelKeys, folder: Path) -> nn.Module:
