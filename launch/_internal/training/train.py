@@ -32,6 +32,7 @@ from zoray._core.config.load import RunFile
 from zoray._core.config.uploads import as_submitted, within_upload
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.ledger.commits import Pace
+from zoray._core.models.download import downloading
 from zoray._core.models.source import needs_download, pin_revision
 from zoray._core.pacing.pace import pace_before, progress_at
 from zoray._core.protocol.messages import Finish
@@ -232,7 +233,8 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     current = scaled(folder, config) if resume else config
     if (current.replicas, current.memory) != (config.replicas, config.memory):
         console.print(_describe_scaling(config, current))
-    if not os.environ.get("RAY_ADDRESS") and needs_download(config.model_keys):
+    downloads_here = not os.environ.get("RAY_ADDRESS") and needs_download(config.model_keys)
+    if downloads_here:
         console.print("the model is downloaded first; later runs find it on this machine")
 
     def exit_now() -> None:
@@ -253,6 +255,8 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     host.announce(folder)
     with host.display(folder) as display, ExitStack() as job:
         with on_signal(exit_now):
+            if downloads_here:
+                job.enter_context(downloading(config.model_keys))
             display.say("starting Ray")
             sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)

@@ -6,12 +6,13 @@ Importing this module needs neither torch nor transformers.
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import os
 import re
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -243,7 +244,8 @@ def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
         from huggingface_hub import snapshot_download
 
         try:
-            snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
+            with redirect_stderr(io.StringIO()):  # its progress bars, also for files that are here already
+                snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
         except OSError as error:
             what = f"The files of {config.model} cannot be downloaded: {reason(error)}."
             raise ModelError(what, where="model", advice="Check the network and HF_TOKEN.") from error

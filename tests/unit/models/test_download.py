@@ -1,0 +1,88 @@
+"""Weights arrive in the background, from a hub on loopback that sends half of a file and then waits."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import psutil
+import pytest
+
+from tests.support.configs import model_config
+from zoray._core.models.download import downloading
+from zoray._core.system.progress import progress, share_in
+
+pytestmark = pytest.mark.slow
+
+COMMIT = "a" * 40
+HALF = 10 << 20  # the hub's client writes pieces of this size
+FILES = {
+    "config.json": b"{}",
+    "model.safetensors.index.json": json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode(),
+    "1.safetensors": b"small",
+    "2.safetensors": bytes(2 * HALF),
+    "pytorch_model.bin": b"the same weights in another format",
+}
+
+
+class Hub(BaseHTTPRequestHandler):
+    def do_HEAD(self):
+        content = FILES.get(self.path.rpartition("/")[2], b"")
+        self.send_response(200 if content else 404)
+        self.send_header("X-Repo-Commit", COMMIT)
+        self.send_header("ETag", hashlib.sha256(content).hexdigest())
+        self.send_header("Content-Length", len(content))
+        if not content:
+            self.send_header("X-Error-Code", "EntryNotFound")
+        self.end_headers()
+        return content
+
+    def do_GET(self):
+        content = self.do_HEAD()
+        self.wfile.write(content[:HALF])
+        if len(content) > HALF:
+            self.server.has_begun.set()
+            self.server.may_end.wait(120)
+            self.wfile.write(content[HALF:])
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.has_begun = threading.Event()
+        server.may_end = threading.Event()
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path))
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+        monkeypatch.setattr("zoray._core.models.source._confirmed", {("some/model", COMMIT)})
+        monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
+        yield server
+        server.may_end.set()
+        server.shutdown()
+
+
+def test_a_download_begins_unasked_ends_with_its_block_and_shows_a_share(hub, tmp_path, monkeypatch):
+    keys = model_config("some/model", revision=COMMIT).model_keys
+    others = psutil.Process().children()
+    with downloading(keys):
+        assert hub.has_begun.wait(120)
+    assert set(psutil.Process().children()) <= set(others)
+
+    class EndAtHalf(logging.Handler):
+        def emit(self, record):
+            if share_in(record.getMessage(), "downloading the model") == 0.5:
+                hub.may_end.set()
+
+    monkeypatch.setattr(progress, "handlers", [EndAtHalf()])
+    with downloading(keys) as wait:
+        wait()
+    assert hub.may_end.is_set()
+    arrived = {path.name: path.read_bytes() for path in tmp_path.glob(f"*/snapshots/{COMMIT}/*")}
+    assert arrived == {name: content for name, content in FILES.items() if name != "pytorch_model.bin"}
+    with downloading(keys):
+        assert set(psutil.Process().children()) <= set(others)

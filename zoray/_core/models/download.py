@@ -1,0 +1,105 @@
+"""Downloads the weights of a model on the hub in the background, while Ray starts or the data are tokenized.
+
+The download is a process of its own, because a thread could not be stopped. The hub's client locks each file, so all
+processes of a machine fetch it once. A failure is left to `from_pretrained`, which tries again and gives the cause.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from concurrent import futures
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from zoray._core.models.source import WEIGHTS, find, model_file
+from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.system.progress import Ticker, share_line
+
+_WATCH_INTERVAL = 0.5
+_FILES_AT_ONCE = 8
+
+
+@contextmanager
+def downloading(config: SourceKeys) -> Iterator[Callable[[], None]]:
+    """Download the weights that this machine lacks during the block. Yield a function that waits, and shows a share.
+
+    Raises:
+        ModelError: There is no such model.
+    """
+    source = find(config, weights=False)
+    if "revision" not in source or source["local_files_only"] or _is_complete(source):
+        yield lambda: None
+        return
+    command = [sys.executable, "-P", "-m", __name__, json.dumps(source)]
+    nothing = subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=nothing, stdout=subprocess.PIPE, stderr=nothing) as process:
+
+        def wait() -> None:
+            ticker = Ticker()
+            for share in process.stdout or ():
+                ticker.say("{}", share_line("downloading the model", float(share)))
+
+        try:
+            yield wait
+        finally:
+            process.kill()
+
+
+def _is_complete(source: Mapping[str, Any]) -> bool:
+    """Return whether the hub's cache on this machine has all files of the weights."""
+    cached = {**source, "local_files_only": True}
+    first = next((name for name in WEIGHTS if model_file(cached, name)), None)
+    return first is not None and all(model_file(cached, name) for name in _weight_names(cached, first))
+
+
+def _weight_names(source: Mapping[str, Any], first: str) -> list[str]:
+    """Return the names of the files with weights, given the one of `WEIGHTS` that the model has."""
+    index = model_file(source, first) if first.endswith(".json") else None
+    with suppress(ValueError, KeyError):  # loading says what is wrong with the index
+        if index is not None:
+            return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+    return [first]
+
+
+def _download(source: Mapping[str, Any]) -> None:
+    """Fetch the weights. Print their share that has arrived, through this process or another, whenever it grows."""
+    from huggingface_hub import file_exists, get_hf_file_metadata, hf_hub_url
+
+    parent = os.getppid()
+    model = source["pretrained_model_name_or_path"]
+    revision = source["revision"]
+    names = _weight_names(source, next(name for name in WEIGHTS if file_exists(model, name, revision=revision)))
+    threads = futures.ThreadPoolExecutor(_FILES_AT_ONCE)
+    fetching = {threads.submit(model_file, source, name) for name in names}
+    files = [get_hf_file_metadata(hf_hub_url(model, name, revision=revision)) for name in names]
+    settings = model_file(source, "config.json")
+    assert settings is not None
+    blobs = settings.parents[2] / "blobs"
+    total = sum(file.size or 0 for file in files)
+    printed = 0.0
+    while fetching and os.getppid() == parent:
+        fetching = futures.wait(fetching, _WATCH_INTERVAL).not_done
+        # With three digits, all lines fit into a pipe that nobody reads.
+        share = round(sum(_arrived_bytes(blobs, str(file.etag)) for file in files) / total, 3)
+        if share != printed:
+            print(share, flush=True)
+            printed = share
+
+
+def _arrived_bytes(blobs: Path, etag: str) -> int:
+    """Return the size of a file in the hub's cache, or of its newest partial copy."""
+    with suppress(FileNotFoundError, ValueError):  # it has just been renamed, or has not begun
+        return max((path.stat() for path in blobs.glob(f"{etag}*")), key=lambda stat: stat.st_mtime).st_size
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        _download(json.loads(sys.argv[1]))
+    finally:
+        os._exit(0)  # without waiting for the client's threads
