@@ -13,7 +13,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -161,6 +161,7 @@ class ReplicaActor:
         from zoray._core.memory.process_group import join_process_group
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
+        from zoray._core.models.download import downloading
         from zoray._core.models.source import load_tokenizer
 
         rendezvous = meeting or rendezvous
@@ -174,7 +175,7 @@ class ReplicaActor:
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
-        with self._explained("loading the model", loading=True):
+        with self._explained("loading the model", loading=True), ExitStack() as background:
             if config.device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
                 check_vllm_share(EngineKeys.of(config))
@@ -185,6 +186,7 @@ class ReplicaActor:
             if config.sites:
                 config = self.config = with_confined_models(config)
             with self._reading_model():
+                wait_for_download = background.enter_context(downloading(config.model_keys))
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
@@ -199,6 +201,7 @@ class ReplicaActor:
                     check_training_data(config, self._redaction.data_facts(task).digest, data_digest)
             labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
             with self._reading_model():
+                wait_for_download()
                 model, memory = load_placed(config, **labels, reference=self._reference)
             with self._redaction.errors():
                 self.task = open_task() if task is None else task
