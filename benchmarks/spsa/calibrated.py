@@ -3,7 +3,6 @@
 - `classes`: 30 steps on the first 480 rows of TREC, with 200 held out, in float32. They are those of `head.py`.
   The defaults were chosen on TREC and SST-2.
 - `few`: 30 steps on the first 36 rows of SST-2, in bfloat16. It is evaluated halfway too, which shows overfitting.
-- `unseen`: `zoray init zero3`, a task with four classes that had no part in choosing the defaults, in bfloat16.
 - `long`: 20,000 forward passes on E2E in bfloat16, beside the curve of `adamw` in `zeroth_order`, which is in float32.
   FOLDER keeps the curves, as there. It draws docs/long-spsa.svg.
 """
@@ -21,9 +20,8 @@ from benchmarks.spsa.zeroth_order import BACKPROP, TASKS, Comparison
 from benchmarks.support.common import MODEL, ROOT
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
-from launch._internal.preparing.init import init
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import RunFile, load
+from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
 
 HELD_OUT = 200
@@ -79,7 +77,7 @@ def draw(curves: dict[str, Curve], path: Path) -> None:
 
 def main() -> None:
     """Measure the parts, and record each."""
-    parts = ["classes", "few", "unseen", "long"]
+    parts = ["classes", "few", "long"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("folder", type=Path)
@@ -93,10 +91,6 @@ def main() -> None:
             record(__file__, [train("classes", configure("trec", 480, "max_steps=30"))])
         if "few" in args.parts:
             record(__file__, [train("few", configure("sst2", 36, "max_steps=30", "dtype=bfloat16"), 15)])
-        if "unseen" in args.parts:
-            init("zero3", Path(temporary))
-            keys = ["memory={kind: resident}", "dtype=bfloat16"]
-            record(__file__, [train("unseen", load(Path(temporary, "run.yaml"), keys))])
 
 
 if __name__ == "__main__":

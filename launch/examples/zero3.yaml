@@ -9,12 +9,13 @@ task:
   kind: classification
   prompt: "Message: {text}\nTeam:"
   label_words: {account: account, billing: billing, shipping: shipping, technical: technical}
-  train: train.jsonl
-  eval: eval.jsonl                 # held out
+  train: train.jsonl               # 280 model-generated messages
+  eval: eval.jsonl                 # 120 more, held out
   max_length: 64
 estimator: spsa                    # zeroth-order: replicas exchange one byte for each direction
 trainable: calibrated              # LoRA whose A comes from the first examples
 memory: {kind: zero3, shards: 2}   # a replica is two processes, each with half of every weight
 replicas: 1
 grow: replicas                     # more replicas make a larger batch, and so a shorter run
-max_steps: 15
+max_steps: 30
+eval_steps: 10

@@ -1,6 +1,6 @@
 """`zoray init`: writes an example to start from, or converts the run file of another trainer.
 
-The examples are made of the messages to a customer service, and of its orders.
+The examples are made of the messages to a customer service, and of its orders. All rows are model-generated.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import shlex
 import textwrap
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray._core.config.conversion import Conversion, convert
 from zoray._core.config.yaml12 import dump_yaml, in_yaml
@@ -19,11 +19,16 @@ from zoray.errors import ConfigError, RunError
 
 _FILES = Path(__file__).parents[2] / "examples"
 
-_HELD_OUT = 24
-"""The number of rows at the end of an example's table that become eval.jsonl."""
 
-_TABLES = {"agent": "orders.tsv"}
-"""The table of the examples that are not made of messages.tsv."""
+class _Data(NamedTuple):
+    """The tables of an example, and the number of rows at their end that become eval.jsonl."""
+
+    tables: tuple[str, ...] = ("messages.tsv",)
+    held_out: int = 24
+
+
+_DATA = {"agent": _Data(("orders.tsv",)), "zero3": _Data(("messages.tsv", "more_messages.tsv"), held_out=120)}
+"""The data of the examples that do not have the default."""
 
 _MODULES = {"reward": ["rewards.py"], "agent": ["orders.py"]}
 """The Python files of the examples that have any."""
@@ -103,12 +108,13 @@ def _write(texts: dict[str, str], to: Path) -> list[Path]:
 
 def _files_of(example: str) -> dict[str, str]:
     """Return the text of each file by its name; the run file comes first."""
-    lines = (_FILES / _TABLES.get(example, "messages.tsv")).read_text("utf-8").splitlines()[1:]
+    tables, held_out = _DATA.get(example, _Data())
+    lines = [line for table in tables for line in (_FILES / table).read_text("utf-8").splitlines()[1:]]
     rows = [json.dumps(EXAMPLES[example](*line.split("\t"))) + "\n" for line in lines]
     files = {
         "run.yaml": (_FILES / f"{example}.yaml").read_text("utf-8"),
-        "train.jsonl": "".join(rows[:-_HELD_OUT]),
-        "eval.jsonl": "".join(rows[-_HELD_OUT:]),
+        "train.jsonl": "".join(rows[:-held_out]),
+        "eval.jsonl": "".join(rows[-held_out:]),
     }
     return files | {name: (_FILES / name).read_text("utf-8") for name in _MODULES.get(example, ())}
 

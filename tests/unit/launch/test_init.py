@@ -36,7 +36,8 @@ def test_an_example_is_a_run_with_training_and_held_out_data(example: str, tmp_p
     task = load_task(config, load_tokenizer(config))
     assert task.eval_batches and not task.warnings
     train, held_out = (Path(path).read_text().splitlines() for path in (config.task.train, config.task.eval))
-    assert (len(train), len(held_out), len({*train, *held_out})) == (72, 24, 96)
+    assert (len(train), len(held_out)) == ((280, 120) if example == "zero3" else (72, 24))
+    assert len({*train, *held_out}) == len(train) + len(held_out)
 
 
 def test_nothing_is_written_if_one_file_exists(tmp_path: Path) -> None:
