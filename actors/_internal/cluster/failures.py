@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
 
 from zoray._core.transport.base import explained
 from zoray.errors import ResourceError, ZorayError, reason
+
+_RAISED = re.compile(r'^  File ".*\n(?: .*\n)*(\S.*)', re.MULTILINE)
+"""The frames of a traceback, and the line after them, which has the exception."""
 
 
 def as_zoray_error(error: BaseException, who: str, host: str = "its machine") -> ZorayError:
@@ -16,6 +21,10 @@ def as_zoray_error(error: BaseException, who: str, host: str = "its machine") ->
         host: Name of its machine.
     """
     cause = error.cause if isinstance(error, RayTaskError) else error
+    # Ray has the exception of a process that dies at its start only as text.
+    if isinstance(cause, ActorDiedError) and (raised := _RAISED.findall(str(cause))):
+        advice = f"the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on {host}"
+        return ResourceError(f"its process on {host} has died of {raised[-1]}", advice=advice)
     if isinstance(cause, RayError):
         advice = "it may have run out of memory: use fewer replicas per machine, or set memory.max_tokens"
         return ResourceError(_describe_loss(cause, host), advice=advice)

@@ -10,6 +10,7 @@ import ray
 from ray.util.placement_group import placement_group_table
 
 from actors._internal.cluster.ray_private import draining_nodes, free_by_machine
+from actors._internal.reporting.device_count import ACCELERATOR, room_for
 from zoray._core.protocol.membership import NodeView
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
@@ -17,14 +18,8 @@ from zoray.errors import ResourceError
 _HEAD = "node:__internal_head__"
 """The resource that only the head has."""
 
-ACCELERATOR = "accelerator_type:"
-"""Beginning of the resource that Ray gives a machine for the type of its GPUs, as in `accelerator_type:A100`."""
-
 ACCELERATOR_SHARE = 0.001
-"""How much of that resource a process needs, as with Ray's own option. A machine has 1."""
-
-_UNLIMITED = 1 << 16
-"""Room for processes that reserve nothing."""
+"""How much of the resource `ACCELERATOR` a process needs, as with Ray's own option. A machine has 1."""
 
 
 def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
@@ -39,8 +34,7 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     for node in ray.nodes():  # type: ignore[no-untyped-call]
         if node["Alive"]:
             name = node["NodeID"]
-            rooms = [_room(free.get(name, {}).get(kind, 0.0), need) for kind, need in needs.items() if need > 0]
-            room = min(rooms, default=_UNLIMITED)
+            room = room_for(needs, free.get(name, {}))
             views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
     return tuple(views)
 
@@ -93,15 +87,6 @@ def worker_nodes() -> list[str]:
     draining = draining_nodes()
     workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
     return sorted(node for node in workers if node not in draining)
-
-
-def _room(free: float, need: float) -> int:
-    """Return how often a need fits into what is free. Several may share a GPU, but none takes parts of two."""
-    slack = 1e-9  # 0.3 / 0.1 is just below 3
-    if need >= 1:
-        return int(free / need + slack)
-    whole, fraction = divmod(free, 1.0)
-    return int(whole) * int(1 / need + slack) + int(fraction / need + slack)
 
 
 def describe_needs(needs: Mapping[str, float]) -> str:

@@ -10,8 +10,9 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors._internal.cluster.claims import ClaimedReplicaActor
 from actors._internal.cluster.fork_servers import ForkServers
-from actors._internal.cluster.machines import ACCELERATOR, ACCELERATOR_SHARE
+from actors._internal.cluster.machines import ACCELERATOR_SHARE
 from actors._internal.cluster.remote import remote_class
+from actors._internal.reporting.device_count import ACCELERATOR
 from zoray._core.schema import RunConfig
 from zoray._core.transport.base import ORPHAN_TIMEOUT
 

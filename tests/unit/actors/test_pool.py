@@ -11,10 +11,10 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from actors._internal.cluster.failures import as_zoray_error
-from actors._internal.cluster.machines import _room
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.cluster.server import ReplicaServer
+from actors._internal.reporting.device_count import _room
 from tests.support.journal import CONFIG
 from zoray._core.transport.base import Stage
 
