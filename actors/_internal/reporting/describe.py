@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from statistics import median_low
 
+from actors._internal.reporting.device_count import capacity_of
 from actors._internal.reporting.growth import Stretch, steps_ahead
 from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.lookup.old_names import old_arguments
@@ -46,6 +47,7 @@ def describe(
         checks=checks,
         grow=grow,
         lead=lead,
+        capacity=capacity_of(members),
     )
 
 

@@ -162,6 +162,8 @@ class RunStatus:
         checks: Number of passes that were repeated to check their slopes.
         grow: What the batch follows: "replicas", "noise", or None if only its schedule.
         lead: Name of the guest that has taken the run over, or empty.
+        capacity: Number of replicas' processes that fit on the run's own cluster, with those that it has, or None if no
+            limit is known.
     """
 
     run: str
@@ -174,6 +176,7 @@ class RunStatus:
     checks: int = 0
     grow: str | None = None
     lead: str = ""
+    capacity: int | None = None
 
     @property
     def guests(self) -> dict[str, int]:

@@ -163,6 +163,7 @@ def watch(run: str, output_dir: str) -> None:
 
 def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
     """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them."""
+    from actors._internal.reporting.device_count import describe_devices
     from actors._internal.storage.scaling import idle_warning
     from launch._internal.watching.growth import requested, show_scaled_batch
 
@@ -176,6 +177,8 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
     sites = len((config.sites or {}).keys() - guest_sites(config.sites))
     earlier = f" at each site, {own // sites}" if sites else f", {own}"
     say(f"{before.run}: {counted(replicas, 'replica')} wanted{earlier} before")
+    if before.capacity is not None or config.gpus_per_replica:
+        say(describe_devices(config, replicas, before.capacity))
     if before.guests:
         whose = f"guest {before.lead} leads it, and starts none for that" if before.lead else "guests come on top"
         say(f"this number is for the run's own cluster: {whose}. `zoray join --replicas` sets a guest's")
