@@ -35,8 +35,8 @@ def attributes_of(instance: object) -> dict[str, str]:
 
 
 def of_section(task: TaskSection) -> dict[str, object]:
-    """Return all keys of a task but its paths."""
-    return task.model_dump(exclude=_PLACES)
+    """Return all keys of a task but its paths, and the weights of its classes, which change no example."""
+    return task.model_dump(exclude={*_PLACES, "class_weight"})
 
 
 def of_encoder(encoder: object) -> dict[str, str]:
