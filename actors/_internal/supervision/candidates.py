@@ -85,7 +85,9 @@ class Candidates:
         """Start a standby, or check it without waiting, and replace it if it is not usable."""
         standby = self._standby
         if standby is not None:
-            if time.monotonic() - standby.asked <= _STANDBY_INTERVAL or not is_ready(standby.sees_folder, 0.0):
+            waited = time.monotonic() - standby.asked
+            is_silent = standby.has_replied and standby.node != self.head and waited > 2 * _STANDBY_INTERVAL
+            if waited <= _STANDBY_INTERVAL or not (is_silent or is_ready(standby.sees_folder, 0.0)):
                 return
             if self._is_usable(standby, standby.sees_folder, _STANDBY_TIMEOUT):
                 sees_folder = standby.actor.sees.remote(term)

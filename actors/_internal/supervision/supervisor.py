@@ -221,6 +221,8 @@ class Supervisor:
         call = actor.poll.remote(self._folder.store.version())
         # Time without a reply is counted in polls, because this process may have been suspended too.
         if not any(is_ready(call, _POLL_SECONDS) for _ in range(int(timeout / _POLL_SECONDS))):
+            if self._active is not None:
+                self._candidates.unusable.add(self._active.node)  # Ray lists a silent machine for another minute
             raise _TermEnded(f"has not replied for {timeout:g} s")
         status: RunStatus
         status, changes = ray.get(call)
