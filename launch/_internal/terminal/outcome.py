@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from statistics import fmean, stdev
+from typing import NamedTuple
 
 from actors._internal.reporting.status import evaluation_of
 from launch._internal.terminal.console import plain_console
@@ -46,6 +47,10 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
         lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
     elif len(evaluations) > 2 and last.loss <= first.loss:
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
+    if first is not last and math.isfinite(first.loss) and not last.loss <= first.loss:
+        began = f"it was after {min(evaluations)} steps" if min(evaluations) else "it began"
+        verdict = "no better" if _may_be_chance(first, last) else "worse"
+        lines.append(f"by its held-out {metric.name}, the run ends {verdict} than {began}. {_remedy(folder, metric)}")
     if others := [row["step"] for row in rows if row["step"] not in evaluations]:
         again = f"`zoray eval {folder.reference} --step {others[0]}` evaluates that step anew"
         cause = "sites that took part, or their data," if "sites" in rows[-1] else "held-out data or their scoring"
@@ -57,33 +62,75 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
 
 def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:
     """Say by how much the metric has changed, with the standard error of differences on equal batches."""
+    fall = first.loss - last.loss
+    way = "lower" if (fall >= 0) == (metric.sign > 0) else "higher"
+    error = _error_of_change(first, last)
+    if error is None:
+        return f"{abs(fall):.4f} {way}"
+    chance = ", which may be chance" if _may_be_chance(first, last) else ""
+    return f"{abs(fall):.4f} ± {error:.4f} {way}{chance}"
+
+
+def _error_of_change(first: Evaluation, last: Evaluation) -> float | None:
     # Resumed with other held-out data, it has other batches; and a batch whose scores all failed has no loss.
     same = len(first.part_losses) == len(last.part_losses)
     falls = [before - after for before, after in zip(first.part_losses, last.part_losses, strict=False)]
     falls = [fall for fall in falls if same and math.isfinite(fall)]
-    fall = first.loss - last.loss
-    way = "lower" if (fall >= 0) == (metric.sign > 0) else "higher"
-    if len(falls) < 2:
-        return f"{abs(fall):.4f} {way}"
-    error = stdev(falls) / math.sqrt(len(falls))
-    chance = ", which may be chance" if abs(fall) < 2 * error else ""
-    return f"{abs(fall):.4f} ± {error:.4f} {way}{chance}"
+    return stdev(falls) / math.sqrt(len(falls)) if len(falls) > 1 else None
+
+
+def _may_be_chance(first: Evaluation, last: Evaluation) -> bool:
+    return abs(first.loss - last.loss) < 2 * (_error_of_change(first, last) or 0.0)
+
+
+def _remedy(folder: RunFolder, metric: Metric) -> str:
+    """Say what to try after a run that has not improved, by what its training loss did."""
+    trend = _training_trend(folder)
+    if trend is not None and trend.last < trend.first - 2 * trend.error:
+        return (
+            f"The training {metric.name} improved, so it overfits, or the held-out data are of another kind: try fewer "
+            "steps or more data, and eval_steps to find the best step"
+        )
+    peak = max((row.get("learning_rate", 0.0) for row in folder.sample("steps")), default=0.0)
+    advice = "Try a new run with a lower learning_rate" + (f" (its peak was {peak:.3g})" if peak else "")
+    if trend is not None and trend.last > trend.first + 2 * trend.error:
+        return advice
+    return f"{advice}, or with a larger batch and more steps"
 
 
 def _finite_losses(folder: RunFolder, tail: int | None = None) -> Iterator[float]:
     return (row["loss"] for row in folder.scan("steps", tail) if math.isfinite(row["loss"]))
 
 
-def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
+class _Trend(NamedTuple):
+    """The mean training losses of the first and of the last 10 steps, and the standard error of their difference."""
+
+    first: float
+    last: float
+    error: float
+
+
+def _training_trend(folder: RunFolder) -> _Trend | None:
     losses = list(islice(_finite_losses(folder), 20))
-    if not losses:
-        return []
     if len(losses) < 20:
-        return [f"training {metric.text(losses[-1])} in the last step; no held-out data"]
-    last = fmean(deque(_finite_losses(folder, tail=1 << 16), 10) or deque(_finite_losses(folder), 10))
-    first = fmean(losses[:10])
-    early = metric.value(first)
-    return [f"training {metric.text(last)} in the last 10 steps, {early:.4f} in the first 10; no held-out data"]
+        return None
+    first = losses[:10]
+    last = deque(_finite_losses(folder, tail=1 << 16), 10)
+    if len(last) < 10:
+        last = deque(_finite_losses(folder), 10)
+    return _Trend(fmean(first), fmean(last), math.hypot(stdev(first), stdev(last)) / math.sqrt(10))
+
+
+def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
+    trend = _training_trend(folder)
+    if trend is None:
+        last = deque(_finite_losses(folder), 1)
+        return [f"training {metric.text(loss)} in the last step; no held-out data" for loss in last]
+    early = metric.value(trend.first)
+    lines = [f"training {metric.text(trend.last)} in the last 10 steps, {early:.4f} in the first 10; no held-out data"]
+    if trend.last > trend.first + 2 * trend.error:
+        lines.append(f"by its training {metric.name}, the run ends worse than it began. {_remedy(folder, metric)}")
+    return lines
 
 
 def better_than_last(folder: RunFolder, end: int) -> int | None:
