@@ -72,9 +72,15 @@ def progress(by: str = "run") -> str:
     return f"({latest('progress_steps', by)} or {latest('committed_steps', by)}) / {latest('max_steps', by)}"
 
 
+def batch(by: str) -> str:
+    """Return the distinct examples of a step. Earlier releases count each once for every direction."""
+    return f"({latest('step_distinct_examples', by)} or {latest('step_examples', by)})"
+
+
 def speed(by: str = "run") -> str:
-    """Return the examples per second. The gauge follows a scaling at once; earlier releases have only the counter."""
-    return f"{latest('examples_per_second', by)} or {rate('examples_total', by)}"
+    """Return the distinct examples per second. Gauges follow a scaling at once; the first releases have a counter."""
+    steps = f"{latest('examples_per_second', by)} / {latest('step_examples', by)}"
+    return f"{batch(by)} * {steps} or {rate('examples_total', by)}"
 
 
 def only(estimator: str, expression: str) -> str:
@@ -82,9 +88,10 @@ def only(estimator: str, expression: str) -> str:
     return f'({expression}) and on (run) zoray_run_info{{{CHOSEN},estimator="{estimator}"}}'
 
 
-def of_gpus(aggregate: str, metric: str) -> str:
-    """Return one of Ray's own metrics by machine. It is of the whole cluster: Ray does not know the run."""
-    return f'{aggregate} by (ip) (ray_node_{metric}{{cluster=~"$cluster",namespace=~"$namespace"}})'
+def of_gpus(aggregate: str, metric: str, of_ray: str, factor: float) -> str:
+    """Return a metric of GPUs by host. For a run without it, return Ray's series of all machines, times a factor."""
+    by_address = f'{aggregate} by (ip) (ray_node_{of_ray}{{cluster=~"$cluster",namespace=~"$namespace"}})'
+    return f"{aggregate} by (host) ({latest(metric, 'host, gpu')}) or on () {factor} * {by_address}"
 
 
 # Panels
@@ -117,6 +124,12 @@ def graph(title: str, *queries: Query, unit: str = "short") -> timeseries.Panel:
 def bars(title: str, *queries: Query) -> timeseries.Panel:
     """A graph of events."""
     return graph(title, *queries).draw_style(styles.GraphDrawStyle.BARS)
+
+
+def stack(title: str, query: Query, unit: str = "short") -> timeseries.Panel:
+    """A graph of the parts of a whole."""
+    stacked = common.StackingConfig().mode(styles.StackingMode.NORMAL)
+    return graph(title, query, unit=unit).stacking(stacked).fill_opacity(60)
 
 
 def stairs(title: str, *queries: Query) -> timeseries.Panel:
@@ -339,9 +352,8 @@ def speed_panels() -> list[Panel]:
     phases = rate("step_phase_seconds_total", "run, phase")
     steps = rate("step_duration_seconds_count", "run")
     by_phase = ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}")
-    stacked = common.StackingConfig().mode(styles.StackingMode.NORMAL)
     return [
-        graph("Time of a step, per replica", by_phase, unit="s").stacking(stacked).fill_opacity(60),
+        stack("Time of a step, per replica", by_phase, unit="s"),
         graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s"),
         graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s"),
         logarithmic(
@@ -378,6 +390,9 @@ def waiting_panel() -> timeseries.Panel:
 def fault_panels() -> list[Panel]:
     """Replicas, coordinators, and what goes wrong with them."""
     host_memory = latest("host_memory_bytes", "host, kind", ',kind!="peak"')
+    utilization = of_gpus("avg", "gpu_utilization_ratio", "gpus_utilization", 0.01)
+    gpu_memory = of_gpus("sum", "gpu_memory_bytes", "gram_used", 1 << 20)
+    by_use = latest("machine_seconds", "use")
     return [
         stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
         bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
@@ -396,8 +411,10 @@ def fault_panels() -> list[Panel]:
         ),
         graph("Goodput", ("share of the replicas' time", latest("goodput_ratio")), unit="percentunit").span(6),
         graph("Memory by host", ("{{host}} {{kind}}", host_memory), unit="bytes").span(6),
-        graph("GPU utilization by host", ("{{ip}}", of_gpus("avg", "gpus_utilization")), unit="percent").span(6),
-        graph("GPU memory by host", ("{{ip}}", of_gpus("sum", "gram_used")), unit="mbytes").span(6),
+        graph("GPU utilization by host", ("{{host}}{{ip}}", utilization), unit="percentunit").span(6),
+        graph("GPU memory by host", ("{{host}}{{ip}}", gpu_memory), unit="bytes").span(6),
+        stack("Machine-hours", ("{{use}}", f"{by_use} / 3600")).span(12),
+        stack("Shares of the machine time", ("{{use}}", f"{by_use} / scalar(sum({by_use}))"), "percentunit").span(12),
     ]
 
 
@@ -438,7 +455,7 @@ def fleet() -> dict[str, Any]:
     columns = {
         "step": ("none", latest("committed_steps", EACH_RUN)),
         "done": ("percentunit", progress(EACH_RUN)),
-        "batch": ("none", latest("step_examples", EACH_RUN)),
+        "batch": ("none", batch(EACH_RUN)),
         "loss": ("none", latest("loss", EACH_RUN)),
         "held-out loss": ("none", latest("eval_loss", EACH_RUN)),
         "reward": ("none", latest("reward", EACH_RUN)),
@@ -446,6 +463,7 @@ def fleet() -> dict[str, Any]:
         "replicas": ("none", active),
         "wanted": ("none", latest("target_replicas", EACH_RUN)),
         "can use": ("short", latest("useful_replicas", EACH_RUN)),
+        "machine-hours": ("short", f"sum by ({EACH_RUN}) ({latest('machine_seconds', EACH_RUN + ', use')}) / 3600"),
         "goodput": ("percentunit", latest("goodput_ratio", EACH_RUN)),
         "waiting": ("percentunit", latest("waiting_ratio", EACH_RUN)),
         "takeovers": ("none", latest("faults_total", EACH_RUN, TAKEOVERS)),
@@ -476,7 +494,7 @@ def fleet() -> dict[str, Any]:
             graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
             graph("Examples per second", (name, speed(EACH_RUN))),
             graph("Tokens per second", (name, tokens)),
-            stairs("Examples in a step", (name, latest("step_examples", EACH_RUN))),
+            stairs("Examples in a step", (name, batch(EACH_RUN))),
         ],
     }
     rewards: list[Panel] = [

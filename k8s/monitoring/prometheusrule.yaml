@@ -70,7 +70,10 @@ spec:
               No step has been committed for {{ $value | humanizeDuration }}. `zoray status {{ $labels.run }}` says what
               each replica does.
         - alert: ZorayNoReplicas
-          expr: zoray_replicas{state="active"} == 0
+          # Not while the first replicas load a large model. ZorayRunStalled covers a start that hangs.
+          expr: >-
+            zoray_replicas{state="active"} == 0
+            unless ignoring (state) (zoray_replicas{state="starting"} > 0 and zoray_run_state{state="starting"})
           for: 5m
           labels:
             severity: critical

@@ -24,6 +24,14 @@ def stalled(last: str, seconds: str, steps: str, committed: str, longest: str = 
     }
 
 
+def none_active(state: str, starting: int) -> dict[str, str]:
+    return {
+        'zoray_replicas{state="active"}': "0+0x30",
+        'zoray_replicas{state="starting"}': f"{starting}+0x30",
+        f'zoray_run_state{{state="{state}"}}': "1+0x30",
+    }
+
+
 def lost(events: str, target: int) -> dict[str, str]:
     return {'zoray_replica_events_total{event="lost"}': events, "zoray_target_replicas": f"{target}+0x60"}
 
@@ -109,6 +117,9 @@ CASES = (
     Case("ZorayNoReplicas", True, 15, {'zoray_replicas{state="active"}': "2+0x5 0+0x30"}),
     Case("ZorayNoReplicas", False, 9, {'zoray_replicas{state="active"}': "2+0x5 0+0x3 2+0x30"}),
     Case("ZorayNoReplicas", False, 15, {'zoray_replicas{state="starting"}': "0+0x30"}),
+    Case("ZorayNoReplicas", True, 6, none_active("starting", starting=0)),
+    Case("ZorayNoReplicas", False, 15, none_active("starting", starting=1)),
+    Case("ZorayNoReplicas", True, 15, none_active("running", starting=1)),
     Case("ZorayReplicaFlapping", True, 15, lost("0+1x60", 2)),
     Case("ZorayReplicaFlapping", False, 15, lost("0+0x5 1+0x3 2+0x50", 2)),
     Case("ZorayReplicaFlapping", False, 15, lost("0+1x60", 100)),

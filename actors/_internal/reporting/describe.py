@@ -128,4 +128,6 @@ def _replica(
         seconds=now - place.since,
         nodes=place.nodes,
         guest=replica_guest(name),
+        hosts=tuple(dict.fromkeys(map(members.host, place.nodes))),
+        is_silent=not place.is_reachable,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -53,6 +53,8 @@ _OF_COLUMNS = {
     "cut_replies": "episode_cut_replies",
     "batch_size": "step_examples",
     "examples_per_second": "examples_per_second",
+    "distinct_examples": "step_distinct_examples",
+    "forwards": "step_forwards",
     "passes": "step_passes",
     "gain": "step_gain",
 }
@@ -83,8 +85,10 @@ _GAUGES = {
     "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
     "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
     "advised_delay": "The delay with which a new run would wait less; 0 if none is advised.",
-    "step_examples": "Examples in the last step; with sites, at each.",
-    "examples_per_second": "Speed of recent steps, without evaluations; with sites, at each.",
+    "step_examples": "Examples in the last step, with SPSA once for each direction; with sites, at each.",
+    "step_distinct_examples": "Different examples in the last step; with sites, at each.",
+    "step_forwards": "Losses of single examples that SPSA computed in the last step; 0 with backprop.",
+    "examples_per_second": "Speed of recent steps in zoray_step_examples, without evaluations; with sites, at each.",
     "step_passes": "Passes in the last step.",
     "step_gain": "Steps of the first size that would learn as much as the last step.",
     "max_steps": "Length of the run, in steps of its first size.",
@@ -95,6 +99,10 @@ _GAUGES = {
     "target_replicas": "Replicas there should be, with those of guests.",
     "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
     "coordinator_memory_bytes": "Memory of the coordinator.",
+}
+_OF_GPUS = {
+    "gpu_utilization_ratio": "Utilization of a GPU in one of the run's machines, as Ray measures it.",
+    "gpu_memory_bytes": "Used memory of a GPU in one of the run's machines, as Ray measures it.",
 }
 _TOTALS = {
     "tokens_total": "Training tokens.",
@@ -124,7 +132,9 @@ class Exporter:
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         self._shard_sizes: dict[str, list[dict[str, float]]] = {}
         make = self._make
-        self._state = make(Gauge, "run_state", "Always 1; the run is starting, running, stopping or failed.", "state")
+        self._state = make(
+            Gauge, "run_state", "Always 1; the run is starting, running, stopping, done, stopped or failed.", "state"
+        )
         self._set_state("starting")
         self._site_replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
         self._site_loss = make(
@@ -160,6 +170,10 @@ class Exporter:
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
         self._memory = make(Gauge, "replica_memory_bytes", "Memory: resident, its peak, on GPUs.", "replica", "kind")
         self._host_memory = make(Gauge, "host_memory_bytes", "Memory of the replicas on a host.", "host", "kind")
+        self._machine_seconds = make(
+            Gauge, "machine_seconds", "Machine time so far: passes, starting, waiting, evaluating, repeated.", "use"
+        )
+        self._gpus = {name: make(Gauge, name, text, "host", "gpu") for name, text in _OF_GPUS.items()}
         self._replica_events = make(Counter, "replica_events_total", "Replicas started, joined, left or lost.", "event")
         self._step_seconds = make(
             Histogram, "step_duration_seconds", "Duration of a step, without evaluations."
@@ -189,16 +203,10 @@ class Exporter:
             return
         self._replicas_updated = now
         self._set_state("stopping" if state.stopping else "running")
-        self._set(target_replicas=members.wanted + len(members.guests))
+        self.count_replicas(members)
         replying = [member.owner for member in state.members.values() if not member.misses]
         for site in state.settings.sites:
             self._site_replicas.labels(self._run, site).set(replying.count(site))
-        phases = [replica.phase for replica in members.everyone.values()]
-        for phase in ReplicaPhase:
-            self._replicas.labels(self._run, phase.value).set(phases.count(phase))
-        self._guest_replicas.clear()
-        for name, place in members.guests.items():
-            self._guest_replicas.labels(self._run, replica_guest(name), place.phase.value).inc()
         self._lag.clear()
         self._memory.clear()
         for name, member in state.members.items():
@@ -210,6 +218,32 @@ class Exporter:
             for node, sizes in zip(place.nodes, self._shard_sizes.get(name, ()), strict=False):
                 for kind, part in sizes.items():
                     self._host_memory.labels(self._run, members.host(node), kind).inc(part)
+
+    def count_replicas(self, members: Membership) -> None:
+        """Record how many replicas there should be, and how many there are."""
+        self._set(target_replicas=members.wanted + len(members.guests))
+        phases = [replica.phase for replica in members.everyone.values()]
+        for phase in ReplicaPhase:
+            self._replicas.labels(self._run, phase.value).set(phases.count(phase))
+        self._guest_replicas.clear()
+        for name, place in members.guests.items():
+            self._guest_replicas.labels(self._run, replica_guest(name), place.phase.value).inc()
+
+    def count_machine_time(self, seconds: Mapping[str, float]) -> None:
+        """Record the run's machine-seconds by use. They are no counters: a rollback turns passes into repeated ones."""
+        for use, total in seconds.items():
+            self._machine_seconds.labels(self._run, use).set(total)
+
+    def gpus_read(self, readings: Iterable[tuple[str, str, str, float]]) -> None:
+        """Replace the series of GPUs by these, each given as its gauge, host, GPU and value."""
+        for gauge in self._gpus.values():
+            gauge.clear()
+        for name, host, gpu, value in readings:
+            self._gpus[name].labels(self._run, host, gpu).set(value)
+
+    def ended(self, reason: str) -> None:
+        """Record that the run is "done" or "stopped"."""
+        self._set_state(reason)
 
     def count_faults(self, counters: Counters) -> None:
         """Bring the counters of faults and checks to these values."""

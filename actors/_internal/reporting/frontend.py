@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
-import math
 import os
 import secrets
 import socket
@@ -27,7 +26,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 from urllib.parse import urlsplit
 
 import ray
@@ -35,16 +34,20 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.gpu_metrics import read_gpus
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.page.data import encode, live_commands, run_data
 from actors._internal.reporting.page.site import Site
 from actors._internal.reporting.record import RecordReader
+from actors._internal.reporting.scrapes import Scrapes
 from actors._internal.reporting.status import RunStatus
 from actors._internal.reporting.waiting import Delay
 from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
 from zoray._core.evaluation import with_rewards_flag
 from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.messages import Finish
+from zoray._core.protocol.state import State
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
@@ -53,11 +56,19 @@ from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ConfigError, ResourceError
 
+if TYPE_CHECKING:
+    from actors._internal.cluster.fleet import Fleet
+
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""
 
-_SCRAPE_TIMEOUT = 35.0
-"""Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
+_SAMPLE_INTERVAL = 0.1
+"""Seconds between two looks at what the machines do."""
+
+_GPU_INTERVAL = 15.0
+
+_OF_PROMETHEUS = "X-Prometheus-Scrape-Timeout-Seconds"
+"""A header of Prometheus' requests. A browser or curl does not come again, so no successful run waits for it."""
 
 _FLAGS = {"true": True, "false": False}
 
@@ -71,6 +82,8 @@ class Controlled(Protocol):
     term: Term
     exporter: Exporter
     journal: Journal
+    fleet: Fleet
+    state: State | None
 
     def status(self) -> RunStatus: ...
 
@@ -86,6 +99,8 @@ class Frontend:
         self._coordinator = coordinator
         self._server: Server | None = None
         self._relay: asyncio.Task[None] | None = None
+        self._watchers: list[asyncio.Task[None]] = []
+        self._is_ending = False
         self._url = ""
 
     async def serve(self, last_url: str) -> None:
@@ -93,9 +108,12 @@ class Frontend:
         term = self._coordinator.term
         port = self._coordinator.config.metrics_port
         journal = self._coordinator.journal
-        if self._coordinator.config.privacy is None:  # the times of events would tell those of steps
+        if self._coordinator.config.privacy is None:  # the times of events and the load of GPUs would tell of steps
             adopted = [replica.name for replica in self._coordinator.status().replicas if replica.state != "leaving"]
-            await self._coordinator.folder.store.off_loop(journal.events.begin, term, adopted)
+            await self._coordinator.folder.store.off_loop(journal.begin_timeline, term, adopted)
+            if self._coordinator.config.gpus_per_replica:
+                self._watchers.append(asyncio.create_task(self._watch_gpus()))
+        self._watchers.append(asyncio.create_task(self._watch_machines()))
         term.check()  # the server writes a new token
         if term.is_takeover:
             self._server = await serve_in_place(self._coordinator, port or urlsplit(last_url).port or 0, wait=port > 0)
@@ -126,7 +144,10 @@ class Frontend:
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
         delay = Delay.of(config)
-        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest, delay)
+        rows = 0 if config.hides_data else first.rows
+        journal.begin(
+            ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest, delay, rows
+        )
         journal.warn(*ledger.warnings)
         self.warn_of_idle_replicas(replicas, ledger.next_step)
         if guest := self._coordinator.term.guest:
@@ -169,9 +190,45 @@ class Frontend:
             self._coordinator.exporter.failed(reason)
             await self._server.wait_for_scrape()
 
+    async def export_end(self, finish: Finish) -> None:
+        """Let Prometheus see how the run has ended, and its last values, before the metrics end with this process."""
+        self._is_ending = True
+        if finish.reason not in ("done", "stopped"):
+            await self.export_failure("reward" if finish.lacks_rewards else finish.reason)
+        elif self._server is not None and self._coordinator.term.holds():
+            self._coordinator.exporter.ended(finish.reason)
+            self._sample()
+            await self._server.scrapes.wait_for_next(only_prometheus=True)
+
+    def note_stop(self) -> None:
+        """Note a request to stop. If the run is ending already, it then waits for no scrape."""
+        if self._is_ending and self._server is not None:
+            self._server.scrapes.give_up()
+        self._is_ending = True
+
     async def close_server(self) -> None:
+        for task in self._watchers:
+            task.cancel()
         if self._server is not None:
             await self._server.close()
+
+    def _sample(self) -> None:
+        members = self._coordinator.fleet.members
+        account = self._coordinator.journal.machine_time
+        account.sample(members, self._coordinator.state, time.monotonic())
+        self._coordinator.exporter.count_machine_time(account.seconds)
+        self._coordinator.exporter.count_replicas(members)
+
+    async def _watch_machines(self) -> None:
+        while True:
+            self._sample()
+            await asyncio.sleep(_SAMPLE_INTERVAL)
+
+    async def _watch_gpus(self) -> None:
+        while True:
+            await asyncio.sleep(_GPU_INTERVAL)
+            nodes = {node for place in self._coordinator.fleet.members.replicas.values() for node in place.nodes}
+            self._coordinator.exporter.gpus_read(await read_gpus(nodes))
 
     def _carry_out(self, request: Request) -> None:
         try:
@@ -191,8 +248,7 @@ class Server:
         self._coordinator = coordinator
         self._token = secrets.token_urlsafe()
         coordinator.folder.store.keep_token(self._token)
-        self._scraped = asyncio.Event()
-        self._last_scrape = -math.inf
+        self.scrapes = Scrapes()
         self._reader = RecordReader(coordinator.folder)
         app = web.Application()
         app.add_routes(Site(self._page).routes())
@@ -208,11 +264,8 @@ class Server:
         return f"http://{ray.util.get_node_ip_address()}:{self.server_port}/metrics"  # type: ignore[no-untyped-call]
 
     async def wait_for_scrape(self) -> None:
-        """Wait until Prometheus has read the metrics once more, if it watches the run."""
-        self._scraped.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(max(0.0, self._last_scrape + _SCRAPE_TIMEOUT - time.monotonic())):
-                await self._scraped.wait()
+        """Wait until all who watch the run have read the metrics once more."""
+        await self.scrapes.wait_for_next(only_prometheus=False)
 
     async def close(self) -> None:
         """Finish the requests in progress, and free the port."""
@@ -227,14 +280,15 @@ class Server:
         """Return the data of this run's page. The tables are read in a thread, so that no step waits for the store."""
         status = self._coordinator.status()
         private = status.progress.hides_times
-        commands = live_commands(status.run if private else self._coordinator.folder.reference)
-        run = await asyncio.to_thread(run_data, self._reader, status, commands, private)
+        address = os.environ.get("ZORAY_USER_ADDRESS")  # `zoray submit` gives it to the job
+        commands = live_commands(status.run if private or address else self._coordinator.folder.reference, address)
+        config = self._coordinator.config.model_dump(mode="json")
+        run = await asyncio.to_thread(run_data, self._reader, status, commands, private, config)
         return encode({"runs": [run], "links": {"Metrics": "metrics", "Status": "status"}})
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        if "copy" not in request.query:  # the job's own copy is not the scrape that a failure waits for
-            self._last_scrape = time.monotonic()
-            self._scraped.set()
+        if "copy" not in request.query:  # the job's own copy is not a scrape that the run's end waits for
+            self.scrapes.add(request.remote or "", is_prometheus=_OF_PROMETHEUS in request.headers)
         body = generate_latest(self._coordinator.exporter.registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 

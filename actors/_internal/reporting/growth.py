@@ -61,9 +61,13 @@ class Growth:
 
     Args:
         measures_noise: Whether to report the noise scale. A private run reports only what its ledger has.
+
+    Attributes:
+        train_size: Number of training examples, or 0 if it is not known or not told.
     """
 
     def __init__(self, measures_noise: bool) -> None:
+        self.train_size = 0
         self._measures_noise = measures_noise
         self._noise = NoiseWindow()
         self._size = 0
@@ -94,6 +98,9 @@ class Growth:
         size = recorded.size if recorded else first.size
         row["tokens"] *= size / first.size  # the journal has counted those of the first size
         row["batch_size"] = first.examples * size // first.size
+        shape = first if size == first.size else first.resized(size)
+        row["distinct_examples"] = min(shape.distinct_examples, self.train_size or shape.distinct_examples)
+        row["forwards"] = _forwards(shape)
         row["passes"] = sum(record.passes.values())
         row["examples"] = recorded.examples if recorded else (record.step + 1) * first.distinct_examples
         row["sites"] = sum(map(bool, record.passes))  # owners with a name
@@ -151,6 +158,8 @@ def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
     return replace(
         progress,
         batch_size=int(row.get("batch_size", 0)),
+        distinct_examples=int(row.get("distinct_examples", 0)),
+        forwards=int(row.get("forwards", 0)),
         passes=int(row.get("passes", 0)),
         examples_per_second=row.get("examples_per_second", 0.0),
         noise_scale=row.get("noise_scale"),
@@ -158,6 +167,13 @@ def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
         noise_is_lower_bound=bool(row.get("noise_is_lower_bound")),
         sites=int(row.get("sites", 0)),
     )
+
+
+def _forwards(shape: StepShape) -> int:
+    """Return how many losses of single examples a step of SPSA computes, or 0 for backprop."""
+    of_direction = min(2, shape.perturbed_forwards // shape.pass_width)
+    for_curvature = shape.perturbed_forwards - of_direction * shape.pass_width
+    return of_direction * shape.examples + for_curvature * shape.rows
 
 
 def _shards(record: StepRecord) -> float:
@@ -364,17 +380,25 @@ def batch_facts(progress: Progress) -> list[tuple[str, str]]:
     """Return the label and value of the last step's batch, and of the noise scale, as far as they are known."""
     rows = []
     if progress.batch_size:
-        examples = counted(progress.batch_size, "example") + progress.scope
+        noun = "example" if progress.step_examples == progress.batch_size else "distinct example"
+        examples = counted(progress.step_examples, noun) + progress.scope
         rows.append(("batch", f"{examples}, in {counted(progress.passes, 'pass')}{describe_speed(progress, '; ')}"))
+    if progress.forwards:
+        speed = _per_second(progress.forwards, progress, "; {}/s")
+        rows.append(("forwards", f"{progress.forwards:,} a step, each of one example at perturbed weights{speed}"))
     if noise := describe_noise(progress):
         rows.append(("scaling", noise))
     return rows
 
 
 def describe_speed(progress: Progress, separator: str) -> str:
-    """Return the separator and the examples per second. The text is empty while they are not known."""
-    speed = progress.examples_per_second
-    return f"{separator}{speed:{',.0f' if speed >= 100 else '.3g'}} examples/s" if speed else ""
+    """Return the separator and the distinct examples per second. The text is empty while they are not known."""
+    return _per_second(progress.step_examples, progress, separator + "{} examples/s")
+
+
+def _per_second(per_step: int, progress: Progress, template: str) -> str:
+    speed = float(f"{per_step * progress.steps_per_second:.4g}")
+    return template.format(f"{speed:{',.0f' if speed >= 100 else '.3g'}}") if speed else ""
 
 
 def describe_growth(grow: str | None) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, replace
+from datetime import datetime
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,7 @@ import numpy as np
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.figures import Completions, Curve, Speed
 from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
+from actors._internal.reporting.machine_time import MachineTime, latest_totals
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors._internal.reporting.timeline import EventWriter
 from actors._internal.reporting.trackers import Trackers
@@ -48,7 +51,7 @@ class Journal:
         private: Whether passes report the epsilon that is spent. Then no loss and no time of a step is recorded.
 
     Attributes:
-        events: The writer of the timeline. That of a private run is never begun.
+        events, machine_time: The writer of the timeline, and the account of the machines. A private run begins neither.
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
@@ -68,7 +71,8 @@ class Journal:
         self.folder = folder
         self.exporter = exporter
         self.progress = Progress(0, max_steps, metric=metric, hides_times=private)
-        self.events = EventWriter(folder)
+        self.machine_time = MachineTime()
+        self.events = EventWriter(folder, self.machine_time.columns)
         self._trackers = trackers
         self._curve = Curve()
         self._splitter = Splitter()
@@ -92,6 +96,14 @@ class Journal:
         """Write no more lines in the log once this term is over."""
         self._log.addFilter(lambda _: term.holds())
 
+    def begin_timeline(self, term: Term, adopted: Collection[str]) -> None:
+        """Begin to record events and machine time, with these replicas of the last coordinator. It reads the store."""
+        totals = latest_totals(self.folder, self.folder.last("steps") or {})
+        locked = datetime.fromisoformat(json.loads(term.claim)["since"]).timestamp()  # by the job, before Ray started
+        uncounted = time.time() - (totals["time"] if totals and self._is_takeover else locked)
+        self.machine_time.begin(totals, since=time.monotonic() - max(0.0, uncounted))
+        self.events.begin(term, adopted)
+
     def serving(self, metrics_url: str) -> None:
         """Tell the user where the run's server is."""
         self.progress = replace(self.progress, metrics_url=metrics_url)
@@ -113,6 +125,7 @@ class Journal:
         trainable: int = 0,
         eval_digest: str = "",
         delay: Delay = NO_DELAY,
+        train_size: int = 0,
     ) -> None:
         """Start at `step`, the first one that is not in the ledger.
 
@@ -120,7 +133,9 @@ class Journal:
             tokens: Number of training tokens in a step of the first size.
             weights, trainable: Numbers of the model's weights, and of those that are trained.
             eval_digest: Digest of what evaluations measure. Equivalent ones of earlier releases follow, after spaces.
+            train_size: Number of training examples, or 0 if it is not told.
         """
+        self._growth.train_size = train_size
         self._tokens = tokens
         self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
         self.rewind(step)
@@ -154,6 +169,7 @@ class Journal:
         self.progress = with_pace(progress, pace)
         self._growth.rewind(step, pace, recent)
         self._speed.rewind(last)
+        self.machine_time.rewind(last)
         self.events.step = step
         self.exporter.begin(step)
         self.exporter.advanced(self.progress)
@@ -183,6 +199,9 @@ class Journal:
         """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
         self.exporter.changed(event)
         self.events.add(event, replica=name, **details)
+        if event == "lost":
+            last_lost = f"{name} at step {self.progress.step}: {details.get('reason')}"
+            self.progress = replace(self.progress, last_lost=last_lost)
 
     def count_processes(self, processes: int) -> None:
         """Note the number of replica processes from now on."""
@@ -233,6 +252,8 @@ class Journal:
         """Record how the run ended."""
         if finish.digest is not None and finish.reason == "stopped":
             self._digest(finish.step, finish.digest)
+        self.machine_time.abandon_passes()
+        self.progress = replace(self.progress, machine_seconds=self.machine_time.seconds)
         self.events.add("end")
         self._log.info("%s: %s", finish.reason, finish.text)
         self._count_bytes()
@@ -304,6 +325,8 @@ class Journal:
             self.progress = self._completions.add(record, row, self.progress)
             self.warn(*self._completions.warnings())
             self.progress = self._speed.add(record, split, row, self.progress)
+            self.machine_time.committed(record)
+            row |= self.machine_time.columns()
         if self._speed.next_step_seconds is not None:
             self.exporter.expects_step(self._speed.next_step_seconds)
         if self.progress.remaining is not None:
@@ -320,6 +343,7 @@ class Journal:
             loss=row["loss"],
             replica_steps=self.progress.replica_steps + record.replicas,
             curve=self._curve.points,
+            machine_seconds=self.machine_time.seconds,
         )
         self.exporter.advanced(self.progress)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Protocol
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
@@ -63,6 +63,11 @@ class Progress:
         advised_delay: The `delay` with which a new run would wait less, or 0 if none is advised.
         lacks_passes: Whether replicas wait much because a step has too few passes.
         gathered: Bytes of weights that shards have received inside their replicas since it started; 0 if it is private.
+        machine_seconds: Time of the run's machines by use, since its first job started. Empty if it is private.
+        distinct_examples: Number of different examples in the last step, or 0 if it is not known. `batch_size` counts
+            an example once for each direction that uses it.
+        forwards: Number of losses of single examples that SPSA computed in the last step; 0 with backprop.
+        last_lost: Which replica was lost last, at which step and why. Empty if none was.
     """
 
     step: int
@@ -105,6 +110,20 @@ class Progress:
     advised_delay: int = 0
     lacks_passes: bool = False
     gathered: int = 0
+    machine_seconds: dict[str, float] = field(default_factory=dict)
+    distinct_examples: int = 0
+    forwards: int = 0
+    last_lost: str = ""
+
+    @property
+    def step_examples(self) -> int:
+        """Return the number of different examples in the last step, or without a record of it the batch's size."""
+        return self.distinct_examples or self.batch_size
+
+    @property
+    def steps_per_second(self) -> float:
+        """Return the speed of recent steps, or 0 if it is not known."""
+        return self.examples_per_second / self.batch_size if self.batch_size else 0.0
 
     @property
     def completed(self) -> float:
@@ -134,6 +153,8 @@ class ReplicaStatus:
         step, lag: Last known step of its weights, and the number of commits since. Both are None while it starts.
         item: What it runs, in words.
         guest: Name of the guest that has it, or empty.
+        hosts: Names of all its machines, each once.
+        is_silent: Whether one of them does not reply, so that it gets no work.
     """
 
     name: str
@@ -147,6 +168,8 @@ class ReplicaStatus:
     seconds: float
     nodes: tuple[str, ...] = ()
     guest: str = ""
+    hosts: tuple[str, ...] = ()
+    is_silent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +248,12 @@ def position(step: int, done: float | None, max_steps: int) -> str:
     return f"{step} ({min(100, int(100 * done / max_steps))}%)"
 
 
+def after_row(progress: Progress, row: Mapping[str, Any]) -> Progress:
+    """Return the progress at the position that a row of the table of steps has reached."""
+    step = row.get("step", -1) + 1
+    return replace(progress, step=step, done=None if row.get("progress", step) == step else row["progress"])
+
+
 def counted(number: int, noun: str) -> str:
     """Return a number with its noun: "1 pass", "1,024 passes"."""
     plural = "es" if noun.endswith("s") else "s"
@@ -233,4 +262,4 @@ def counted(number: int, noun: str) -> str:
 
 def evaluation_of(row: Mapping[str, Any]) -> Evaluation:
     """Return the evaluation in a row of the table of evaluations."""
-    return Evaluation(*(row[part.name] for part in fields(Evaluation)))
+    return Evaluation(*(row[part.name] for part in fields(Evaluation) if part.name != "class_counts"))

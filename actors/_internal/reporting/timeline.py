@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -22,12 +22,16 @@ _REASON_LENGTH = 200
 class EventWriter:
     """Writes the table, from `begin` until its term is over.
 
+    Args:
+        totals: Function that returns further columns of each row.
+
     Attributes:
         step: Number of committed steps.
     """
 
-    def __init__(self, folder: RunFolder) -> None:
+    def __init__(self, folder: RunFolder, totals: Callable[[], dict[str, float]] = dict) -> None:
         self.step = 0
+        self._totals = totals
         self._folder = folder
         self._term: Term | None = None
 
@@ -48,7 +52,7 @@ class EventWriter:
         if self._term is not None and self._term.holds():
             with suppress(OSError):
                 row = {"step": self.step, "time": round(time.time(), 3), "event": event}
-                self._folder.append("events", row | details)
+                self._folder.append("events", row | details | self._totals())
 
 
 @dataclass(slots=True)

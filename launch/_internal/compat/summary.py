@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING
 
 from actors._internal.reporting.status import Progress, RunStatus, position
@@ -51,6 +51,12 @@ class Summary:
     waiting: float | None = None
     advised_delay: int = 0
     lacks_passes: bool = False
+    machine_seconds: dict[str, float] = field(default_factory=dict, hash=False)
+    distinct_examples: int = 0
+    forwards: int = 0
+    date: str | None = None
+    model: str | None = None
+    held_out: str | None = None
 
 
 def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:

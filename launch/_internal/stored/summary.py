@@ -12,9 +12,11 @@ from typing import Any
 import pydantic_core
 
 from actors._internal.reporting.growth import with_batch_of, with_pace
-from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.reporting.machine_time import latest_totals, seconds_in
+from actors._internal.reporting.overview import overview
+from actors._internal.reporting.status import Progress, RunStatus, after_row
 from actors._internal.reporting.waiting import with_waiting_of
-from launch._internal.stored.code import Outline, outline
+from launch._internal.stored.code import Outline, outline, stored_keys
 from zoray._core.evaluation import REWARD, Metric, with_rewards_flag
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
@@ -40,6 +42,9 @@ _LISTED = (
     "waiting",
     "advised_delay",
     "lacks_passes",
+    "machine_seconds",
+    "distinct_examples",
+    "forwards",
 )
 """The fields of `Progress` in the JSON of a stored run."""
 
@@ -73,17 +78,16 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     last = folder.last("steps") or {}
     if last.get("signal_share") == 0 and last.get("gradient_rms"):  # release 0.5.0 stored a guess for SPSA
         last = {name: value for name, value in last.items() if name not in ("noise_scale", "useful_replicas")}
-    step = last.get("step", -1) + 1
-    done = None if last.get("progress", step) == step else last["progress"]
-    progress = Progress(
-        step, 0, loss=last.get("loss"), goodput=last.get("goodput"), epsilon=last.get("epsilon"), done=done
-    )
+    progress = Progress(0, 0, loss=last.get("loss"), goodput=last.get("goodput"), epsilon=last.get("epsilon"))
+    progress = after_row(progress, last)
+    done = progress.done
     try:
         max_steps, metric, _ = known or outline(folder)
         progress = replace(progress, max_steps=max_steps, metric=metric, done=done and min(done, float(max_steps)))
         if not alive and folder.store.has_ledger():
             with folder.store.open_ledger(quick=True) as ledger:  # the table may lack its last rows
                 progress = with_pace(replace(progress, step=ledger.next_step), pace_before(ledger))
+        progress = replace(progress, machine_seconds=seconds_in(latest_totals(folder, last)))
     except StorageError:
         raise  # an outage says nothing about the run
     except ZorayError as error:
@@ -91,6 +95,11 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
         text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
     progress = replace(with_waiting_of(with_batch_of(progress, last), last), activity=state, hides_times=True)
     return RunStatus(folder.name, state, target=0, replicas=(), progress=progress, faults={}, text=text)
+
+
+def stored_overview(folder: RunFolder, status: RunStatus) -> dict[str, str | None]:
+    """Return the `overview` of a run with this stored status, which has no length if config.yaml cannot be read."""
+    return overview(folder, status.progress, stored_keys(folder) if status.progress.max_steps else {})
 
 
 def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None) -> dict[str, Any]:
@@ -106,6 +115,7 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
         **{name: getattr(status.progress, name) for name in _LISTED},
         **{f"held_out_{name}": evaluation.get(name) for name in ("step", "loss", "accuracy")},
         "adapter_only": bool(status.progress.max_steps) and (known or outline(folder)).adapter_only,
+        **stored_overview(folder, status),
     }
 
 

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
+from actors._internal.reporting.machine_time import machine_time_facts
 from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
 from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
@@ -46,7 +47,7 @@ def line(progress: Progress) -> str:
     details = "".join(f"  {text}" for _, text in _completions(progress))
     speed = "" if progress.hides_times else f"  {progress.split.total:.3g} s per step"
     if progress.done is not None:  # the time of a step alone would not show what more replicas have gained
-        details += f"  batch {progress.batch_size}"
+        details += f"  batch {progress.step_examples}"
         speed += describe_speed(progress, "  ")
     return f"{where}  {figure}{details}{speed}{left}"
 
@@ -85,6 +86,8 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.last is not None:
         rows.append(("held-out", progress.last.text(progress.metric)))
     rows += [(f"  at {site}", part.text(progress.metric)) for site, part in progress.site_evaluations.items()]
+    if progress.last_lost:
+        rows.append(("last lost", f"{_printable(progress.last_lost):.200}"))
     if progress.sites_away:
         rows.append(("sites away", ", ".join(progress.sites_away)))
     if progress.loss is not None:
@@ -96,6 +99,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
             rows.append(("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")))
         rows.append(("exchanged", exchanged(progress)))
     rows += batch_facts(progress)
+    rows += machine_time_facts(progress.machine_seconds)
     if progress.goodput is not None:
         rows.append(("goodput", f"{progress.goodput:.1%}"))
     rows += waiting_facts(progress)
@@ -166,8 +170,9 @@ def _replicas(status: RunStatus) -> Table:
     for replica in status.replicas[:_MAX_REPLICAS]:
         step = "-" if replica.step is None else str(replica.step)
         processes = ", ".join(map(str, replica.pids)) or "-"
-        machine = replica.host or replica.node[:8]
-        cells = replica.name, replica.state, clock(replica.seconds), step, replica.item or "-", processes, machine
+        machine = ", ".join(replica.hosts) if len(replica.hosts) > 1 else replica.host or replica.node[:8]
+        state = "silent" if replica.is_silent else replica.state
+        cells = replica.name, state, clock(replica.seconds), step, replica.item or "-", processes, machine
         table.add_row(*map(Text, cells))
     return table
 

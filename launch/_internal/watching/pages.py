@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from pydantic import TypeAdapter
 
+from actors._internal.reporting.overview import flatten as flatten
 from actors._internal.reporting.page.data import encode, live_commands, run_data, summary
 from actors._internal.reporting.record import RecordReader, Row
 from actors._internal.reporting.status import RunStatus
 from launch._internal.stored.code import stored_keys
-from launch._internal.stored.summary import stored_status
+from launch._internal.stored.summary import stored_overview, stored_status
+from launch._internal.watching.comparison import differences, flat_keys
 from launch._internal.watching.status import commands_after
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import NoReply
@@ -23,9 +23,6 @@ BACK = {"All runs": "."}
 """The link from a page to the list."""
 
 _STATUS_TIMEOUT = 3.0
-
-_PLACES = ("run_name", "output_dir")
-"""Keys that say where a run is, and not how it trains."""
 
 
 class Pages:
@@ -55,7 +52,8 @@ class Pages:
         state = folder.read_state()
         earlier, line = self._ended.get(folder.name, (None, {}))
         if earlier != state:
-            line = summary(stored_status(folder))
+            status = stored_status(folder)
+            line = summary(status) | stored_overview(folder, status)
             if line["state"] in ("done", "stopped"):
                 self._ended[folder.name] = (state, line)
         return line
@@ -69,7 +67,8 @@ def page_data(readers: Sequence[RecordReader]) -> Row:
         folder = reader.folder
         status = replace(_status(folder), run=label)
         commands = live_commands(folder.reference) if status.text is None else commands_after(folder, status)
-        runs.append(run_data(reader, status, commands, private=stored_keys(folder).get("privacy") is not None))
+        config = stored_keys(folder)
+        runs.append(run_data(reader, status, commands, config.get("privacy") is not None, config))
     is_compared = len(runs) > 1 and not any(run["private"] for run in runs)
     return {"runs": runs, "differences": differences([flat_keys(folder) for folder in folders]) if is_compared else []}
 
@@ -78,28 +77,6 @@ def labels(folders: Sequence[RunFolder]) -> list[str]:
     """Return what to call each run: its name, or its address if another has that name."""
     names = [folder.name for folder in folders]
     return [folder.name if names.count(folder.name) == 1 else folder.address for folder in folders]
-
-
-def flat_keys(folder: RunFolder) -> dict[str, str]:
-    """Return a run's configuration as texts, by dotted keys."""
-    return dict(flatten(stored_keys(folder)))
-
-
-def differences(configs: Sequence[Mapping[str, str]]) -> list[list[str]]:
-    """Return a row for each key in which the runs' `flat_keys` differ: the key, and then each run's value."""
-    keys = dict.fromkeys(key for config in configs for key in config if key not in _PLACES)
-    rows = [[key, *(config.get(key, "-") for config in configs)] for key in keys]
-    return [row for row in rows if len(set(row[1:])) > 1]
-
-
-def flatten(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield the dotted keys of a configuration that are set, with their values as texts."""
-    for key, value in section.items():
-        if isinstance(value, Mapping) and value:
-            yield from flatten(value, f"{prefix}{key}.")
-        elif value is not None:
-            is_plain = isinstance(value, str) and value.isprintable()
-            yield f"{prefix}{key}", value if is_plain else json.dumps(value, default=str)
 
 
 def _status(folder: RunFolder) -> RunStatus:

@@ -17,7 +17,8 @@ from actors._internal.reporting.record import RecordReader, Row, RunRecord
 from launch._internal.stored.code import outline
 from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.console import plain_console
-from launch._internal.watching.pages import differences, flat_keys, labels, page_data
+from launch._internal.watching.comparison import differences, flat_keys
+from launch._internal.watching.pages import labels, page_data
 from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
 from zoray._core.run.folder import RunFolder
 from zoray._core.system.files import local_or

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from actors._internal.reporting.growth import batch_facts
+from actors._internal.reporting.machine_time import machine_time_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
 from actors._internal.reporting.waiting import waiting_facts
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
@@ -19,6 +20,7 @@ from launch._internal.stored.summary import (
     explaining_absence,
     follow,
     read_start_error,
+    stored_overview,
     stored_status,
     to_json,
 )
@@ -44,19 +46,17 @@ def listing(as_json: bool, output_dir: str) -> None:
     if not runs:
         plain_console().print(f"no runs in {output_dir}: start one with `zoray train CONFIG`")
         return
-    table = Table("run", "state", "step", "loss", "held-out", "", box=None, pad_edge=False)
+    table = Table("run", "state", "step", "loss", "held-out", "date", "model", "", box=None, pad_edge=False)
+    for column in table.columns:
+        column.overflow = "fold"
     for folder, status in runs:
         progress = status.progress
         where = position(progress.step, progress.done, progress.max_steps)
         loss = "-" if progress.loss is None else progress.metric.text(progress.loss).removeprefix("loss ")
         reason = "" if status.state in ("done", "stopped") else status.text
-        evaluation = folder.last("evaluations") or {}
-        held_out = "-" if evaluation.get("loss") is None else progress.metric.text(evaluation["loss"])
-        if (evaluation.get("accuracy") or 0) > 0:
-            held_out = f"{evaluation['accuracy']:.1%} right"
-        if evaluation.get("step") not in (None, progress.step):
-            held_out += f" at step {evaluation['step']}"
-        table.add_row(status.run, status.state, where, loss, held_out, reason)
+        about = stored_overview(folder, status)
+        cells = (about[name] or "-" for name in ("held_out", "date", "model"))
+        table.add_row(status.run, status.state, where, loss, *cells, reason)
     plain_console().print(table)
 
 
@@ -94,8 +94,11 @@ def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known
             console.print(f"{label}: {text}")
     if progress.epsilon is not None:
         console.print(f"privacy: epsilon {progress.epsilon:g} is spent")
+    for label, text in machine_time_facts(progress.machine_seconds):
+        console.print(f"{label}: {text}")
     if progress.goodput is not None:
-        console.print(f"goodput: {progress.goodput:.1%} of the replicas' time went into committed passes")
+        share = f"{progress.goodput:.1%} of the replicas' time went into committed passes"
+        console.print(f"goodput: {share}, once the first had loaded the model")
     for label, text in waiting_facts(progress):
         console.print(f"{label}: {text}")
     console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")

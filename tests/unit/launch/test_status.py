@@ -276,6 +276,12 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     evaluated = folder.last("evaluations")
     assert evaluated is not None
     assert listed == {
+        "date": None,
+        "model": folder.config().model,
+        "held_out": f"loss {folder.last('evaluations')['loss']:.4f}",
+        "distinct_examples": 0,
+        "forwards": 0,
+        "machine_seconds": {},
         "metric": {"name": "loss", "sign": 1},
         "name": "tiny",
         "path": str(folder.path),

@@ -43,6 +43,7 @@ function linesOf(run, alone) {
   add(`Eval ${run.metric}`, evaluations, evaluations.loss, { error: evaluations.standard_error });
   add("Eval accuracy", evaluations, unlessZero(evaluations.accuracy), { axis: { tickformat: ".1~%" } });
   add("Eval score", evaluations, unlessZero(evaluations.score));
+  add("Learning rate", steps, steps.learning_rate, { axis: { ...fromZero.axis, tickformat: ".2~e" } });
   if (steps.examples_per_second) add("Examples per second", steps, steps.examples_per_second, fromZero);
   else add("Seconds per step", steps, steps.seconds, fromZero);
   if (!alone || !run.lanes?.length) add("Replicas", steps, steps.replicas, { ...fromZero, shape: "hv" });

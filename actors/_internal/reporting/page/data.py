@@ -3,24 +3,37 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pydantic_core
 
+from actors._internal.reporting.overview import flatten, overview
 from actors._internal.reporting.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
-from actors._internal.reporting.status import RunStatus, position
+from actors._internal.reporting.status import RunStatus, after_row, position
 from zoray._core.evaluation import Metric
 from zoray._core.rollouts.statistics import OF_FUNCTION
+from zoray._core.system.files import shown
 
-_OF_STEPS = ("step", "loss", "examples_per_second", "seconds", "replicas", "sent", "received", "gathered")
+_OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered")
 _OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score")
 _RANKS = ("best", "worst")
 _TEXT_LENGTH = 2000
 
 
-def run_data(reader: RecordReader, status: RunStatus, commands: Sequence[str], private: bool) -> Row:
-    """Return all that the page shows of a run. Of a private one, nothing is read: it shows only the status."""
+def run_data(
+    reader: RecordReader,
+    status: RunStatus,
+    commands: Sequence[str],
+    private: bool,
+    config: Mapping[str, Any] | None = None,
+) -> Row:
+    """Return all that the page shows of a run with the keys `config`. A private one shows its status and overview."""
+    record = None if private else reader.read(status)
+    if record is not None and record.steps and status.state == "starting" and not status.progress.step:
+        # A resumed run reports its step only when a replica has the model.
+        status = replace(status, progress=after_row(status.progress, record.steps[-1]))
     progress = status.progress
     samples = zip(_RANKS, progress.answers, strict=False)
     data = summary(status) | {
@@ -29,8 +42,10 @@ def run_data(reader: RecordReader, status: RunStatus, commands: Sequence[str], p
         "warnings": [_text(warning) for warning in progress.warnings[-SHOWN_WARNINGS:]],
         "completions": [{"rank": rank, "reward": reward, "text": _text(text)} for rank, (reward, text) in samples],
     }
-    if not private:
-        return data | _history(reader.read(status))
+    if config is not None:
+        data |= overview(reader.folder, progress, config)
+    if record is not None:
+        return data | _history(record) | {"config": [(_text(key), _text(text)) for key, text in flatten(config or {})]}
     evaluations = [
         {"loss": evaluation.loss, "accuracy": evaluation.accuracy, "score": evaluation.score}
         for evaluation in dict.fromkeys((progress.first, progress.last))
@@ -50,7 +65,9 @@ def summary(status: RunStatus) -> Row:
         "state": status.state,
         "live": status.text is None,
         "text": _text(status.text or progress.activity),
-        "position": position(progress.step, progress.done, progress.max_steps),
+        "position": position(progress.step, progress.done, progress.max_steps)
+        if progress.step or progress.max_steps
+        else "",
         "share": progress.completed / progress.max_steps if progress.max_steps else 0.0,
         "remaining": progress.remaining,
         "metric": progress.metric.name,
@@ -59,16 +76,19 @@ def summary(status: RunStatus) -> Row:
         "wanted": status.target,
         "working": status.count("active"),
         "starting": status.count("starting"),
-        "speed": progress.examples_per_second,
-        "batch": progress.batch_size,
+        "speed": progress.step_examples * progress.steps_per_second,
+        "batch": progress.step_examples,
+        "forwards": progress.forwards,
+        "machine_seconds": progress.machine_seconds,
         "goodput": progress.goodput,
     }
 
 
-def live_commands(run: str) -> list[str]:
-    """Return the commands to scale, stop and export a run in progress, which they call `run`."""
-    word = shlex.quote(run)
-    return [f"zoray scale {word} REPLICAS", f"zoray stop {word}", f"zoray export {word} --to DIR"]
+def live_commands(run: str, address: str | None = None) -> list[str]:
+    """Return the commands to scale, stop and export the run `run`, through Ray's dashboard if it has an address."""
+    option = ["--address", shown(address)] if address else []
+    commands = (["scale", run, "REPLICAS"], ["stop", run], ["export", run, "--to", "DIR"])
+    return [shlex.join(["zoray", *words, *option]) for words in commands]
 
 
 def encode(data: Row) -> bytes:
@@ -80,8 +100,11 @@ def _history(record: RunRecord) -> Row:
     progress = record.status.progress
     timeline = record.timeline
     functions = [name for row in record.steps[-1:] for name in row if name.startswith(OF_FUNCTION)]
+    steps = _columns(record.steps, (*_OF_STEPS, *functions), progress.metric)
+    if any(speeds := [_distinct_per_second(row) for row in record.steps]):
+        steps["examples_per_second"] = speeds
     history = {
-        "steps": _columns(record.steps, (*_OF_STEPS, *functions), progress.metric),
+        "steps": steps,
         "stride": record.stride,
         "evaluations": _columns(record.evaluations, _OF_EVALUATIONS, progress.metric),
         "lanes": timeline.lanes,
@@ -94,6 +117,13 @@ def _history(record: RunRecord) -> Row:
         texts = {rank: record.samples[f"{rank}_completion"] for rank in _RANKS}
         history["completions"] = [{"rank": rank, "text": _text(text)} for rank, text in texts.items()]
     return history
+
+
+def _distinct_per_second(row: Row) -> float | None:
+    speed: float | None = row.get("examples_per_second")
+    if speed is None or "distinct_examples" not in row:
+        return speed
+    return float(speed * row["distinct_examples"] / row["batch_size"])
 
 
 def _columns(rows: Sequence[Row], names: Iterable[str], metric: Metric) -> dict[str, list[Any]]:

@@ -6,6 +6,8 @@ const TIMEOUT_MS = 120000;
 const NO_REPLY =
   "No reply: this is the last known state. A run's own page ends with the run; `zoray monitor` also shows finished runs.";
 
+const USE_TINTS = { passes: "green", starting: "amber", waiting: "dim", evaluating: "blue", repeated: "red" };
+
 const byId = (id) => document.getElementById(id);
 const figure = (value) => (known(value) ? value.toLocaleString("en-US", { maximumSignificantDigits: 4 }) : "");
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
@@ -59,17 +61,32 @@ function tiles(run) {
     add("Replicas working", `${run.working} of ${run.wanted}`, run.starting ? `${run.starting} starting` : "");
   }
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
-  if (known(run.goodput)) add("Goodput", percent(run.goodput), "of the replicas' time");
+  if (run.forwards) add("Forwards in a step", run.forwards.toLocaleString("en-US"), "each of one example");
+  if (known(run.goodput)) add("Goodput", percent(run.goodput), "after the first start");
   return all;
+}
+
+/** Return the heading and the bar of a run's machine-seconds by use. */
+function machineTime(seconds = {}) {
+  const uses = Object.entries(seconds).map(([use, part]) => ({ use, part, tint: color(USE_TINTS[use]) }));
+  const total = uses.reduce((sum, { part }) => sum + part, 0);
+  if (!total) return [];
+  const hours = (part) => (part / 3600).toLocaleString("en-US", { maximumSignificantDigits: 3 });
+  const legend = ({ use, part, tint }) => key("■", tint, `${use} ${hours(part)} h (${percent(part / total)})`);
+  const piece = ({ part, tint }) =>
+    Object.assign(element("span"), { style: `width: ${percent(part / total)}; background: ${tint}` });
+  return [element("h2", `${hours(total)} machine-hours`, ...uses.map(legend)), element("div", ...uses.map(piece))];
 }
 
 /** Return a table of runs. `label` makes the first cell of each. */
 function runTable(runs, label) {
   const last = (run) => (known(run.value) ? `${run.metric} ${figure(run.value)}` : "");
   const note = (run) => (run.text === run.state ? "" : run.text);
-  const cells = (run) => [badge(run.state), run.position, bar(run.share), last(run), note(run)];
+  const cells = (run) => [
+    run.date, run.model, badge(run.state), run.position, bar(run.share), last(run), run.held_out, note(run),
+  ];
   const rows = runs.map((run, index) => [element("span", ...label(run.name, index)), ...cells(run)]);
-  return table(["run", "state", "step", "progress", "last step", ""], rows);
+  return table(["run", "date", "model", "state", "step", "progress", "last step", "held-out", ""], rows);
 }
 
 function listing(runs) {
@@ -128,7 +145,8 @@ function draw() {
   const state = run ? [badge(run.state), element("span", run.text === run.state ? "" : run.text)] : [];
   const note = element("small", runs.some((each) => each.private) ? "A private run shows only its status." : "");
   const nav = element("nav", ...Object.entries(links).map(([text, href]) => link(text, href)));
-  fill("head", [element("h1", title), ...state, note, nav]);
+  const about = element("small", [run?.model, run?.date].filter(Boolean).join(" · "));
+  fill("head", [element("h1", title), ...state, about, note, nav]);
   fill("tiles", run ? tiles(run) : []);
   const colored = (name, index) => [swatch("●", runColor(index)), name];
   fill("runs", shown.listing ? listing(shown.listing) : runTable(run ? [] : runs, colored));
@@ -136,6 +154,8 @@ function draw() {
   fill("replicas", table(["replica", "state", "host", "shards"], run?.replicas ?? []), "Replicas");
   fill("warnings", (run?.warnings ?? []).map((text) => element("p", text)).reverse(), "Latest warnings");
   fill("completions", (run?.completions ?? []).map(completion), "Latest completions");
+  fill("machines", machineTime(run?.machine_seconds));
+  fill("config", table(["key", "value"], run?.config ?? []), "Configuration");
   fill("commands", (run?.commands ?? []).map((text) => element("code", text)), "Commands");
   drawCurves(runs);
   drawTimeline(run);
