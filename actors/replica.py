@@ -11,14 +11,17 @@ import logging
 import os
 import resource
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import fsspec
 import psutil
 
+from actors._internal.storage.routes import HEAD_PROTOCOL
 from actors._internal.worker.redaction import Redaction, redaction_for
 from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
@@ -53,6 +56,12 @@ if TYPE_CHECKING:
     from zoray._core.run.snapshot import Agreed, Uploads
 
 _FIRST_REPLICA = "r0"
+
+_LOOK_TIMEOUT = 10.0
+"""Seconds to find out which files a machine has."""
+
+# By name, so that only a replica which gets such an address imports it.
+fsspec.register_implementation(HEAD_PROTOCOL, "actors._internal.cluster.depot_on_ray.FilesOnHead")
 
 
 @old_members(introduce="handshake", make_core_file="make_trainable_file", meet="open_rendezvous")
@@ -98,8 +107,18 @@ class ReplicaActor:
         self._gpu_index = gpus.index(self.gpus()[0])
 
     def missing_files(self, paths: list[str]) -> list[str]:
-        """Return the paths that this machine does not have."""
-        return [path for path in paths if not is_here(path)]
+        """Return the paths that this machine does not have. A mount that hangs counts as present."""
+        missing: list[str] = []
+
+        def look() -> None:
+            for path in paths:
+                if not is_here(path):
+                    missing.append(path)
+
+        looking = threading.Thread(target=look, daemon=True)  # nothing interrupts a call to a mount that hangs
+        looking.start()
+        looking.join(_LOOK_TIMEOUT)
+        return list(missing)
 
     def keep_code(self, files: Mapping[str, bytes]) -> str:
         """Store the files of a run's functions on this machine, and return their folder."""

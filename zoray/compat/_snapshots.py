@@ -1,7 +1,8 @@
 """A snapshot that its caller waits for, as replicas wrote them before `Uploads`, and as `zoray migrate` does."""
 
 from zoray._core.replica import Replica
-from zoray._core.run.snapshot import _finish, _Part, _remove_incomplete
+from zoray._core.run.retention import remove_incomplete
+from zoray._core.run.snapshot import _finish, _Part
 
 
 def save(folder: str, replica: Replica, keep: int | None = None) -> int:
@@ -17,7 +18,7 @@ def save(folder: str, replica: Replica, keep: int | None = None) -> int:
     memory = replica.memory
     digest = replica.digest()
     is_first_rank = memory.rank == 0
-    memory.together(lambda: _remove_incomplete(folder, replica.step) if is_first_rank else None)
+    memory.together(lambda: remove_incomplete(folder, replica.step) if is_first_rank else None)
     memory.together(lambda: _Part(replica).stage(folder).close())
     memory.together(lambda: _finish(folder, replica.step, memory.size, keep) if is_first_rank else None)
     return digest

@@ -176,7 +176,7 @@ class Keeper:
     def _next_floor(self, ledger: Ledger, stock: Stock, end: int) -> int:
         """Return the newest snapshot that passes neither a divergence nor a best step without a snapshot."""
         if self._unseen > _UNSEEN and stock.complete.isdisjoint(stock.usable):
-            advice = "make room there, or name a snapshot_dir that all machines share"
+            advice = "make room there, or set snapshot_dir to a bucket or a larger disk"
             self._warnings.append(f"compact: no snapshot has reached {self._shelf.place}; {advice}")
         for step in floor_candidates(stock, self._config, highest_floor(ledger, stock, end)):
             lacking = lacking_steps(stock, self._config, step)

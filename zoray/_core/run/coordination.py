@@ -13,9 +13,13 @@ from zoray._core.protocol.attendance import with_sites
 from zoray._core.protocol.state import Settings
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.recipe import make_recipe
+from zoray._core.run.retention import SLOWEST_RATE
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer
 from zoray._core.system.files import timeouts_of
+
+_SNAPSHOT_BYTES_PER_WEIGHT = 12
+"""The most without a delay: the weight and its two moments, in float32."""
 
 
 def protocol_settings(
@@ -24,17 +28,20 @@ def protocol_settings(
     header: Header,
     summers: Callable[[Columns], Summers] = OneSummer,
     is_quantized: bool = False,
+    trained: int = 0,
 ) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches.
 
     Args:
         summers: Function that makes the summers for messages of some format. It is called if the sum can be split.
         is_quantized: Whether the replicas have loaded quantized layers, also if the run file asks for none.
+        trained: Number of trained weights, which tells how long a snapshot may take.
     """
     recipe = make_recipe(config).for_ledger(header)
     recipe = replace(recipe, codec=recipe.codec.summed_by(summers))
     committer = Committer(recipe)
     bits = 32 if config.dtype == "float32" and not (is_quantized or config.quantization) else 16
+    upload_seconds = trained * _SNAPSHOT_BYTES_PER_WEIGHT * (1 + config.delay) / SLOWEST_RATE
     settings = Settings(
         max_steps=config.max_steps,
         committer=committer,
@@ -43,7 +50,7 @@ def protocol_settings(
         eval_steps=config.eval_steps,
         eval_batches=eval_batches,
         save_steps=config.save_steps,
-        snapshot_timeout=timeouts_of(config.snapshot_dir or config.output_dir).write,
+        snapshot_timeout=max(timeouts_of(config.snapshot_dir or config.output_dir).write, upload_seconds),
         keeps_batches=config.trainable_rule.is_linear_probe,
         metric=config.task.metric,
         compiles=config.compiled,

@@ -26,6 +26,15 @@ from zoray._core.system import files as stores
 MANIFEST = "snapshot.json"
 MOMENTS = "moments.safetensors"
 
+SLOWEST_RATE = 5e6
+"""Bytes a second of the slowest upload that the snapshot of the last step is given time for."""
+
+_SPARE_BYTES = 64 << 20
+"""Disk space that a snapshot leaves for commits."""
+
+_RECENT = 8
+"""Snapshots among which incomplete ones are looked for. A run may keep thousands, and each look is a request."""
+
 _CLAIM = ".pruned-by-coordinator-up-to-"
 """Start of a file's name, which ends with a step. A replica that finds none has a disk of its own, and prunes that."""
 
@@ -94,6 +103,18 @@ def prune_unclaimed(folder: str, step: int, keep: int) -> None:
         keep = max(keep, _BEYOND_CLAIM)
     for old in steps[:-keep]:
         stores.remove(f"{folder}/step-{old}")
+
+
+def remove_incomplete(folder: str, before: int) -> None:
+    """Delete what killed replicas have left of the last snapshots: it may fill the disk."""
+    for step in [step for step in snapshot_steps(folder) if step < before][-_RECENT:]:
+        if not is_complete(folder, step):
+            stores.remove(f"{folder}/step-{step}")
+
+
+def has_room(folder: str, size: int) -> bool:
+    """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
+    return stores.free_bytes(folder) >= size + _SPARE_BYTES
 
 
 def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:

@@ -34,25 +34,22 @@ from zoray._core.run.only_copy import SnapshotError, stored_digests
 from zoray._core.run.retention import (
     MANIFEST,
     MOMENTS,
-    is_complete,
+    SLOWEST_RATE,
+    has_room,
     part_name,
     part_names,
     prune_unclaimed,
+    remove_incomplete,
     snapshot_place,
     snapshot_steps,
 )
+from zoray._core.run.retention import is_complete as is_complete
 from zoray._core.system import files as stores
 from zoray._core.system.devices import trim_heap
 from zoray._core.update.digest import tensor_digest
 from zoray.errors import ResourceError, RunError
 
 _log = logging.getLogger(__name__)
-
-_SPARE_BYTES = 64 << 20
-"""Disk space that a snapshot leaves for commits."""
-
-_RECENT = 8
-"""Snapshots among which incomplete ones are looked for. A run may keep thousands, and each look is a request."""
 
 _CHUNK_BYTES = 4 << 20
 
@@ -67,9 +64,6 @@ _BETWEEN_SNAPSHOTS = 2.0
 
 _AT_END = 10.0
 """Seconds from its start that an upload has when the run is complete."""
-
-_SLOWEST_RATE = 5e6
-"""Bytes a second of the slowest upload that the snapshot of the last step is given time for."""
 
 Agreed = Mapping[int, tuple[str, bytes]]
 """By step, the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
@@ -94,9 +88,9 @@ class _Part:
 
     def stage(self, folder: str, on_progress: Callable[[], None] = lambda: None) -> ExitStack:
         """Write the part into temporary files, once. Closing the result flushes them, and moves or uploads them."""
-        if not _has_room(folder, self._snapshot_bytes):
-            _remove_incomplete(folder, self.step)
-            if not _has_room(folder, self._snapshot_bytes):
+        if not has_room(folder, self._snapshot_bytes):
+            remove_incomplete(folder, self.step)
+            if not has_room(folder, self._snapshot_bytes):
                 raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
         on_progress()
         with ExitStack() as stack:
@@ -141,18 +135,6 @@ def write(folder: str, replica: Replica) -> None:
     """Write the snapshot of a replica that has one process, and wait for it. Raise an `OSError` if that fails."""
     _Part(replica).stage(folder).close()
     _finish(folder, replica.step, 1, keep=None)
-
-
-def _remove_incomplete(folder: str, before: int) -> None:
-    """Delete what killed replicas have left of the last snapshots: it may fill the disk."""
-    for step in [step for step in snapshot_steps(folder) if step < before][-_RECENT:]:
-        if not is_complete(folder, step):
-            stores.remove(f"{folder}/step-{step}")
-
-
-def _has_room(folder: str, size: int) -> bool:
-    """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
-    return stores.free_bytes(folder) >= size + _SPARE_BYTES
 
 
 def _make_room_for_thread() -> None:
@@ -215,7 +197,7 @@ class Uploads:
 
     def _final_timeout(self) -> float:
         tensors = [*(shard.values for shard in self._replica.shards()), *self._replica.moments.values()]
-        return _AT_END + sum(tensor.nbytes for tensor in tensors) / _SLOWEST_RATE
+        return _AT_END + sum(tensor.nbytes for tensor in tensors) / SLOWEST_RATE
 
     def _ends_within(self, seconds: float) -> bool:
         return self._upload is None or self._upload.ends_within(seconds)
@@ -272,7 +254,7 @@ class _Upload:
             staged.close()
             names = stores.list_names(f"{self._folder}/step-{self._step}")
             if all(part_name(rank, self._parts) in names for rank in range(self._parts)):
-                _remove_incomplete(self._folder, self._step)
+                remove_incomplete(self._folder, self._step)
                 _finish(self._folder, self._step, self._parts, self._keep)
         except OSError as error:
             _log.warning("the snapshot of step %d is left out: %s", self._step, error)
