@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -42,6 +43,13 @@ def with_rewards_flag(items: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
+ClassCounts = tuple[tuple[int, int, int], ...]
+"""The cells of a confusion matrix that are not 0, sorted: (true class, predicted class, number of examples)."""
+
+NO_CLASS = -1
+"""In a multi-label task, the predicted class of a missed label, and the true class of a wrongly predicted one."""
+
+
 @dataclass(frozen=True, slots=True)
 class Evaluation:
     """Sums over examples, so that the results of several parts can be added.
@@ -51,6 +59,7 @@ class Evaluation:
         correct: Number of examples whose prediction is right.
         score_sum: Sum of the scores (F1 of generated text, or the user's own function), or 0 without a score.
         part_losses: Mean loss of each part, in order, so that two evaluations can be compared part by part.
+        class_counts: A classification's counts by class. None for other tasks, and if a site keeps them to itself.
     """
 
     loss_sum: float
@@ -59,6 +68,7 @@ class Evaluation:
     correct: int
     score_sum: float = 0.0
     part_losses: tuple[float, ...] = ()
+    class_counts: ClassCounts | None = None
 
     @staticmethod
     def total(parts: Iterable[Evaluation]) -> Evaluation:
@@ -70,12 +80,15 @@ class Evaluation:
             sum(part.correct for part in parts),
             _sum(part.score_sum for part in parts),
             tuple(part.loss for part in parts),
+            _total_counts(parts),
         )
 
     @old_arguments(rewards="metric")
     def text(self, metric: Metric) -> str:
         """Format the metric with its standard error, the accuracy and the score."""
-        text = f"{metric.text(self.loss)} ± {self.standard_error:.4f}"
+        text = metric.text(self.loss)
+        if self.count > 1:
+            text += f" ± {self.standard_error:.4f}"
         if self.correct:
             text += f", accuracy {self.accuracy:.1%}"
         if self.score:
@@ -104,6 +117,17 @@ class Evaluation:
     def score(self) -> float:
         """Return the mean score, or NaN without examples."""
         return self.score_sum / self.count if self.count else math.nan
+
+
+def _total_counts(parts: list[Evaluation]) -> ClassCounts | None:
+    """Add the counts by class. Return None unless all parts have them, since those of some would mislead."""
+    cells = Counter[tuple[int, int]]()
+    for part in parts:
+        if part.class_counts is None:
+            return None
+        for true, predicted, count in part.class_counts:
+            cells[true, predicted] += count
+    return tuple((*cell, count) for cell, count in sorted(cells.items())) if parts else None
 
 
 def _sum(values: Iterable[float]) -> float:

@@ -18,7 +18,7 @@ from zoray._core.ledger.log import encode_header
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_STORE
 from zoray._core.protocol.messages import Failed, Item, Kind, replica_guest
-from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.protocol.wire import CLASS_COUNT, decode_reply, encode_request
 from zoray._core.recipe import make_recipe
 from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
@@ -42,7 +42,7 @@ _OWN_FORMAT_SIZE = 32 << 20
 """Bytes that a pass may always have with a user's optimizer or estimator, whose commits may be far smaller."""
 
 _FAILURE_SIZE = 16 << 10
-"""Bytes of a failure, which is the longest reply to an item that is no pass."""
+"""Bytes of a failure, which is the longest reply to an item that is no pass, but for counts by class."""
 
 _MOST = 2**53
 _UNTRUSTED = records.untrusted(most_entries=64)
@@ -90,7 +90,7 @@ class GuestLink(Link):
         self.may_found = replica_guest(name) in {term.guest, *guest_sites(config.sites)}
         self.own_name = own_name
         self._mailbox = mailbox
-        self._pass_bytes = 0
+        self._most_bytes = {Kind.PASS: 0}
         self._reports: list[list[ProcessReport]] = []
 
     async def claim(self) -> None:
@@ -131,7 +131,8 @@ class GuestLink(Link):
 
     async def ask(self, request: Request[Result]) -> list[Result]:
         if isinstance(request, records.Join):
-            self._pass_bytes = most_pass_bytes(self.config, request.header)
+            self._most_bytes[Kind.PASS] = most_pass_bytes(self.config, request.header)
+            self._most_bytes[Kind.EVAL] = most_evaluation_bytes(self.config, request.header)
         if not isinstance(request, records.CatchUp):
             return await self._ask(request, len(self.nodes))
         order = _following(Order(0, self.own_name), request.commits)
@@ -143,7 +144,7 @@ class GuestLink(Link):
     ) -> tuple[list[Outcome], int]:
         """Send all items in one order. A guest that leaves answers only the first of them."""
         order = Order(0, self.own_name, tuple(encode_request(item, b"", extent) for item in items))
-        most_bytes = sum(self._pass_bytes if item.kind is Kind.PASS else _FAILURE_SIZE for item in items)
+        most_bytes = sum(self._most_bytes.get(item.kind, _FAILURE_SIZE) for item in items)
         answer = await self._answer(_following(order, commits), len(items), most_bytes)
         try:
             if not 0 < len(answer.replies) <= len(items):
@@ -205,6 +206,14 @@ def most_pass_bytes(config: RunConfig, header: Header) -> int:
     size = make_recipe(config).codec.commit_bytes(weights) + MAX_INLINE  # for its figures and statistics
     has_own_format = ":" in config.optimizer or config.estimator not in ("spsa", "backprop")
     return max(size, _OWN_FORMAT_SIZE) if has_own_format else size
+
+
+def most_evaluation_bytes(config: RunConfig, header: Header) -> int:
+    """Return a size that no reply to an evaluation exceeds. It has a count for each row, or three for each label."""
+    if not config.task.classifies:
+        return _FAILURE_SIZE
+    # A batch of more than `rows_read` has at most 1,024 rows, whose counts are shorter than a failure.
+    return _FAILURE_SIZE + CLASS_COUNT.size * max(config.rows_read, 3 * (header["labels"]["num_labels"] or 0))
 
 
 def check_guest(reply: HandshakeReply, config: RunConfig, recorded: Header | None, who: str) -> None:

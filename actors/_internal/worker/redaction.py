@@ -191,7 +191,7 @@ class _HiddenData(Redaction):
 
 
 class _AtSite(_HiddenData):
-    """Also names its site in errors, and lets out only the sums over all held-out examples."""
+    """Also names its site in errors, and lets out only the sums over all held-out examples, and none by class."""
 
     def __init__(self, config: RunConfig) -> None:
         super().__init__(config)
@@ -199,7 +199,7 @@ class _AtSite(_HiddenData):
         self._preview += f" site={config.site}"
 
     def evaluation(self, evaluate: Callable[[int], Evaluation], part: int, batches: int) -> Evaluation:
-        return Evaluation.total(map(evaluate, range(batches)))
+        return replace(Evaluation.total(map(evaluate, range(batches))), class_counts=None)
 
 
 class _Private(_HiddenData):

@@ -171,11 +171,12 @@ def _resume(mailbox: Mailbox, run: str, overrides: list[str], break_lock: bool, 
 
 
 def _evaluate(mailbox: Mailbox, run: str, overrides: list[str], step: int | None) -> dict[str, float]:
-    from launch._internal.results.evaluate import evaluation
+    from launch._internal.results.evaluate import evaluation_by_class
 
-    step, metric, result = evaluation(run, step, "runs", overrides)
+    step, metric, result, by_class = evaluation_by_class(run, step, "runs", overrides)
     scores = {"step": step, "loss": result.loss, metric.name: metric.value(result.loss)}
     scores |= {"standard_error": result.standard_error, "count": result.count}
+    scores |= {name: by_class[name] for name in ("macro_f1", "majority_accuracy") if name in by_class}
     return scores | {"accuracy": result.accuracy, "score": result.score}
 
 

@@ -57,6 +57,10 @@ class TaskKeys(TypedDict, total=False):
     """
     label_separator: str | None
     """What stands between the labels of a cell, such as `'#'`. It implies `multi_label`."""
+    class_weight: Literal["balanced"] | Mapping[Any, Any] | None
+    """Weight of each class in the training loss, as in scikit-learn: `balanced`, or labels with weights, as `{fault:
+    10}`, where other classes have 1 (docs/tasks.md).
+    """
     template: str | None
     """Fills in the other keys for a known data set: sst2, trec, rte, cb, boolq, wsc, wic, multirc, copa, record,
     squad, drop. Keys that are given win.

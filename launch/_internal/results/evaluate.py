@@ -14,6 +14,7 @@ from rich.progress import track
 
 from launch._internal.policy import policy_of
 from launch._internal.results.stored import base_replica, open_for_held_out, open_task, place_of, restore
+from launch._internal.terminal.class_lines import class_details, class_summary
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
 from zoray._core.data.tasks.reward import rows_of
@@ -27,6 +28,7 @@ from zoray._core.models.source import load_tokenizer
 from zoray._core.recipe import make_recipe
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.rewards import Rewarded
+from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.snapshot import replay
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.reward import RewardTask
@@ -37,20 +39,30 @@ _IN_JSON = ("loss", "standard_error", "count", "correct", "score")
 
 
 def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrides: Sequence[str] = ()) -> None:
-    """Print the mean loss over all held-out examples, its standard error, and the accuracy of a classification.
+    """Print the mean loss over all held-out examples, its standard error, and a classification's scores by class.
 
     Raises:
         ConfigError: The run has no held-out data.
     """
-    step, metric, result = evaluation(run, step, output_dir, overrides)
+    step, metric, result, by_class = evaluation_by_class(run, step, output_dir, overrides)
     if as_json:
-        print(json.dumps({"step": step} | {name: getattr(result, name) for name in _IN_JSON}))
+        print(json.dumps({"step": step} | {name: getattr(result, name) for name in _IN_JSON} | by_class))
     else:
         plain_console().print(f"step {step}: held-out {result.text(metric)}, on {result.count} examples")
+        report = {"step": step} | by_class
+        for line in class_summary(report) + class_details(report):
+            plain_console().print(line, emoji=False)
 
 
 def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[str]) -> tuple[int, Metric, Evaluation]:
     """Return the step that `evaluate` takes, the run's metric, and the result."""
+    return evaluation_by_class(run, step, output_dir, overrides)[:3]
+
+
+def evaluation_by_class(
+    run: str, step: int | None, output_dir: str, overrides: Sequence[str]
+) -> tuple[int, Metric, Evaluation, dict[str, Any]]:
+    """Return what `evaluation` does, and the fields of `ClassReporter.report`."""
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
     replica = restore(folder, config, ledger, step)
@@ -75,7 +87,7 @@ def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[
     report = task.objective.report()
     for reason in report.reasons if report else ():
         plain_console(stderr=True).print(f"warning: a completion has no {config.task.metric.name}: {reason}")
-    return replica.step, config.task.metric, result
+    return replica.step, config.task.metric, result, ClassReporter.of(config, ledger.header).report(result.class_counts)
 
 
 def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = ()) -> None:

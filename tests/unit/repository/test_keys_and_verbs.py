@@ -30,8 +30,8 @@ KEYS = {
     "privacy": "clip delta epsilon key parts pass_seconds public_eval unit",
     "sites.NAME": "eval train weight",
     "task": """
-        answer chat chat_template chat_template_kwargs choice_text choices engine engine_args environment eval
-        examples functions_dir judge kind label_column label_separator label_words labels max_length max_new_tokens
+        answer chat chat_template chat_template_kwargs choice_text choices class_weight engine engine_args environment
+        eval examples functions_dir judge kind label_column label_separator label_words labels max_length max_new_tokens
         max_reply_tokens max_turns multi_label other_forms prompt response_template reward reward_timeout
         reward_weights samples stop temperature template text_column text_pair_column tool_timeout tools train
     """,

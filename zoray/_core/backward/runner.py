@@ -128,8 +128,9 @@ class BackwardRunner:
         taps = self.new_taps(step, ranks, device)
         losses_of = self._loss_function(checkpointing)
         saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
+        objective = self._objective
         with torch.enable_grad(), self._running(taps, checkpointing), saving:
-            yield (lambda batch: self._objective.by_example(losses_of(batch), batch)), taps
+            yield (lambda batch: objective.weighted(objective.by_example(losses_of(batch), batch), batch)), taps
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of held-out examples, computed with the shortcuts of a pass."""

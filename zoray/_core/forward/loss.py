@@ -7,13 +7,14 @@ token's loss is computed in float32, and everything from there on in float64.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import nn
 
-from zoray._core.evaluation import Evaluation
+from zoray._core.evaluation import NO_CLASS, ClassCounts, Evaluation
 from zoray._core.forward.batch import Batch, in_parts
 from zoray._core.methods.base import total
 
@@ -29,6 +30,7 @@ class RowLosses:
         scores: Score that an evaluation gives each output, where higher is better; float64 (rows,). Default: None.
         outputs: Log-likelihoods of the label words, or the logits if they exist as a whole. Default: None.
         tokens: Loss at each label, and 0 elsewhere, if the targets are tokens; (rows, T). Default: None.
+        classes: True classes in a classification's evaluation; (rows,), or multi-hot (rows, classes). Default: None.
     """
 
     sums: torch.Tensor
@@ -37,6 +39,7 @@ class RowLosses:
     scores: torch.Tensor | None = None
     outputs: torch.Tensor | None = None
     tokens: torch.Tensor | None = None
+    classes: torch.Tensor | None = None
 
     @property
     def by_token(self) -> torch.Tensor:
@@ -75,7 +78,23 @@ class RowLosses:
         losses = (self.sums / self.counts)[self.counts > 0]
         correct = 0 if self.correct is None else int(self.correct.sum())
         score = 0.0 if self.scores is None else float(self.scores.sum())
-        return Evaluation(float(losses.sum()), float(losses.square().sum()), len(losses), correct, score)
+        squares = float(losses.square().sum())
+        return Evaluation(float(losses.sum()), squares, len(losses), correct, score, class_counts=self._class_counts())
+
+    def _class_counts(self) -> ClassCounts | None:
+        if self.classes is None or self.outputs is None or self.correct is None:
+            return None
+        has_target = self.counts.cpu() > 0
+        true = self.classes.cpu()[has_target]
+        outputs = self.outputs.cpu()[has_target]
+        if true.dim() == 1:
+            predicted = outputs.argmax(1)
+        else:  # a pair for each label that is true or predicted
+            rows, labels = ((true > 0.5) | (outputs > 0)).nonzero(as_tuple=True)
+            predicted = labels.where(outputs[rows, labels] > 0, NO_CLASS)
+            true = labels.where(true[rows, labels] > 0.5, NO_CLASS)
+        cells = Counter(zip(true.tolist(), predicted.tolist(), strict=True))
+        return tuple((*cell, count) for cell, count in sorted(cells.items()))
 
 
 LossFunction = Callable[[nn.Module, Batch], RowLosses]

@@ -34,6 +34,12 @@ class Objective:
     generates = False
     """Whether passes generate text, token by token."""
 
+    classifies = False
+    """Whether all examples choose between the same classes, by which evaluations then count."""
+
+    class_weights: torch.Tensor | None = None
+    """Factor of each class's examples in training, float64 (classes,). Evaluations are not weighted."""
+
     def __init__(self, score: Score | None = None) -> None:
         self.score = score
 
@@ -59,10 +65,18 @@ class Objective:
         """Return what a probe minimizes, for each example; the losses are those of one point."""
         by_example = self.by_example(losses, batch)
         if self.score is None:
-            return by_example
+            return self.weighted(by_example, batch)
         used = by_example.counts > 0
         cost = self.score.maximum - self._values(self.score, by_example, batch)
-        return RowLosses(cost.to(used.device) * used, used.long())
+        return self.weighted(RowLosses(cost.to(used.device) * used, used.long()), batch)
+
+    def weighted(self, by_example: RowLosses, batch: Batch) -> RowLosses:
+        """Return the losses of examples, each times its class's weight. It is the same in any batch or part of one."""
+        if self.class_weights is None:
+            return by_example
+        sums = by_example.sums
+        classes = self.score_batch(batch)["labels"].to(sums.device).clamp(min=0)  # an ignored row's loss is 0
+        return replace(by_example, sums=sums * self.class_weights.to(sums)[classes])
 
     def compared(self, costs: Sequence[RowLosses], batches: Sequence[Batch]) -> Sequence[RowLosses]:
         """Return the final costs of a pass's points, from what `minimized` has returned for all of them."""
@@ -71,6 +85,8 @@ class Objective:
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Return the losses of an evaluation, and the values of the user's score function."""
         by_example = self.by_example(losses(), batch)
+        if self.classifies:
+            by_example = replace(by_example, classes=self.score_batch(batch)["labels"])
         if self.score is None or self.score.function is None:
             return _without_tokens(by_example)
         return _without_tokens(replace(by_example, scores=self._values(self.score, by_example, batch)))

@@ -12,6 +12,7 @@
         with statistics:   u16 their number; f32 each; then the reply without them
         with an epsilon:   the same, with one number
         evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores
+        with classes:      then u32 number of cells, and of each: i32 true class, i32 predicted class, u32 examples
         snapshot, digest:  u64 digest
         failed:            u8 flags (1 fatal, 2 lacks resources); reason and advice in UTF-8, with a 0 between them
         of a sweep:        u8 5; then u32 size and the reply for each part. If it fails, the reply for its first part
@@ -27,7 +28,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from zoray._core.evaluation import Evaluation
+from zoray._core.evaluation import NO_CLASS, Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.pacing.pace import Extent
@@ -43,6 +44,7 @@ _PASS = struct.Struct("<4f2e")
 _SKETCHES = struct.Struct("<3I")
 _MOST_SECONDS = 65504.0  # in 16 bits
 _EVALUATION = struct.Struct("<2d2Id")
+CLASS_COUNT = struct.Struct("<2iI")
 _DIGEST = struct.Struct("<Q")
 _LONGEST_REASON = 4096
 
@@ -129,8 +131,10 @@ def encode_reply(reply: Reply | Failed) -> bytes:
     match reply.payload:
         case PassResult() as result:
             return _encode_pass(result)
-        case Evaluation(loss_sum, square_sum, count, correct, score_sum):
+        case Evaluation(loss_sum, square_sum, count, correct, score_sum, class_counts=cells):
             body = _EVALUATION.pack(loss_sum, square_sum, count, correct, score_sum)
+            if cells is not None:
+                body += _SIZE.pack(len(cells)) + b"".join(CLASS_COUNT.pack(*cell) for cell in cells)
         case DigestValue(digest):
             body = _DIGEST.pack(digest)
     return bytes((_RESULT,)) + body
@@ -151,7 +155,7 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
         if data[0] != _RESULT:
             raise ValueError
         if item.kind is Kind.EVAL:
-            return Reply(replica, item, Evaluation(*_EVALUATION.unpack(data[1:])))
+            return Reply(replica, item, _decode_evaluation(data[1:]))
         return Reply(replica, item, DigestValue(*_DIGEST.unpack(data[1:])))
     except (struct.error, ValueError, IndexError) as error:
         raise _no_reply(replica, data) from error
@@ -183,6 +187,17 @@ def decode_replies(replica: str, items: Sequence[Item], data: bytes) -> list[Rep
 def _no_reply(replica: str, data: bytes) -> RunError:
     what = f"{len(data)} bytes from replica {replica} are not a valid reply"
     return RunError(what, advice="run the same version of Zoray everywhere")
+
+
+def _decode_evaluation(data: bytes) -> Evaluation:
+    sums = Evaluation(*_EVALUATION.unpack_from(data))
+    if len(data) == _EVALUATION.size:
+        return sums
+    (number,) = _SIZE.unpack_from(data, _EVALUATION.size)
+    cells = tuple(CLASS_COUNT.iter_unpack(data[_EVALUATION.size + _SIZE.size :]))
+    if len(cells) != number or not all(min(pair) >= NO_CLASS and 0 < count <= sums.count for *pair, count in cells):
+        raise ValueError
+    return replace(sums, class_counts=cells)
 
 
 def _encode_pass(result: PassResult) -> bytes:

@@ -35,6 +35,10 @@ _NAME_PAIRS = "Name the columns chosen and rejected, and give the task only its 
 _SCORE_BY_F1 = "Name a decoder-only model. Or compare with answers: task.kind generation, with objective f1."
 _MORE_LAYERS = "Raise layers, so that they include an attention layer: see layer_types in the model's config.json."
 _SCHEDULE = "Replicas share a step without grow. For a larger batch, replace it by a schedule (docs/scaling.md)."
+_REPEAT_ROWS = "Leave task.class_weight out. To give a rare label more weight, repeat its rows in the training data."
+_THRESHOLD = (
+    "Leave task.class_weight out. To find more of a rare class, accept it at a lower probability in the export."
+)
 _QUANTIZE_IN_VLLM = "Leave quantization out, and name a quantized model or give --quantization in task.engine_args."
 
 # A run is told of its first conflict. So a feature comes before those that its defaults bring.
@@ -53,6 +57,10 @@ CONFLICTS = (
     Conflict(has.PRIVACY, has.READS_LOSSES, "it needs exact losses, which are not private"),
     Conflict(has.PRIVACY, has.GROWTH, "the noise is chosen for sizes that are known beforehand", _SCHEDULE),
     Conflict(has.PRIVACY, has.DELAY, "a step is noised for the weights that it runs at, so it cannot begin early"),
+    Conflict(has.CLASS_WEIGHTS, has.PRIVACY, "clipping each example's gradient would undo its weight", _THRESHOLD),
+    Conflict(has.CLASS_WEIGHTS, has.MULTI_LABEL, "such a row has no single class to take a weight from", _REPEAT_ROWS),
+    Conflict(has.CLASS_WEIGHTS, has.OTHER_LOSS, "that loss decides what each example weighs"),
+    Conflict(has.BALANCING, has.SITES, "the counts of classes stay at each site"),
     Conflict(has.SITES, has.ROBUST_MEAN, "it would drop the passes of a site whose data differ from the others'"),
     Conflict(has.SITES, has.SPSA_BELOW, "their slopes are not weighted by site"),
     Conflict(has.VLLM, has.NO_SMALL_LORA, "it gets what is trained as such adapters"),

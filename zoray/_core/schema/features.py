@@ -49,6 +49,10 @@ def _lacks_pairs(run: Any) -> bool:
     return not isinstance(task, MultipleChoiceTask) or isinstance(task.choices, str) or len(task.choices) != 2
 
 
+def _class_weight(run: Any) -> object:
+    return run.task.class_weight if isinstance(run.task, ClassificationTask | LabelWordsTask) else None
+
+
 def _has_rewards(run: Any) -> bool:
     return isinstance(run.task, RewardTask)
 
@@ -186,6 +190,18 @@ NO_CLASSES = Lack(
     "task.labels",
     lambda run: isinstance(run.task, ClassificationTask) and run.task.labels is None,
     "List them in task.labels: [negative, positive].",
+)
+MULTI_LABEL = Feature(
+    "several labels in a row",
+    "task.multi_label task.label_separator",
+    lambda run: isinstance(run.task, ClassificationTask) and run.task.multi_label,
+)
+CLASS_WEIGHTS = Feature("weighting classes", "task.class_weight", _class_weight, {"task.class_weight": None})
+BALANCING = Feature(
+    "balancing classes",
+    "task.class_weight",
+    lambda run: _class_weight(run) == "balanced",
+    "Write the weights in task.class_weight yourself, by label: {rare: 10, common: 1}.",
 )
 
 # Who sees the data

@@ -76,6 +76,8 @@ class PenalizedProber(Prober):
             losses = functional.binary_cross_entropy_with_logits(logits, labels.t().expand_as(logits), reduction="none")
         else:
             losses = -logits.log_softmax(1).gather(1, labels.expand(len(logits), 1, -1))
+            if self.objective.class_weights is not None:
+                losses = losses * self.objective.class_weights.to(labels.device)[labels]
         return losses.flatten(1).double().mean(1)
 
     def _penalties(self, left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:

@@ -10,6 +10,7 @@ import torch
 
 from zoray._core.data import DataConfig
 from zoray._core.data.base import Task, score_of
+from zoray._core.data.class_labels.class_weights import class_weights, numbers_of_classes, numbers_of_words
 from zoray._core.data.class_labels.classes import read_classes
 from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.encoders.supervised import GenerationEncoder, encode_texts
@@ -77,6 +78,13 @@ class Classification(Task[ClassificationTask]):
         self.id2label = self.classes.id2label
         super().__init__(config, tokenizer)
         self.warnings.extend(self.classes.warnings)
+        self.objective.classifies = True
+        if self.settings.class_weight:
+            rows = self.classes.rows
+            if sum(rows) != self.train_size:  # a linear probe trains on a sample
+                rows = self._train.column("label").bincount(minlength=self.classes.count).tolist()
+            weights = class_weights(config, numbers_of_classes(self.classes), rows)
+            self.objective.class_weights = torch.tensor(weights, dtype=torch.float64)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Return the tokens, their types for pairs of texts, and the number of the class."""
@@ -123,6 +131,11 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         score = score_of(config.objective, config.task.functions_dir)
         # A linear probe returns a logit for each word, as a classifier does.
         own = Objective(score) if trainable.is_linear_probe else Candidates(multiple_choice, score)
+        own.classifies = self.settings.classifies
+        if isinstance(self.settings, LabelWordsTask) and self.settings.class_weight:
+            rows = self._train.column("correct").view(self.train_size, -1).sum(0).tolist()
+            weights = class_weights(config, numbers_of_words(self.settings), rows)
+            own.class_weights = torch.tensor(weights, dtype=torch.float64)
         self.objective = of_loss or own
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:

@@ -65,6 +65,14 @@ class RunKeys(Protocol):
         """Return the class that reads the keys of `estimator`."""
 
     @property
+    def loss(self) -> str:
+        """Return the name of what a backward pass minimizes."""
+
+    @property
+    def hides_data(self) -> bool:
+        """Return whether the run has sites or privacy."""
+
+    @property
     def has_adapter(self) -> bool:
         """Return whether the base weights are frozen."""
 
@@ -188,7 +196,17 @@ class TaskSection(Section):
         """Raise `invalid` if the run's other keys do not fit this task."""
         if config.objective == "f1" and not self.generates:
             what = f"f1 compares generated text with answers, and task.kind is {self.kind}."
-            raise invalid("objective", what, "Use accuracy, or task.kind generation.")
+            advice = "Leave objective out."
+            if self.classifies:
+                advice += " `zoray eval` reports macro F1 and each class's F1 without it."
+            if self.can_balance(config):
+                advice += " To give rare classes as much weight as the others, set task.class_weight to balanced."
+            raise invalid("objective", what, advice)
+
+    def can_balance(self, config: RunKeys) -> bool:
+        """Return whether the run may have `task.class_weight: balanced`."""
+        takes_weights = "class_weight" in type(self).model_fields and not getattr(self, "multi_label", False)
+        return takes_weights and config.loss == "likelihood" and not config.hides_data
 
     def try_functions(self) -> None:
         """Raise ConfigError if one of `functions` cannot be imported. It is called before a run starts."""

@@ -11,6 +11,7 @@ from zoray._core.schema.prompt import columns, label_text, optional_columns
 from zoray._core.schema.section import invalid, key
 from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, CellKind, PromptTask, RunKeys, TaskSection, require_room
 from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
+from zoray._core.schema.tasks.class_weight import ClassWeight, class_weight_key
 
 
 class CausalLMTask(TaskSection):
@@ -86,6 +87,7 @@ class ClassificationTask(TaskSection):
         fixed=True,
         min_length=1,
     )
+    class_weight: ClassWeight = class_weight_key()
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
@@ -99,7 +101,7 @@ class ClassificationTask(TaskSection):
     @property
     def unrecorded(self) -> frozenset[str]:
         unset = frozenset() if self.multi_label else frozenset({"multi_label", "label_separator"})
-        return unset if self.labels else unset | {"labels"}
+        return unset | {name for name in ("labels", "class_weight") if not getattr(self, name)}
 
     @field_validator("labels", mode="before")
     @classmethod
@@ -145,6 +147,11 @@ class LabelWordsTask(PromptTask):
         fixed=True,
         ge=0,
     )
+    class_weight: ClassWeight = class_weight_key()
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        return frozenset() if self.class_weight else frozenset({"class_weight"})
 
     @property
     def columns(self) -> dict[str, CellKind]:
