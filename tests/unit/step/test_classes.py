@@ -15,7 +15,7 @@ from launch._internal.terminal.class_lines import class_details, class_summary
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
-from tests.support.tiny_models import SENTENCES, make_model
+from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.class_labels.class_weights import check_class_weight, class_weights
@@ -123,6 +123,10 @@ def test_a_step_has_the_weighted_loss_and_an_evaluation_the_plain_one(tmp_path, 
     from sklearn import metrics, utils
 
     base = make_model(model, tmp_path / "base", **({} if task else {"head": "classification"}))
+    if model == "roberta":
+        tokenizer = make_tokenizer(model)
+        tokenizer.add_special_tokens({"mask_token": "<s>"})
+        tokenizer.save_pretrained(base)
     run = LocalRun(configure(tmp_path, task | {"class_weight": class_weight}, model=str(base), **keys))
     batch = run.task.batch(range(len(LABELS)))
     outputs = run.replica.evaluate(run.model.read(batch) if keys.get("trainable") == "head" else batch).outputs

@@ -383,6 +383,8 @@ class RunConfig(TopLevelKeys):
         if self.from_adapter is None and self.from_adapter_revision is not None:
             what = "from_adapter_revision is given, but from_adapter is not."
             raise invalid("from_adapter_revision", what, "Name the adapter.")
+        if self.objective == "f1" and self.task.has_targets:
+            self.task.check(self)  # first: if the task has no such objective, no other optimizer or trainable helps
         check_conflicts(self)
         self.engine_rule.check()
         self.trainable_rule.check()
