@@ -15,6 +15,7 @@ from launch._internal.runtime.volume import Storage
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
 from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
+from zoray._core.models.heads import default_names
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import snapshot_steps
 from zoray._core.schema import RunConfig
@@ -22,7 +23,7 @@ from zoray._core.schema.prompt import columns
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.base import PromptTask
 from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask, LabelWordsTask
 from zoray._core.system import files as stores
 from zoray._core.user_code.functions import import_function, is_model
 from zoray._core.user_code.judges import JudgeProcess
@@ -57,11 +58,25 @@ def check_inputs(config: RunConfig) -> None:
         _try_imports(config.task, config.data_rules)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
-    # Only a dry run tells whether a model has scales to train.
-    if not config.trainable_rule.trains_scales and (shapes := small_shapes(config.model_keys)):
+    # Only a dry run tells whether a model has scales to train, and whether an adapter fits it.
+    needs_dry_run = config.trainable_rule.trains_scales or config.from_adapter
+    if not needs_dry_run and (shapes := small_shapes(config.model_keys)):
         _check_disk(config, shapes)
     elif not why_no_dry_run(config):
         _check_disk(config, dry_run(config))
+    _check_head_of_adapter(config)
+
+
+def _check_head_of_adapter(config: RunConfig) -> None:
+    """Compare the classes of a continued classifier with those of the data, if this machine may read them."""
+    if config.adapter_keys and isinstance(config.task, ClassificationTask) and not config.hides_data:
+        from zoray._core.data.class_labels.classes import read_classes
+        from zoray._core.trainables.saved_adapter import SavedAdapter
+
+        classes = read_classes(config)
+        SavedAdapter(config.adapter_keys).check_classes(
+            classes.names if classes.id2label else default_names(classes.count)
+        )
 
 
 def _try_imports(task: RewardTask, rules: int) -> None:

@@ -16,7 +16,7 @@ from actors._internal.joining.terms import Offer, accept
 from launch._internal.inputs import inputs_of, with_inputs_in_bucket
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.verify import verify
-from tests.support.adapters import save_adapter, with_adapter
+from tests.support.adapters import assert_same, edit, save_adapter, with_adapter
 from tests.support.families import exported, logits, make_family
 from tests.support.joining import stored
 from tests.support.local_run import LocalRun
@@ -52,15 +52,6 @@ def base(tmp_path):
 @pytest.fixture
 def adapter(base, tmp_path):
     return save_adapter(base, tmp_path / "sft")
-
-
-def edit(folder, name="adapter_config.json", **settings):
-    path = Path(folder, name)
-    path.write_text(json.dumps(json.loads(path.read_text()) | settings))
-
-
-def assert_same(one, other):
-    torch.testing.assert_close(logits(one), logits(other), atol=1e-5, rtol=1e-4)
 
 
 @pytest.mark.slow
@@ -172,7 +163,7 @@ def test_a_changed_adapter_is_noticed(adapter, tmp_path):
         ({"peft_type": "IA3"}, "IA3"),
         ({"init_lora_weights": "pissa"}, "pissa"),
         ({"bias": "all"}, "bias"),
-        ({"a_later_method": {"on": 1}}, "a_later_method"),
+        ({"a_later_method": {"on": 1}, "peft_version": "99.0.0"}, "a_later_method"),
         ({"r": "many"}, "integer"),
         ({"r": 4}, "shape"),
         ({"target_modules": ["q_proj"]}, "no place"),
@@ -186,13 +177,10 @@ def test_what_cannot_be_continued_is_named(settings, said, adapter, tmp_path):
         dry_run(load(write_config(tmp_path, base=adapter)))
 
 
-def test_weights_that_are_cut_or_of_a_larger_vocabulary_are_refused(base, adapter, tmp_path):
-    larger = make_model("llama", tmp_path / "larger", vocab_size=999)
-    resized = save_adapter(larger, tmp_path / "resized", modules_to_save=["embed_tokens"])
+def test_weights_that_are_cut_are_refused(adapter, tmp_path):
     Path(adapter, "adapter_model.safetensors").write_bytes(b"cut")
-    for folder, said in ((resized, "embed_tokens"), (adapter, "damaged")):
-        with pytest.raises(ModelError, match=said):
-            dry_run(load(write_config(tmp_path, base=base, from_adapter=folder)))
+    with pytest.raises(ModelError, match="damaged"):
+        dry_run(load(write_config(tmp_path, base=adapter)))
 
 
 @pytest.mark.parametrize(

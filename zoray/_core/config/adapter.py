@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.yaml12 import Document
-from zoray._core.models.adapter_source import AdapterSettings, adapter_settings, is_adapter
+from zoray._core.models.adapter_source import AdapterSettings, adapter_settings, foreign_keys, is_adapter
 from zoray._core.models.source import find, is_path
 from zoray._core.schema.replica_keys import AdapterKeys
 from zoray._core.system.files import is_uri, shown
-from zoray.errors import ConfigError, ModelError
+from zoray.errors import ConfigError, ModelError, shorten
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +50,8 @@ def follow_adapter(document: Document, folders: Sequence[Path]) -> None:
     if isinstance(data["trainable"], dict) and isinstance(data["trainable"].get("lora"), dict):
         _fill_in_form(document, settings)
     _log.warning("the run continues the adapter %s, on %s", shown(keys.model), shown(str(data["model"])))
+    if foreign := foreign_keys(keys):
+        _log.warning("these settings of the adapter are not peft's, and are ignored: %s", shorten(foreign))
     if settings.lora_dropout:
         _log.warning("the adapter's lora_dropout of %g is not used: passes have no dropout", settings.lora_dropout)
 

@@ -84,6 +84,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
 
 def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
     """Return the meta-device model. `is_loaded` is whether transformers will load its weights, and not vLLM."""
+    from zoray._core.models.adapter_embeddings import take_embeddings
     from zoray._core.models.checkpoint import meta_model
     from zoray._core.models.checks import check_lengths
     from zoray._core.models.hub_kernels import own_layers
@@ -92,6 +93,7 @@ def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
     model = meta_model(keys)
     check_lengths(keys, model)
     if is_loaded:
+        take_embeddings(model, keys)
         require_readable(keys)
         own_layers(model.config, keys.model_rules)
     return model

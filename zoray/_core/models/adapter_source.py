@@ -9,8 +9,10 @@ import filecmp
 import json
 import logging
 import os
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +34,7 @@ _WITHOUT_EFFECT = (
     "auto_mapping eva_config fan_in_fan_out inference_mode megatron_core peft_version qalora_group_size "
     "runtime_config task_type"
 )
-"""Settings that do not change what a saved adapter computes. Any other unknown one must be off."""
+"""Settings that do not change what a saved adapter computes. Any other one of peft's must be off."""
 
 _PLAIN_VALUES: dict[str, tuple[object, ...]] = {
     "peft_type": ("LORA",),
@@ -56,6 +58,7 @@ class AdapterSettings(BaseModel):
     exclude_modules: str | list[str] | None = None
     layers_to_transform: int | list[int] | None = None
     layers_pattern: str | list[str] | None = None
+    ensure_weight_tying: bool = False
     modules_to_save: list[str] = Field([], exclude=True)
     trainable_token_indices: list[int] | dict[str, list[int]] = Field([], exclude=True)
     lora_dropout: float = Field(0.0, exclude=True)
@@ -152,15 +155,57 @@ def adapter_settings(keys: AdapterKeys) -> AdapterSettings:
     stored = {name: value for name, value in read_json(keys, ADAPTER_CONFIG).items() if value is not None}
     if not stored.get("peft_type"):
         raise refusal(keys, f"it has no {ADAPTER_CONFIG} with a peft_type", "Name an adapter that peft has saved.")
-    for name in ("peft_type", *sorted(stored.keys() - {*AdapterSettings.model_fields, *_WITHOUT_EFFECT.split()})):
-        if stored[name] and stored[name] not in _PLAIN_VALUES.get(name, ()):
+    foreign = foreign_keys(keys)
+    for name in _unusual_keys(stored):
+        if name not in foreign:
             setting = json.dumps({name: stored[name]})[1:-1]
-            raise refusal(keys, f"it is {_METHODS.get(name, 'not plain LoRA')} ({setting:.80})", MERGE)
+            raise refusal(keys, f"it is {_METHODS.get(name, 'not plain LoRA')} ({setting:.80})", _way_out(stored))
     try:
         return AdapterSettings.model_validate(stored)
     except ValidationError as error:
         fault = error.errors()[0]
         raise refusal(keys, f"{fault['loc'][0]} in its {ADAPTER_CONFIG} is wrong", f"{fault['msg']}.") from error
+
+
+def foreign_keys(keys: AdapterKeys) -> list[str]:
+    """Return the settings that another trainer has added to an adapter's. peft ignores them.
+
+    Raises:
+        ModelError: A newer peft has saved the adapter, so a setting may be that of a new method.
+    """
+    stored = read_json(keys, ADAPTER_CONFIG)
+    unusual = _unusual_keys(stored)
+    if not unusual or "peft_type" in unusual:
+        return []
+    import peft
+
+    known = {field.name for field in fields(peft.LoraConfig)}
+    foreign = [name for name in unusual if name not in known]
+    version = str(stored.get("peft_version"))
+    doubtful = next((name for name in foreign if not name.startswith("unsloth")), None)
+    if doubtful and _release(version) > _release(peft.__version__):
+        fault = f"peft {version} has saved it with the setting {doubtful}, which peft {peft.__version__} does not know"
+        advice = f"If that changes no output, delete it from {ADAPTER_CONFIG}. Otherwise, with that peft: {MERGE}"
+        raise refusal(keys, fault, advice)
+    return foreign
+
+
+def _unusual_keys(stored: dict[str, Any]) -> list[str]:
+    """Return the settings that a run does not follow, and whose values are not those of plain LoRA."""
+    others = stored.keys() - {"peft_type", *AdapterSettings.model_fields, *_WITHOUT_EFFECT.split()}
+    names = ("peft_type", *sorted(others))
+    return [name for name in names if stored.get(name) and stored[name] not in _PLAIN_VALUES.get(name, ())]
+
+
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d{1,9}", version)[:2]]
+
+
+def _way_out(stored: dict[str, Any]) -> str:
+    """Return the advice for an adapter that is not plain LoRA. One that adds or awaits tokens cannot be merged."""
+    if any(map(stored.get, ("num_virtual_tokens", "adapter_len", "alora_invocation_tokens", "arrow_config"))):
+        return "peft cannot merge it either. Name its base model as model, without from_adapter, for a new adapter."
+    return MERGE
 
 
 def weight_file(keys: AdapterKeys) -> Path:

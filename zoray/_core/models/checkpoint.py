@@ -18,6 +18,7 @@ from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
+from zoray._core.models.adapter_embeddings import take_embeddings
 from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, start_hashing, use_dtype
 from zoray._core.models.bnb_cpu import correct_dequantization, quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
@@ -114,6 +115,7 @@ def load_checkpoint(
         unpack(model, config)
     _make_portable(model, new, config, digest)
     _avoid_faulty_4_bit_kernels(model)
+    take_embeddings(model, config)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
     if config.trainable == "full" and (quantized_layers(model) or packed_parameters(model)):

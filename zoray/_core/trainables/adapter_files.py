@@ -11,8 +11,9 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
+from zoray._core.models.adapter_embeddings import frozen_embeddings, has_own_embeddings
 from zoray._core.models.peft import loadable_settings
-from zoray._core.trainables.new_tokens import export_token_rows
+from zoray._core.trainables.new_tokens import export_token_rows, merge_token_rows
 from zoray._core.trainables.subspace_layers import as_lora
 
 
@@ -54,7 +55,12 @@ def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifie
     settings = loadable_settings(model, model.peft_config["default"])
     settings.revision = revision
     settings.inference_mode = True
-    token_rows = export_token_rows(model, settings)
+    base = model.get_base_model()
+    if has_own_embeddings(base):
+        merge_token_rows(base)
+        token_rows = frozen_embeddings(base)
+    else:
+        token_rows = export_token_rows(model, settings)
     model.save_pretrained(folder, save_embedding_layers=False)  # peft would add the base model's head
     _save_settings(settings, folder)
     if is_classifier:  # the files of an adapter have no place for the classes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.replica_keys import TrainableKeys
@@ -84,21 +84,36 @@ class _ContinuedLora(Lora):
 
     @property
     def starts_from_seed(self) -> bool:
-        return not self._saved.whole_weights
+        return not (self._saved.whole_weights or self._added_tokens)
+
+    @property
+    def _added_tokens(self) -> list[str]:
+        """Describe the tokens of the adapter's tokenizer that need resized embeddings, if there are any."""
+        from zoray._core.models.adapter_embeddings import size_with_added_tokens
+
+        size = size_with_added_tokens(self._keys)
+        return [f"added tokens up to the id {size - 1}"] if size else []
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         from zoray._core.models.checkpoint import model_kind
         from zoray._core.trainables.private_probe import limiting_private_head
 
         keys = self._keys
-        if keys.engine_rule.has_server and (others := self._saved.beyond_factors):
-            what = f"{keys.engine_rule.title} runs only factors of one scale, and the adapter has {shorten(others)}."
-            raise ConfigError(what, where="task.engine", advice="Set it to transformers.")
+        if keys.engine_rule.has_server:
+            self._require_only_factors(self._saved.beyond_factors or self._added_tokens)
         with limiting_private_head(model, keys):
             model = self._saved.wrap(model, _PEFT_TASKS.get(model_kind(keys)), _heads(new))
+        if keys.engine_rule.has_server:  # stacking the factors of single experts doubles a rank
+            self._require_only_factors(list(cast(Any, model).peft_config["default"].rank_pattern))
         if self.settings.freeze_a:
             _freeze_random_factors(model)
         return model
+
+    def _require_only_factors(self, others: list[str]) -> None:
+        if others:
+            engine = self._keys.engine_rule.title
+            what = f"{engine} runs only factors of one scale, and the adapter has {shorten(others)}."
+            raise ConfigError(what, where="task.engine", advice="Set it to transformers.")
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
         from zoray._core.trainables.new_tokens import tokens_in

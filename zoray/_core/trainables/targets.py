@@ -43,7 +43,7 @@ def resolve_targets(model: Any, settings: Any) -> None:
     if isinstance(wanted, list) and (unmatched := [name for name in wanted if not matches([name], spellings)]):
         text = "%s: no adapters for %s. The language model's layers that can have one are %s"
         logging.getLogger(__name__).warning(text, KEY, ", ".join(unmatched), own)
-    settings.target_modules = _shortened([name for name in chosen if name in layers], model)
+    settings.target_modules = shortened([name for name in chosen if name in layers], model)
     settings.target_parameters = [name for name in chosen if name in experts] or None
 
 
@@ -59,10 +59,11 @@ def adaptable_layers(model: Any) -> dict[str, nn.Module]:
     misread = misread_names(model)
     quantized = quantized_layers(model) | {name: layer for name, layer in modules.items() if formats_of(layer)}
     excluded |= {layer for name, layer in quantized.items() if name.rpartition(".")[2] in misread}
-    return {name: module for name, module in modules.items() if _is_layer(module) and module not in excluded}
+    return {name: module for name, module in modules.items() if is_layer(module) and module not in excluded}
 
 
-def _is_layer(module: nn.Module) -> bool:
+def is_layer(module: nn.Module) -> bool:
+    """Return whether `target_modules` can name a module. Others are adapted through their parameters."""
     if hasattr(module, "n_groups"):  # several matrices in one weight, as in DeepSeek-V4
         return False
     return linear_shape(module) is not None or isinstance(module, nn.Embedding | nn.Conv1d)
@@ -72,7 +73,7 @@ def _last_parts(names: Iterable[str]) -> list[str]:
     return sorted({name.rpartition(".")[2] for name in names})
 
 
-def _shortened(chosen: Collection[str], model: nn.Module) -> set[str]:
+def shortened(chosen: Collection[str], model: nn.Module) -> set[str]:
     """Replace names by their last part, unless a module that was not chosen has it too."""
     ambiguous = _last_parts(dict(model.named_modules()).keys() - set(chosen))
     last_parts = {name: name.rpartition(".")[2] for name in chosen}
