@@ -140,8 +140,8 @@ class Coordinator:
             ticking.cancel()
             self._cancel_computation()
             self._thread.shutdown(wait=False)
-            if self.finish is not None and self.finish.reason not in ("done", "stopped"):
-                await self._frontend.export_failure("reward" if self.finish.lacks_rewards else self.finish.reason)
+            if self.finish is not None:
+                await self._frontend.export_end(self.finish)
             await self._close()
 
     async def _loop(self, clock: Callable[[], float]) -> Finish:
@@ -158,6 +158,8 @@ class Coordinator:
                 self.state, actions = transition(self.state, event, clock())  # decide
                 if self._summers is not None:
                     self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
+                    if isinstance(event, messages.MachinesSilent) and event.since:
+                        self._summers.interrupt()
                 for action in actions:
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
@@ -311,6 +313,7 @@ class Coordinator:
         """End the run at the next step boundary, or before its first one; asked twice, at once."""
         self.events.put_nowait(messages.StopRequested())
         self._hand_over(stopping=True)
+        self._frontend.note_stop()
         self.fleet.stop_start()
 
     def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus:

@@ -1,4 +1,4 @@
-"""On a real Ray, the batch follows `scale(grow=True)`, and no kill changes it."""
+"""On a real Ray, the batch follows `scale(grow=True)`, and its sizes repeat the run."""
 
 import itertools
 import os
@@ -44,9 +44,8 @@ def test_a_run_that_grows_through_kills_has_the_weights_of_its_schedule(inputs, 
         finish = supervisor.run()
     with folder.store.open_ledger() as ledger:
         sizes = [commit.pace.size if commit.pace else 2 for commit in ledger.commits()]
-    grown = sizes.index(4)
-    assert finish.reason == "stopped" and done == 4 and set(sizes[grown:]) == {4}
+    assert finish.reason == "stopped" and done == 4 and set(sizes) == {2, 4} and sizes[-1] == 4
 
-    again = LocalRun(inputs.config(**{**keys, "batch_size": {0: 2, grown: 4}}))
+    again = LocalRun(inputs.config(**{**keys, "batch_size": dict(enumerate(sizes))}))
     assert len(list(itertools.islice(again.steps(), finish.step))) == len(sizes)
     assert again.replica.digest() == finish.digest

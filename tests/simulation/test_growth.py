@@ -15,7 +15,7 @@ from tests.support.simulation.growth import MACHINES, GrowingSimulation, growing
 from tests.support.simulation.loop import InvariantError
 from tests.support.simulation.simulator import NEVER, Faults
 from zoray._core.protocol import state_machine
-from zoray._core.protocol.growth import GRACE_PERIOD, Workforce
+from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.membership import ScaleRequested
 from zoray._core.protocol.messages import replica_name
 
@@ -49,25 +49,22 @@ def equally_fast(simulation):
 
 
 def with_steady_replicas(seed):
-    """Return the sizes of a run whose replicas are all replaced, some of them after a long time."""
+    """Return the sizes of a run whose coordinators are replaced, and which is resumed."""
     rng = random.Random(seed)
     problem = growing(sites=rng.choice(["", "xy"]), max_steps=40, grow="replicas")
-    faults = Faults(replicas=3, shards=2, machines=MACHINES, longest_start=3 * GRACE_PERIOD)
-    if seed % 3 == 0:
-        name = "r0@x" if problem.settings.sites else "r0"
-        return equally_fast(GrowingSimulation(seed, problem, faults, corrupt={name: 3})).run()
-    faults = replace(faults, crash_every=100.0, takeover_every=150.0, stop_every=rng.choice([NEVER, 200.0]))
+    faults = Faults(replicas=3, shards=2, machines=MACHINES)
+    faults = replace(faults, takeover_every=150.0, stop_every=rng.choice([NEVER, 200.0]))
     return equally_fast(GrowingSimulation(seed, problem, replace(faults, power_cut=0.005))).run()
 
 
 @pytest.mark.slow
-def test_kills_takeovers_rollbacks_and_resumes_change_no_size():
+def test_takeovers_and_resumes_change_no_size():
     happened = Counter()
     for seed in range(SCHEDULES // 2):
         played = with_steady_replicas(seed)
         assert set(played.sizes[1:]) == {6}, f"seed {seed}"
         happened += played.happened
-    assert {"crashes", "takeovers", "rewinds", "power cuts", "finished: stopped"} <= set(happened)
+    assert {"takeovers", "power cuts", "finished: stopped"} <= set(happened)
 
 
 def test_the_batch_goes_up_and_down_with_the_user_and_snapshots_go_by_progress():

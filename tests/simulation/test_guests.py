@@ -37,12 +37,12 @@ def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_t
         simulation.run()
 
 
-def test_the_batch_follows_guests_and_outlasts_their_crashes():
+def test_the_batch_follows_guests_and_their_crashes():
     faults = Faults(replicas=1, guests=("desk", "cloud", "cloud"), crash_every=60.0, longest_start=5.0)
     simulation = GrowingSimulation(0, growing(max_steps=60, grow="replicas"), faults)
     simulation.speeds = dict.fromkeys(faults.guests, 1.0)
     sizes = simulation.run().sizes
-    assert simulation.happened["crashes"] and sizes == sorted(sizes) and sizes[-2] > sizes[0]
+    assert simulation.happened["crashes"] and sizes != sorted(sizes) and max(sizes) > sizes[0]
 
 
 @pytest.mark.parametrize("passes", [3, 12])

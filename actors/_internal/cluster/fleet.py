@@ -147,6 +147,7 @@ class Fleet:
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
+        self._run(self._transport.watch(self._note_answers))
         return await self.handshake.first
 
     def stop_start(self) -> None:
@@ -307,6 +308,11 @@ class Fleet:
                 self.ask_for_reports()
             await asyncio.sleep(1.0)
 
+    def _note_answers(self, answering: Mapping[str, bool]) -> None:
+        silent = self.members.silent
+        if changes := {node: answers for node, answers in answering.items() if answers == (node in silent)}:
+            self._rebalance(membership.MachinesChecked(changes))
+
     async def _look_for_room(self) -> None:
         """Look at the machines a few times before the next regular look, to find the room of a lost replica."""
         for _ in range(_EXTRA_LOOKS):
@@ -358,6 +364,17 @@ class Fleet:
     def _explain(self, name: str, error: Exception) -> ZorayError:
         return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
 
+    def _why_lost(self, replica: Link, error: Exception) -> str:
+        """Say why a replica cannot go on, with the machine at fault if that is known."""
+        name = replica.name
+        nodes = replica.lost_nodes or self.members.silent_nodes_of(name)
+        if not nodes:
+            return self._explain(name, error).what
+        loss = self.members.describe_loss(name, nodes)
+        if isinstance(error, replica.lost):  # the transport may know more, such as a lack of memory
+            return f"{loss} ({self._transport.explain(error, f'replica {name}', 'that machine').what})"
+        return loss
+
     def _cannot_join(self, name: str, error: ZorayError) -> None:
         hosts = self.members.hosts_of(name)
         text = error.what if error.advice is None else f"{error.what} ({error.advice})"
@@ -388,7 +405,7 @@ class Fleet:
             return
         except Exception as error:
             if name in self._replicas and not isinstance(error, replica.reported):
-                self.end(name, self._explain(name, error).what, fault=True)
+                self.end(name, self._why_lost(replica, error), fault=True)
             return
         if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:
             await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
@@ -430,6 +447,7 @@ class Fleet:
             self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
 
     def _rebalance(self, event: membership.MembershipEvent) -> None:
+        silent = self.members.silent
         self.members, actions = membership.rebalance(self.members, event, time.monotonic())
         self._count_processes()
         self.on_change()
@@ -441,10 +459,16 @@ class Fleet:
                     self._events.put_nowait(messages.RemoveReplica(name))
                 case membership.Cancel(name):
                     self.end(name, "it is not needed any more", fault=False)
+                case membership.Abandon(name, reason):
+                    if name in self._replicas and self._replicas[name].joining is not None:
+                        self._journal.warn(f"replica {name} cannot join: {reason}")
+                    self.end(name, reason, fault=True)
                 case membership.Note(text):
                     self._journal.say(text)
                 case membership.GiveUp(text):
                     self._give_up(text)
+        if self.members.silent != silent:  # after the end of a dead machine's replicas, or they would seem to be back
+            self._events.put_nowait(messages.MachinesSilent(self.members.silent))
 
     def _count_processes(self) -> None:
         replaced = self.members.replaced()
@@ -452,7 +476,7 @@ class Fleet:
         self._journal.count_processes(sum(len(place.nodes) for place in places))
         before = self.workforce
         self.workforce = before.following(self.members, time.monotonic())
-        if before.has_begun and before.workers != self.workforce.workers:
+        if before.began is not None and before.workers != self.workforce.workers:
             self._events.put_nowait(messages.WorkersCounted(self.workforce.workers))
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:

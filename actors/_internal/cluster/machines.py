@@ -74,6 +74,17 @@ def host_names() -> dict[str, str]:
     return {node["NodeID"]: node["NodeManagerHostname"] for node in ray.nodes()}  # type: ignore[no-untyped-call]
 
 
+def raylet_addresses() -> dict[str, str]:
+    """Return the address of each live machine's raylet, by the machine's id."""
+    addresses = {}
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"]:
+            ip = node["NodeManagerAddress"]
+            host = f"[{ip}]" if ":" in ip else ip
+            addresses[node["NodeID"]] = f"{host}:{node['NodeManagerPort']}"
+    return addresses
+
+
 def head_node() -> str:
     """Return the id of the cluster's head, or that of this machine while the head restarts."""
     nodes = ray.nodes()  # type: ignore[no-untyped-call]

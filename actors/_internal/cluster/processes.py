@@ -50,7 +50,7 @@ class ReplicaProcesses(Link):
     """
 
     lost = RayError
-    unreachable = ActorUnavailableError  # Ray reports a dead machine only after 30 seconds
+    unreachable = ActorUnavailableError  # Ray reports a dead machine only after a minute
 
     @old_signature("actors._internal.compat.calls:processes_on_one_node")
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:

@@ -68,6 +68,12 @@ def draining_nodes() -> Collection[str]:
     return set() if draining is None else set(draining())
 
 
+def channel_to(address: str, options: Collection[tuple[str, int]]) -> Any:
+    """Return a gRPC channel to one of Ray's servers, with the cluster's TLS and token, or None if Ray offers none."""
+    connect = _find("ray._private.grpc_utils:init_grpc_channel", "a silent machine is noticed only after a minute")
+    return None if connect is None else connect(address, options)
+
+
 def listen_on_loopback() -> None:
     """Apply `RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0` to this process, which read the variable when it imported Ray."""
     loss = "Ray may listen on the network"

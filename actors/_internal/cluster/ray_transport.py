@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from dataclasses import replace
+
+import ray
 
 from actors._internal.cluster.autoscaler import request_machines
 from actors._internal.cluster.failures import as_zoray_error
-from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room
+from actors._internal.cluster.heartbeats import Heartbeats
+from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room, raylet_addresses
 from actors._internal.cluster.objects import SharedCommits
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
@@ -57,6 +61,7 @@ class RayTransport(Transport):
         self._pool = pool
         self._commits = SharedCommits()
         self._journal = journal
+        self._heartbeats = Heartbeats(lambda text: journal.warn(text))
         self._began = time.monotonic()
         self._has_warned = False
         self._next_request = 0.0
@@ -71,6 +76,10 @@ class RayTransport(Transport):
 
     def summer_hosts(self, config: RunConfig) -> RaySummers | None:
         return None if self.is_local else RaySummers(self._pool, self._commits, config.delay)
+
+    async def watch(self, report: Callable[[dict[str, bool]], None]) -> None:
+        if not self.is_local:
+            await self._heartbeats.watch(ray.get_runtime_context().get_node_id(), report)
 
     def provide(self, config: RunConfig, members: Membership) -> None:
         """Ask the autoscaler for the missing machines, say in the log that replicas wait, and prepare spare ones."""
@@ -89,6 +98,8 @@ class RayTransport(Transport):
         seen = time.monotonic() - _VIEW_LAG
         try:
             machines = await asyncio.to_thread(find_machines, self._pool.needs_of_process(config))
+            if not self.is_local and {view.node for view in machines} != self._heartbeats.addresses.keys():
+                self._heartbeats.addresses = await asyncio.to_thread(raylet_addresses)
         except Exception as error:  # the cluster's head may be restarting
             self._journal.warn(f"the machines of the cluster cannot be listed: {error}")
             return None
@@ -183,7 +194,7 @@ def _spare_machines(members: Membership) -> list[str]:
     places = members.replicas.values()
     if not places or any(place.phase is ReplicaPhase.STARTING for place in places):
         return []
-    taken = members.avoided | {node for place in places for node in place.nodes}
+    taken = members.avoided | set(members.silent) | {node for place in places for node in place.nodes}
     free = [view for view in members.nodes if view.room > 0 and not view.draining and view.node not in taken]
     free.sort(key=lambda view: (-view.room, view.node))
     spare = []

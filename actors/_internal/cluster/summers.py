@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any, NamedTuple
 
 import ray
@@ -27,14 +28,20 @@ class SummerActor:
 
     def __init__(self, code: str) -> None:
         self._has_same_code = code == code_digest()
-        self._summer = Summer(objects.fetch)
+        self._summer = Summer(partial(objects.fetch, is_wanted=lambda: self._is_wanted))
+        self._is_wanted = True
         self._pulling: Future[bytes] | None = None
 
     def run(self, order: SumOrder, blocks: range) -> object:
         """Return what `Summer.run` does."""
         if not self._has_same_code:
             raise RunError("its machine has another version of Zoray")
+        self._is_wanted = True
         return self._summer.run(order, blocks)
+
+    def interrupt(self) -> None:
+        """Let the order that runs stop waiting for slices. The actor's second thread serves this call."""
+        self._is_wanted = False
 
     def pull(self, references: list[Any]) -> None:
         """Begin to fetch objects to this machine. In a list, they do not hold up this call and those behind it."""
@@ -56,6 +63,7 @@ class RaySummers:
         self._delay = delay
         self._summers: dict[str, _Started] = {}
         self._is_open = True
+        self._interruptions = 0
 
     @property
     def own(self) -> str:
@@ -65,6 +73,7 @@ class RaySummers:
         options = {
             "name": self._pool.name_of(f"summer-{secrets.token_hex(4)}"),
             "num_cpus": 0,
+            "max_concurrency": 2,  # for `interrupt`. The coordinator sends one order at a time
             **CALL_OPTIONS,
             "runtime_env": self._pool.fork_servers.runtime_env(machine),
             "scheduling_strategy": NodeAffinitySchedulingStrategy(machine, soft=False),
@@ -82,25 +91,35 @@ class RaySummers:
     def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> dict[str, object]:
         # From the object store, an order would queue behind the last commit, which is on its way to the same machines.
         stored = order if len(order.new) * len(shares) <= _MOST_PICKLED else ray.put(order)
+        interruptions = self._interruptions
         summers = dict(self._summers)
         calls = {name: summers[name].actor.run.remote(stored, shares[name]) for name in shares if name in summers}
         replies = {name: call.future() for name, call in calls.items()}
         # Polls are counted, because a clock runs on while this process is frozen.
         for _ in range(int(seconds / objects.POLL_INTERVAL) + 1):
-            if not self._is_open or not wait(replies.values(), objects.POLL_INTERVAL).not_done:
+            awaited = [name for name in replies if self._summers.get(name) is summers[name]]  # the others were ended
+            if not self._is_open or not wait([replies[name] for name in awaited], objects.POLL_INTERVAL).not_done:
                 break
+            if interruptions != self._interruptions:
+                for name in awaited:
+                    if not replies[name].done():
+                        summers[name].actor.interrupt.remote()
         return {name: _reply(replies.get(name), seconds) for name in shares}
 
     def hold(self, slices: Sequence[bytes]) -> object:
         return objects.hold(slices)
 
     def fetch(self, wanted: Mapping[int, tuple[object, range]], seconds: float) -> dict[int, list[object]]:
-        return objects.fetch(wanted, seconds, lambda: self._is_open)
+        interruptions = self._interruptions
+        return objects.fetch(wanted, seconds, lambda: self._is_open and interruptions == self._interruptions)
 
     def spread(self, record: bytes) -> None:
         references = self._commits.references(record, self._delay)
         for summer in tuple(self._summers.values()) if references else ():
             summer.actor.pull.remote(references)
+
+    def interrupt(self) -> None:
+        self._interruptions += 1
 
     def close(self) -> None:
         self._is_open = False

@@ -47,6 +47,9 @@ CALM_AFTER = 600.0
 LATEST_END = 200_000.0
 NEVER = 1e9
 
+RAY_TIMEOUT = 63.0
+"""Seconds after which Ray gives a silent machine up."""
+
 
 class KilledError(Exception):
     """The coordinator's process dies between two of its actions."""
@@ -76,6 +79,7 @@ class Faults:
     longest_start: float = 60.0
     guests: tuple[str, ...] = ()
     round_trip: float = 1.0
+    silence_every: float = NEVER
 
 
 def draw(rng: random.Random) -> tuple[Problem, Faults]:
@@ -154,6 +158,8 @@ class Simulation:
         spread: share by which the time of a pass varies.
         before_action: called before a coordinator carries out an action.
         recent: the weights of the last steps that each snapshot holds too, for a delay.
+        rooms: the machines that Ray lists, each with the number of processes that fit on it.
+        silent_until, unanswered: when each frozen machine goes on, and the machines that fail their health checks.
         compacts, floor: whether coordinators drop old commits, and up to which step they have.
     """
 
@@ -200,6 +206,10 @@ class Simulation:
         self.coordinator: Process | None = None
         self.liars = liars or {}
         self.epoch = 0
+        self.rooms = dict.fromkeys(self.faults.machines, 4)
+        self.silent_until: dict[str, float] = {}
+        self.unanswered: set[str] = set()
+        self.shortest_start = 5.0
         self.handover: Handover | None = None
         self.replicas: dict[str, Replica] = {}
         self.guests: dict[int, Replica] = {}
@@ -234,6 +244,8 @@ class Simulation:
         self._every(faults.scale_every, lambda c: c.rebalance(membership.ScaleRequested(rng.randint(1, 8))))
         self._every(faults.stop_every, lambda c: c.feed(m.StopRequested()))
         self._every(faults.takeover_every, lambda c: self.take_over(rng.choice([NEVER, rng.uniform(1.0, 60.0)])))
+        if faults.silence_every < NEVER:
+            self._every(faults.silence_every, lambda _: self._silence_any())
         self.at(0.0, self.start_coordinator)
         self.at(CALM_AFTER, lambda: setattr(self.disk, "fault_in", None))
         try:
@@ -256,6 +268,19 @@ class Simulation:
 
     def at(self, when: float, call: Callable[[], object]) -> None:
         heapq.heappush(self._events, (when, next(self._order), call))
+
+    def silence(self, node: str, seconds: float = NEVER, freezes: bool = True) -> None:
+        """A machine answers no health check for a while, or is gone. Unless it freezes, its replicas go on."""
+        self.happened["silences"] += 1
+        if freezes:
+            self.silent_until[node] = self.now + seconds
+        self.at(self.now + membership.SILENCE_TIMEOUT, lambda: self.unanswered.add(node))
+        self.at(self.now + seconds, lambda: self.unanswered.discard(node))
+        if seconds > RAY_TIMEOUT:
+            self.at(self.now + RAY_TIMEOUT, lambda: self.rooms.pop(node))
+
+    def _silence_any(self) -> None:
+        self.silence(self.rng.choice(list(self.rooms)), self.rng.uniform(2.0, RAY_TIMEOUT), self.rng.random() < 0.5)
 
     def send(self, deliver: Callable[[], object], way: float = 0.0) -> None:
         """A message that may be lost, come twice, or overtake another."""
@@ -433,6 +458,8 @@ class Process:
 
     def tick(self) -> None:
         self.feed(m.Tick())
+        if changed := sorted((self.world.unanswered ^ self.members.silent.keys()) & self.world.rooms.keys()):
+            self.rebalance(membership.MachinesChecked({node: node in self.members.silent for node in changed}))
         self.rebalance(self._look())
         self._receive_guests()
         self.later(self.world.tick, self.tick)
@@ -457,7 +484,9 @@ class Process:
     def _look(self) -> membership.NodesSeen:
         used = Counter(node for replica in self.replicas.values() for node in replica.nodes)
         sites = self.members.sites
-        nodes = tuple(membership.NodeView(node, 4 - used[node], sites=sites) for node in self.world.faults.machines)
+        nodes = tuple(
+            membership.NodeView(node, room - used[node], sites=sites) for node, room in self.world.rooms.items()
+        )
         return membership.NodesSeen(nodes, self.world.now)
 
     def feed(self, event: m.Event) -> None:
@@ -477,6 +506,7 @@ class Process:
             return
         if isinstance(event, membership.ReplicaGone):
             self.world.happened["replicas lost"] += event.fault
+        silent = self.members.silent
         self.members, actions = membership.rebalance(self.members, event, self.world.now)
         self.write()
         if actions or not isinstance(event, membership.NodesSeen):
@@ -489,13 +519,20 @@ class Process:
                         raise InvariantError(f"{name} is started twice, or on a machine that is avoided")
                     self.world.happened["spread replicas"] += len({node, *others}) > 1
                     replica = self.replicas[name] = self.world.replicas[name] = Replica(self, name, (node, *others))
-                    self.later(self.world.rng.uniform(5.0, self.world.faults.longest_start), replica.join)
+                    self.later(
+                        self.world.rng.uniform(self.world.shortest_start, self.world.faults.longest_start), replica.join
+                    )
                 case membership.Leave(name):
                     self.feed(m.RemoveReplica(name))
                 case membership.Cancel(name):
                     self.later(0.0, lambda name=name: self.end(name, "not needed", fault=False))  # type: ignore[misc]
+                case membership.Abandon(name, reason):
+                    self.world.happened["abandoned"] += 1
+                    self.end(name, reason, fault=True)
                 case membership.GiveUp(text):
                     self.world.judge(m.Finish("failed", self.state.step, text))
+        if self.members.silent != silent:
+            self.later(0.0, lambda: self.feed(m.MachinesSilent(self.members.silent)))
 
     def _count_workers(self) -> None:
         if self.state.settings.pacing is None:
@@ -641,6 +678,9 @@ class Replica:
         """Start from a snapshot whose digest was agreed on, replay the ledger, and be ready."""
         if self.dead or self.joined or self.world.coordinator is not self.coordinator:
             return
+        if self.world.now < self.wakes_at:
+            self.coordinator.later(self.wakes_at - self.world.now + 1.0, self.join)
+            return
         world = self.world
         ledger = self.coordinator.ledger
         snapshot = world.rng.choice(world.usable_snapshots())
@@ -653,6 +693,10 @@ class Replica:
         self.joined = coordinator = self.coordinator
         coordinator.rebalance(membership.ReplicaJoined(self.name))
         coordinator.feed(m.ReplicaReady(self.name, self.step, self.width, self.nodes, proven, self.swept))
+
+    @property
+    def wakes_at(self) -> float:
+        return max([self.frozen_until, *(self.world.silent_until.get(node, 0.0) for node in self.nodes)])
 
     def freeze(self, seconds: float) -> None:
         self.frozen_until = self.world.now + seconds
@@ -717,8 +761,8 @@ class Replica:
         """Send the replies, which take `way` seconds more than other messages, and go on with the next request."""
         if self.dead:
             return
-        if self.world.now < self.frozen_until:
-            self.world.at(self.frozen_until, lambda: self._answer(sender, answers, extent, way))
+        if self.world.now < self.wakes_at:
+            self.world.at(self.wakes_at, lambda: self._answer(sender, answers, extent, way))
             return
         self.busy = False
         self.heard_at = max(self.heard_at + 1e-6, self.world.now + way)  # a guest's answers keep their order

@@ -70,24 +70,28 @@ def test_a_replica_counts_once_it_works_and_no_longer_once_it_is_asked_to_leave(
     assert cluster.workers == 1 and len(cluster.members.replicas) == 5
 
 
-def test_a_successor_counts_however_long_it_loads():
+def test_a_successor_counts_only_once_it_works():
     cluster = Cluster(4).join()
+    cluster.wait(1.0)
     cluster.kill("r1")
-    cluster.wait(100 * GRACE_PERIOD)
-    assert cluster.workers == 4
+    assert cluster.workers == 3
+    assert cluster.join().workers == 4
 
 
-def test_each_lost_machine_counts_for_the_grace_period_or_until_the_user_scales_down():
+def test_a_lost_or_silent_machine_stops_counting_at_once():
     cluster = Cluster(5, machines=5).join()
     cluster.kill("r0", with_machine=True)
-    cluster.wait(GRACE_PERIOD - 10)
-    cluster.kill("r1", with_machine=True)
-    cluster.kill("r2", with_machine=True)
-    assert cluster.workers == 5
-    cluster.wait(10)
     assert cluster.workers == 4
-    cluster.feed(fleet.ScaleRequested(2))
-    assert cluster.workers == 2
+    for answers, workers in [(False, 3), (True, 4)]:
+        cluster.feed(fleet.MachinesChecked({cluster.members.replicas["r1"].node: answers}))
+        assert cluster.workers == workers
+
+
+def test_the_first_replicas_count_while_they_start_but_not_forever():
+    cluster = Cluster(4).join("r0")
+    assert cluster.workers == 4
+    cluster.wait(GRACE_PERIOD)
+    assert cluster.workers == 1
 
 
 def test_replicas_that_never_get_to_work_stop_counting():

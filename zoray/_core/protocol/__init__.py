@@ -8,7 +8,7 @@ Every item and every replica has an owner, the holder of a data set. A replica r
 unnamed owner "", which need no data of a particular one. A run with one data set has only that owner.
 
 One scheduler (`assign`, `shares`) serves replicas in Ray and those of guests, which differ by the values of a `member`.
-`guests` says how far a run trusts the latter.
+`guests` says how far a run trusts the latter. `suspects` sets aside the replicas on silent machines.
 
 Read `messages` and `state` first, then `state_machine`. It leaves to `opening` and `ahead` what work there is, to
 `assign` who runs it, to `digests` and `checks` whether a replica is wrong, and to `decide` the commit.

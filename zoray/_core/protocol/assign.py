@@ -298,7 +298,7 @@ def discard_results(state: State, names: Collection[str]) -> None:
 
 def remove(state: State, name: str) -> bool:
     """Forget a replica and assign its items to others. Return whether there was such a replica."""
-    member = state.members.pop(name, None)
+    member = state.members.pop(name, None) or state.suspects.pop(name, None)
     state.idle.pop(name, None)
     queue_again(state, member.assigned if member else ())
     return member is not None
@@ -329,7 +329,7 @@ def await_rewind(state: State, first: int, actions: list[Action]) -> None:
     first = max(first, state.floor)
     if first < state.step and state.phase is not Phase.FINISHED:
         state.phase = Phase.REWINDING
-        for name in tuple(state.members):
+        for name in tuple(state.live):
             release(state, name, f"the run goes back to step {first}", actions)
 
 

@@ -76,10 +76,10 @@ def note_unchecked(state: State) -> None:
     if state.settings.check_share:
         for name in _authors(state):
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
-    departed = [name for name in state.unchecked if name not in state.members]
+    departed = [name for name in state.unchecked if name not in state.live]
     for name in departed[:-_KEPT_DEPARTED]:
         del state.unchecked[name]
-    known = state.members.keys() | {result.replica for result in state.early.values()}
+    known = state.live.keys() | {result.replica for result in state.early.values()}
     state.machines = {name: nodes for name, nodes in state.machines.items() if name in known}
     processes = sum(member.width for member in state.members.values())
     state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
@@ -246,7 +246,7 @@ def _independence(state: State) -> Callable[[str, str], bool]:
     If one machine has all replicas of their owner, any two pass it.
     """
     shared: dict[str, set[str]] = {}
-    for name, member in state.members.items():
+    for name, member in state.live.items():
         shared.setdefault(member.owner, set(state.machines[name])).intersection_update(state.machines[name])
 
     def independent(one: str, other: str) -> bool:
@@ -264,7 +264,7 @@ def _clear(state: State, name: str) -> None:
     state.unchecked = {
         other: entry
         for other, entry in state.unchecked.items()
-        if other != name and (other in state.members or not nodes.issuperset(entry.nodes))
+        if other != name and (other in state.live or not nodes.issuperset(entry.nodes))
     }
 
 
@@ -274,9 +274,9 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     nodes = {node for name in wrong for node in state.machines.get(name, ())}
     # On the only machine, or on one where another replica is right, only the replica is at fault.
     avoided = nodes - trusted
-    suspects = {*wrong, *(name for name, own in state.machines.items() if avoided.intersection(own))}
-    suspects |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
-    first = min((state.unchecked.pop(name).since for name in suspects & state.unchecked.keys()), default=state.step)
+    culprits = {*wrong, *(name for name, own in state.machines.items() if avoided.intersection(own))}
+    culprits |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
+    first = min((state.unchecked.pop(name).since for name in culprits & state.unchecked.keys()), default=state.step)
     request_rewind(state, first, "wrong slopes", actions)
     if avoided:
         actions.append(Avoid(tuple(sorted(avoided))))
@@ -284,10 +284,10 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     for name in wrong:
         state.count("wrong_slopes")
         release(state, name, f"its {item} differs from that of {witnesses}", actions, fault=True)
-    for name in sorted(suspects & state.members.keys()):
+    for name in sorted(culprits & state.live.keys()):
         release(state, name, "its machine has sent wrong slopes", actions)
-    discard_results(state, suspects)
-    state.votes = {other: votes for other, votes in state.votes.items() if suspects.isdisjoint(_voters(votes))}
+    discard_results(state, culprits)
+    state.votes = {other: votes for other, votes in state.votes.items() if culprits.isdisjoint(_voters(votes))}
     state.convictions = 0 if avoided else state.convictions + 1
     if state.convictions > _MAX_CONVICTIONS:
         text = f"replicas sent wrong slopes {state.convictions} times in a row, last at step {state.step}"

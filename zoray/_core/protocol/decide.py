@@ -25,6 +25,7 @@ from zoray._core.protocol.messages import (
 )
 from zoray._core.protocol.opening import awaits_snapshot, is_save_step, open_step
 from zoray._core.protocol.state import Phase, Result, State
+from zoray._core.protocol.suspects import expected_back
 from zoray._core.records import AWAITED, PassesLost, PassResult, PassSketches, Step
 from zoray.errors import NumericsError, shorten
 
@@ -129,7 +130,7 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     for result in state.results.values():
         state.unproven.setdefault(result.replica, step)
     # Nobody can say any more whether a replica that has died was right.
-    alive = state.members.keys() | state.expected
+    alive = state.live.keys() | state.expected
     state.unproven = {name: since for name, since in state.unproven.items() if name in alive}
     note_unchecked(state)
     state.skipped = 0 if commit.applied else state.skipped + 1
@@ -159,6 +160,7 @@ def close(state: State, now: float, actions: list[Action]) -> None:
         state.missing
         or (state.expected and not state.stopping)
         or any(awaits_digest(state, name) for name in state.members)
+        or expected_back(state, now) & state.unproven.keys()  # no later comparison would cover their steps
     )
     if awaited or not state.digests or not compare_digests(state, now, actions):
         return

@@ -15,6 +15,7 @@ from zoray._core.protocol.assign import await_rewind, discard_results, is_late, 
 from zoray._core.protocol.guests import awaited, has_trusted_digest, may_end_run
 from zoray._core.protocol.messages import Action, Finish, Kind, Warn
 from zoray._core.protocol.state import Phase, State
+from zoray._core.protocol.suspects import expected_back
 
 _KEPT_STEPS = 64
 """Steps whose digests are kept for replicas that give theirs late."""
@@ -38,9 +39,8 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
             others = "another's, and no majority has either"
             _release_wrong(state, state.step, list(state.digests), others, state.step, actions)
         return False
-    is_alone = (
-        len(awaited(state.members)) == 1 and not state.expected and has_trusted_digest(state.members, state.digests)
-    )
+    is_only_one = len(awaited(state.members)) == 1 and not state.expected and not expected_back(state, now)
+    is_alone = is_only_one and has_trusted_digest(state.members, state.digests)
     if len(right) > 1 or is_alone or state.phase is Phase.CLOSING:
         state.agreed = state.digests[right[0]]
     if wrong := [name for name in state.digests if name not in right]:
@@ -52,7 +52,7 @@ def compare_late_digests(state: State, step: int, actions: list[Action]) -> None
     """Compare a digest of an earlier step, which still proves a replica right or wrong."""
     digests = state.late_digests[step]
     right = _majority(state, step, digests)
-    wrong = [name for name in digests if name not in right and name in state.members]
+    wrong = [name for name in digests if name not in right and name in state.live]
     if len(right) > 1 and wrong:
         _undo(state, step, wrong, len(right), actions)
 
@@ -89,6 +89,7 @@ def _snapshot_needs_digests(state: State, now: float) -> bool:
     saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
     expected = sum(not (member.draining or is_late(state, member, now)) for member in awaited(state.members).values())
     lacks_trusted = expected > 0 and not has_trusted_digest(state.members, state.digests)
+    expected += len(expected_back(state, now))  # this matters only while a single replica is left
     return saving and (len(state.digests) < min(2, expected) or lacks_trusted)
 
 
@@ -135,7 +136,7 @@ def _release_wrong(
 ) -> None:
     """Release replicas, and let others compute again what they computed in this step."""
     for name in names:
-        if name in state.members:
+        if name in state.live:
             state.count("diverged")
             release(state, name, f"its digest at step {step} differs from {others}", actions, fault=True)
     discard_results(state, names)

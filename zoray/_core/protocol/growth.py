@@ -1,9 +1,9 @@
 """How many processes a batch with `grow: replicas` is made for: its workers.
 
-A process counts from when its replica works, and for as long as it or a successor has a machine. So a kill, a rollback
-and a slow start change no step's size. Without a machine it counts for two more minutes, unless the user has asked for
-fewer replicas. A new run counts the replicas that are starting too. A guest's process counts while it works, and for
-those two minutes if it is lost. Processes that are so slow that a step should not wait for them do not count.
+A process counts while its replica works and can be reached. A pass for any other would make the rest wait for a second
+round. There are two exceptions, so that a start, a takeover and a rollback change no step's size: the replicas with
+which a coordinator begins count while they start, for two minutes at most, and the number stays while no replica works.
+Processes that are so slow that a step should not wait for them do not count.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from itertools import accumulate
 from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
-from zoray._core.protocol.membership import GRACE_PERIOD, Membership, Placement, ReplicaPhase
+from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Kind, replica_owner
 
-_MAX_ATTEMPTS = 3
-"""Failures in a row on a machine, after which a replica that starts there is not expected to work."""
+GRACE_PERIOD = 120.0
+"""Seconds from a coordinator's first step for which the replicas that were starting then count."""
 
 _SLOWER = 1.5
 _JITTER = 1.0
@@ -31,26 +31,21 @@ class Workforce:
     """The processes that count.
 
     Attributes:
-        last_placed: For each owner, the last time at which each of its processes had a machine, latest first.
-        has_begun: Whether the coordinator has opened a step.
+        workers: Their number for each owner.
+        began: Time at which the coordinator has opened its first step, if it has.
     """
 
-    last_placed: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
-    has_begun: bool = False
+    workers: dict[str, int] = field(default_factory=dict)
+    began: float | None = None
 
     @classmethod
     def beginning_with(cls, workers: Mapping[str, int], now: float) -> Workforce:
         """Return the workforce of a coordinator that has made its first step for these workers."""
-        return cls({owner: (now,) * count for owner, count in workers.items()}, has_begun=True)
-
-    @property
-    def workers(self) -> dict[str, int]:
-        """Return the number of each owner's processes."""
-        return {owner: len(times) for owner, times in self.last_placed.items()}
+        return cls(dict(workers), now)
 
     def following(self, members: Membership, now: float) -> Workforce:
         """Return the workforce after any change of the membership. Time alone changes it too."""
-        return replace(self, last_placed={owner: self._of_owner(members, owner, now) for owner in members.all_owners})
+        return replace(self, workers={owner: self._of_owner(members, owner, now) for owner in members.all_owners})
 
     def first_workers(
         self, members: Membership, pacing: Pacing | None, step: int, last: Pace | None, before_last: Pace | None
@@ -72,28 +67,22 @@ class Workforce:
                 return dict.fromkeys(members.all_owners, count)
         return self.workers
 
-    def _of_owner(self, members: Membership, owner: str, now: float) -> tuple[float, ...]:
-        places = [
-            place
-            for name, place in members.staying().items()
-            if replica_owner(name) == owner and _is_dependable(members, place)
-        ]
-        missing = members.target - len(places) if owner in members.owners else 0
-        lost = sum(other == owner and now - time < GRACE_PERIOD for other, time in members.lost_guests)
-        places += [place for name, place in members.guests.items() if replica_owner(name) == owner]
-        placed = sum(len(place.nodes) for place in places)
-        working = sum(len(place.nodes) for place in places if place.phase is ReplicaPhase.ACTIVE)
-        wanted = placed + missing * members.shards + lost
-        counted = self.last_placed.get(owner, ())[:wanted]
-        present = max(working, min(placed, len(counted))) if self.has_begun else placed
-        return (now,) * present + tuple(time for time in counted[present:] if now - time < GRACE_PERIOD)
+    def _of_owner(self, members: Membership, owner: str, now: float) -> int:
+        everyone = members.staying() | members.guests
+        places = [place for name, place in everyone.items() if replica_owner(name) == owner and place.is_reachable]
+        if self.began is None:
+            return _processes(places)
+        before = self.workers.get(owner, 0)
+        working = [place for place in places if place.phase is ReplicaPhase.ACTIVE]
+        if not working:
+            return before
+        first = [place for place in places if place.phase is ReplicaPhase.STARTING and place.started <= self.began]
+        expected = working + first if now - self.began < GRACE_PERIOD else working
+        return max(_processes(working), min(_processes(expected), before))
 
 
-def _is_dependable(members: Membership, place: Placement) -> bool:
-    """Return whether a replica works or can be expected to. One that cannot be reached may have a successor already."""
-    if place.phase is ReplicaPhase.STARTING:
-        return all(members.failing[node].failures <= _MAX_ATTEMPTS for node in place.nodes if node in members.failing)
-    return place.is_reachable
+def _processes(places: Sequence[Placement]) -> int:
+    return sum(len(place.nodes) for place in places)
 
 
 def slow_processes(members: Sequence[Member], now: float) -> int:

@@ -4,8 +4,9 @@ A replica that fails is replaced at once. If the next one on that machine fails 
 after a delay that doubles, until one has worked for a while. The run ends if its replicas die faster than they can
 work: its oldest replica has failed again and again for three minutes, without a step in between.
 
-Ray takes up to half a minute to report a dead machine. So the successor of a replica that cannot be reached is started
-before that, if another machine has room. It ends again if the replica replies.
+Ray takes about a minute to report a silent machine. So the successor of a replica that cannot be reached is started
+before that, if another machine has room. It ends again if the replica replies. The silent replica itself is kept until
+Ray reports its machine, unless its silence is long and it stands in the way of others (`_abandon_hindrances`).
 
 Guests start their replicas themselves. These are only listed here, and do not count toward the target.
 """
@@ -13,6 +14,7 @@ Guests start their replicas themselves. These are only listed here, and do not c
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -34,8 +36,11 @@ _MAX_FAILURES = 10
 _MAX_TRYING = 180.0
 """Seconds from the first of those failures before which the run does not end."""
 
-GRACE_PERIOD = 120.0
-"""Seconds for which a process without a machine is expected back. A pod or a spare machine is there sooner."""
+SILENCE_TIMEOUT = 1.5
+"""Seconds without an answer after which a machine is silent. A mistake costs only a repeated pass."""
+
+LONG_SILENCE = 10.0
+"""Further seconds after which a silent machine is not expected back."""
 
 
 class ReplicaPhase(Enum):
@@ -53,7 +58,7 @@ class Placement:
     Attributes:
         node, others: Machine of its first process, and those of its other processes.
         started, since: Time when its processes were started, and time when its phase began.
-        is_reachable: False from a call that did not get through until the next reply.
+        is_reachable: False while one of its machines is silent, and from a failed call until the next reply.
     """
 
     node: str
@@ -151,6 +156,13 @@ class Contact:
 
 
 @dataclass(frozen=True, slots=True)
+class MachinesChecked:
+    """Some machines have fallen silent, or answer again. `answering` says for each of them whether it answers."""
+
+    answering: Mapping[str, bool]
+
+
+@dataclass(frozen=True, slots=True)
 class GuestArrived:
     """A guest has a replica of `width` processes, whose name is from `Membership.next_name`."""
 
@@ -159,7 +171,7 @@ class GuestArrived:
 
 
 ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact
-MembershipEvent = NodesSeen | ReplicaChange | StepCommitted | ScaleRequested | Avoid
+MembershipEvent = NodesSeen | MachinesChecked | ReplicaChange | StepCommitted | ScaleRequested | Avoid
 
 
 # Actions
@@ -189,6 +201,14 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
+class Abandon:
+    """End a replica on a silent machine at once, as lost."""
+
+    name: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class Note:
     """A line for the run's log."""
 
@@ -202,7 +222,7 @@ class GiveUp:
     text: str
 
 
-MembershipAction = Launch | Leave | Cancel | Note | GiveUp
+MembershipAction = Launch | Leave | Cancel | Abandon | Note | GiveUp
 
 
 @dataclass(slots=True)
@@ -223,7 +243,7 @@ class Membership:
         sites: The run's named owners.
         guests: The guests' replicas by name. All processes of a guest count as being on one machine.
         left_to_guests: Owners for which this coordinator starts no replicas.
-        lost_guests: Owner and time of each process that guests have recently lost.
+        silent: Machines that Ray lists and that do not answer, each with the time at which that was noticed.
     """
 
     target: int
@@ -241,7 +261,7 @@ class Membership:
     sites: tuple[str, ...] = ()
     guests: dict[str, Placement] = field(default_factory=dict)
     left_to_guests: frozenset[str] = frozenset()
-    lost_guests: tuple[tuple[str, float], ...] = ()
+    silent: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def all_owners(self) -> tuple[str, ...]:
@@ -285,6 +305,16 @@ class Membership:
     def hosts_of(self, name: str) -> str:
         """Return the names of a replica's machines, for the user."""
         return ", ".join(dict.fromkeys(map(self.host, self.everyone[name].nodes)))
+
+    def silent_nodes_of(self, name: str) -> list[str]:
+        """Return the silent ones among a replica's machines."""
+        return [node for node in dict.fromkeys(self.everyone[name].nodes) if node in self.silent]
+
+    def describe_loss(self, name: str, nodes: Sequence[str]) -> str:
+        """Say that some of a replica's machines are gone, as the reason for its end."""
+        hosts = ", ".join(map(self.host, nodes))
+        has_others = any(node not in nodes for node in self.everyone[name].nodes)
+        return f"it lost its shard on {hosts}" if has_others else f"it lost its machine {hosts}"
 
     def staying(self) -> dict[str, Placement]:
         """Return the replicas that start or work, oldest first."""
@@ -330,6 +360,12 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
+            if nodes:  # an empty list says nothing of the machines
+                _forget_dead(state, now, actions)
+                _abandon_hindrances(state, now, actions)
+        case MachinesChecked(answering):
+            for node, answers in answering.items():
+                _note_answer(state, node, answers, now, actions)
         case GuestArrived(name, width):
             node = guest_machine(replica_guest(name))
             state.guests[name] = Placement(node, ReplicaPhase.STARTING, now, now, (node,) * (width - 1))
@@ -344,11 +380,8 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             # One that was leaving has been replaced already, and may have been killed on purpose.
             if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
                 _record_failure(state, place, reason, now, actions)
-            place = state.guests.pop(name, None)
-            if place is not None and place.phase is ReplicaPhase.ACTIVE and fault:
-                recent = tuple(entry for entry in state.lost_guests if now - entry[1] < GRACE_PERIOD)
-                state.lost_guests = recent + ((replica_owner(name), now),) * len(place.nodes)
-        case Contact(name, is_reachable) if name in state.replicas:
+            state.guests.pop(name, None)
+        case Contact(name, is_reachable) if name in state.replicas and not state.silent_nodes_of(name):
             state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
             actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
         case StepCommitted():
@@ -396,6 +429,52 @@ def _leave(state: Membership, node: str, now: float, actions: list[MembershipAct
             _end(state, name, now, actions)
 
 
+def _note_answer(state: Membership, node: str, answers: bool, now: float, actions: list[MembershipAction]) -> None:
+    """Note that a machine has fallen silent or answers again, and with it the replicas on it."""
+    others = {other: since for other, since in state.silent.items() if other != node}
+    state.silent = others if answers else {node: now, **state.silent}
+    names = [name for name, place in state.replicas.items() if node in place.nodes]
+    for name in names:
+        state.replicas[name] = replace(state.replicas[name], is_reachable=not state.silent_nodes_of(name))
+    if names:
+        news = "answers again" if answers else f"is silent: no work goes to {', '.join(names)} until it answers"
+        actions.append(Note(f"machine {state.host(node)} {news}"))
+
+
+def _forget_dead(state: Membership, now: float, actions: list[MembershipAction]) -> None:
+    """End the replicas on silent machines that Ray has given up. An idle one has no call that would fail."""
+    if dead := state.silent.keys() - {view.node for view in state.nodes}:
+        for name in [name for name, place in state.replicas.items() if dead.intersection(place.nodes)]:
+            _abandon(state, name, now, actions)
+        state.silent = {node: since for node, since in state.silent.items() if node not in dead}
+
+
+def _abandon_hindrances(state: Membership, now: float, actions: list[MembershipAction]) -> None:
+    """End the replicas that have been silent for long, if others gain by that.
+
+    Their surviving shards hang in a collective, and hold room that may complete a new replica. And at a run's start,
+    all replicas wait for the one that prepares the trained parameters.
+    """
+    gone = {node for node, since in state.silent.items() if now - since >= LONG_SILENCE}
+    for owner in state.owners if gone else ():
+        own = {name: place for name, place in state.replicas.items() if replica_owner(name) == owner}
+        broken = [name for name, place in own.items() if gone.intersection(place.nodes)]
+        others = sum(place.is_reachable and place.phase is not ReplicaPhase.LEAVING for place in own.values())
+        survivors = Counter(name for name in broken for node in own[name].nodes if node not in state.silent)
+        free = len(_free_slots(state, owner, now))
+        are_needed = others < state.target and free < state.shards <= free + survivors.total()
+        is_start = all(place.phase is ReplicaPhase.STARTING for place in own.values())
+        for name in broken:
+            if (are_needed and survivors[name]) or (is_start and others):
+                _abandon(state, name, now, actions)
+
+
+def _abandon(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:
+    """End a silent replica. Since it is leaving, its end does not count against its other machines."""
+    actions.append(Abandon(name, state.describe_loss(name, state.silent_nodes_of(name))))
+    state.replicas[name] = replace(state.replicas[name], phase=ReplicaPhase.LEAVING, since=now)
+
+
 def _record_failure(
     state: Membership, place: Placement, reason: str, now: float, actions: list[MembershipAction]
 ) -> None:
@@ -439,7 +518,13 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
 
 
 def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ...]:
-    """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all.
+    """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all."""
+    slots = _free_slots(state, owner, now)
+    return tuple(slots[: state.shards]) if len(slots) >= state.shards else ()
+
+
+def _free_slots(state: Membership, owner: str, now: float) -> list[str]:
+    """Return each machine once for each process of a new replica that it can take, the best machine first.
 
     The best machine has the fewest failures, the most room and the fewest replicas of this run.
     """
@@ -447,7 +532,8 @@ def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ..
     ours = Counter(node for place in places for node in place.nodes)
     unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
     starting = {node for place in places if place.phase is ReplicaPhase.STARTING for node in place.nodes}
-    unusable = state.avoided | {place.node for place in places if not place.is_reachable}
+    cut_off = {place.node for place in places if not place.is_reachable and state.silent.keys().isdisjoint(place.nodes)}
+    unusable = {*state.avoided, *state.silent, *cut_off}
     ranks: dict[str, tuple[int, int, int, str]] = {}
     rooms: dict[str, int] = {}
     for view in (view for view in state.nodes if view.serves(owner)):
@@ -458,8 +544,7 @@ def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ..
             ranks[view.node] = machine.failures, -room, ours[view.node], view.node
             rooms[view.node] = min(room, state.shards)
     best = sorted(ranks, key=lambda node: (-rooms[node], ranks[node]))
-    slots = [node for node in best for _ in range(rooms[node])]
-    return tuple(slots[: state.shards]) if len(slots) >= state.shards else ()
+    return [node for node in best for _ in range(rooms[node])]
 
 
 def _end(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:

@@ -106,6 +106,13 @@ class ReplicaLost:
 
 
 @dataclass(frozen=True, slots=True)
+class MachinesSilent:
+    """These are all machines that do not answer now, each with the time at which that was noticed."""
+
+    since: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
 class Reply:
     """A replica ran `item`. `extent` is that of its request, since a delay may ask for one item with several."""
 
@@ -208,7 +215,7 @@ class Computed:
     error: Exception | None = None
 
 
-ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed
+ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent
 SizeEvent = WorkersCounted | GrowthRequested
 LedgerEvent = CommitDurable | Rewound | Compacted
 Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested | RemoveReplica

@@ -15,6 +15,7 @@ from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import Phase, Settings, State
+from zoray._core.protocol.suspects import expected_back
 
 _DIGEST_SHARE = 0.01
 """Share of the time that may go into comparing the weights of all replicas."""
@@ -71,7 +72,7 @@ def set_out_work(state: State, now: float) -> None:
     evaluating = not state.stopping and settings.evaluates(step, state.pace)
     if evaluating:
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
-    saving = not state.stopping and _snapshot_is_due(state)
+    saving = not state.stopping and _snapshot_is_due(state, now)
     if saving:
         state.replay_seconds = 0.0
         items.append(Item(Kind.SNAPSHOT, step))
@@ -117,11 +118,16 @@ def _fewest_workers(state: State, now: float) -> int:
     """Return the workers of the owner that has the fewest, among those that took part in the step before."""
     absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
     counts = [
-        count - slow_processes([member for member in state.members.values() if member.owner == owner], now)
-        for owner, count in state.workers.items()
-        if count and owner not in absent
+        count - _hindering(state, owner, now) for owner, count in state.workers.items() if count and owner not in absent
     ]
     return max(1, min(counts, default=1))
+
+
+def _hindering(state: State, owner: str, now: float) -> int:
+    """Return the number of an owner's processes that a step should have no pass for: overdue and slow ones."""
+    members = [member for member in state.members.values() if member.owner == owner]
+    overdue = sum(member.width for member in members if member.silent_since is not None)
+    return overdue + slow_processes([member for member in members if member.silent_since is None], now)
 
 
 def has_newcomers(state: State) -> bool:
@@ -150,7 +156,7 @@ def awaits_snapshot(state: State, now: float) -> bool:
     return any(now - member.asked_at <= deadline(state, Kind.PASS, member.owner) for member in writers)
 
 
-def _snapshot_is_due(state: State) -> bool:
+def _snapshot_is_due(state: State, now: float) -> bool:
     settings = state.settings
     members = awaited(state.members).values()
     writing = any(member.owes(Kind.SNAPSHOT) for member in members)
@@ -161,6 +167,8 @@ def _snapshot_is_due(state: State) -> bool:
         return True
     if settings.save_steps is not None:
         return completes_interval(state.step, state.pace, settings.save_steps)
+    if len(members) < 2 and expected_back(state, now):  # the step would wait for the suspect's digest
+        return False
     saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
     return state.replay_seconds >= max(_LEAST_REPLAY, min(10 * saving, _LONG_REPLAY), 2 * saving)
 

@@ -17,7 +17,7 @@ def settled_step(state: State, expects_more: bool = False) -> int:
     """
     if not state.takes_results or state.expected or not state.members:
         return state.floor
-    members = state.members
+    members = state.live
     steps = [state.step, *(member.held for member in members.values())]
     if expects_more or len(members) > 1:
         steps += (since for name, since in state.unproven.items() if name in members)

@@ -50,6 +50,13 @@ def rounds_at_once(state: State, member: Member, item: Item) -> int:
     return min(max(1, math.ceil(share - _SPARE_ROUND)), MOST_SWEPT_ROUNDS)
 
 
+def uneven_share(passes: int, processes: int) -> float:
+    """Return the share of time that equally fast processes idle without a delay: 0.4 for six passes on five."""
+    if not passes or not processes:
+        return 0.0
+    return 1 - passes / (processes * math.ceil(passes / processes))
+
+
 def is_due_for_trial(state: State, member: Member, kind: Kind) -> bool:
     """Return whether an idle replica without a share should run an item, so that its speed is known."""
     times = member.times.get(kind, ())

@@ -185,7 +185,7 @@ class State:
         work, results: All items of the step, and those that are done.
         queue: Items that wait to be assigned, of `work` and of `ahead`.
         failures: Replicas on which each item has raised an error.
-        members, idle: Live replicas, and an ordered set of those without an item.
+        members, idle: Replicas that get work, and an ordered set of those without an item.
         readers: Replica that keeps the batch of an item, by the item's kind and part.
         durations, owner_durations: Recent times of each kind of item, in all and by owner. One may be much slower.
         comparing, comparing_all: Whether this step compares the digests of newcomers, and those of all replicas.
@@ -220,6 +220,8 @@ class State:
         fewest_workers: Number of workers that the step was sized for.
         guesses, ahead, early: With a delay, the next steps, their passes that may run, and the results of those.
         lingering: Replicas that have left `members`, and live on because summers may still read their passes.
+        silent_machines: Machines that do not answer, each with the time at which that was noticed.
+        suspects: Replicas on those machines. They are not in `members` meanwhile.
     """
 
     settings: Settings
@@ -283,6 +285,13 @@ class State:
     ahead: frozenset[Item] = frozenset()
     early: dict[Item, Result] = field(default_factory=dict)
     lingering: frozenset[str] = frozenset()
+    silent_machines: Mapping[str, float] = field(default_factory=dict)
+    suspects: dict[str, Member] = field(default_factory=dict)
+
+    @property
+    def live(self) -> Mapping[str, Member]:
+        """Return the replicas that hold the run's weights: the members and the suspects."""
+        return self.members | self.suspects if self.suspects else self.members
 
     @property
     def run_settings(self) -> Settings:

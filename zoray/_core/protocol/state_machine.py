@@ -16,14 +16,15 @@ from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages
 from zoray._core.protocol.ahead import put_off
 from zoray._core.protocol.checks import take_vote
-from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, may_end_run, round_trip_of, trusted
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
 from zoray._core.protocol.state import Phase, Result, State
-from zoray._core.records import PassResult
+from zoray._core.protocol.suspects import follow_silence, stranded_slices, take_back
+from zoray._core.records import PassesLost, PassResult
 
 _OVERDUE_FACTOR = 2.0
 """Deadlines without a reply after which a replica gets new work. The number doubles with each miss in a row."""
@@ -67,6 +68,8 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
         event = state.postponed[0]
         state.postponed = state.postponed[1:]
         _handle(state, event, now, actions)
+    if state.silent_machines or state.suspects:
+        follow_silence(state, now)
     _proceed(state, now, actions)
     if state.lingering and state.phase is not Phase.FINISHED:
         assign.release_lingering(state, actions)
@@ -74,6 +77,8 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
 
 
 def _handle(state: State, event: Event, now: float, actions: list[Action]) -> None:
+    if isinstance(event, messages.Reply | messages.Failed | messages.RemoveReplica) and event.replica in state.suspects:
+        take_back(state, event.replica)  # for this event. `follow_silence` sets it aside again
     match event:
         case messages.StopRequested() | messages.Failed() if state.is_writing:
             # A run that ended now would name a step at which its ledger does not end, and lose the step's record.
@@ -95,6 +100,8 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             if assign.remove(state, event.replica):
                 state.count("lost")
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
+        case messages.MachinesSilent(since):
+            state.silent_machines = since
         case messages.Failed():
             _failed(state, event, now, actions)
         case messages.StopRequested():
@@ -118,6 +125,8 @@ def _proceed(state: State, now: float, actions: list[Action]) -> None:
     """Decide the step if its results are in, then give idle replicas work."""
     if not state.takes_results:
         return
+    if state.silent_machines and (stranded := stranded_slices(state)):
+        drop_lost(state, PassesLost(stranded, []), actions)
     assign.catch_up(state, now, actions)
     state.settings.attend(state, now, actions)
     if state.skipped >= MAX_SKIPPED_STEPS:
@@ -291,7 +300,7 @@ def _failed(state: State, event: messages.Failed, now: float, actions: list[Acti
         failed = (*state.failures.get(item, ()), name)
         state.failures[item] = failed
         # One bad machine must not end the run.
-        able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
+        able = {other for other in trusted(state.live) if state.settings.may_run(state.live[other], item)}
         everywhere = len(set(failed)) >= _MAX_FAILURES or able <= set(failed)
         if len(failed) >= _MAX_FAILURES and everywhere:
             text = f"the {item} failed {len(failed)} times, on every replica that had it: {why}"

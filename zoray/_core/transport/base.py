@@ -60,6 +60,9 @@ EVALUATING = "evaluating"
 _PROGRESS_SHOWN = 30.0
 """Seconds for which a line of progress says what a replica does."""
 
+_BLAME_TIMEOUT = 2.0
+"""Seconds for which the error of one shard waits for news of another's death, which is its usual cause."""
+
 _LOCKSTEP_TIMEOUT = 30.0
 """Seconds between the first and the last process of a sharded replica to finish a request that they run together."""
 
@@ -105,6 +108,9 @@ class Transport(ABC):
     async def look(self, config: RunConfig) -> NodesSeen | None:
         """Return the live machines with their room for such processes, or None if that is not known now."""
 
+    async def watch(self, report: Callable[[dict[str, bool]], None]) -> None:  # noqa: B027
+        """Report again and again whether each machine answers, if machines can fall silent."""
+
     def provide(self, config: RunConfig, members: Membership) -> None:  # noqa: B027
         """Ask for machines for the replicas that have none. It is called after each `look`."""
 
@@ -143,6 +149,7 @@ class Link(ABC):
         run: Path or URI of the run, with which the replica shares tokens. Empty if it does not.
         stores_tokens: Whether the replica may write tokens there.
         evaluated: Number of batches that the running sweep of an evaluation has got through, in effect.
+        lost_nodes: Machines on which a replica that spans several has lost a process during its work.
     """
 
     lost: ClassVar[type[Exception]] = ConnectionError
@@ -153,6 +160,7 @@ class Link(ABC):
     reason = ""
     run = ""
     stores_tokens = True
+    lost_nodes: Sequence[str] = ()
     evaluated = 0.0
     _latest_progress = ("", -math.inf)
 
@@ -382,11 +390,23 @@ class Link(ABC):
 
         if width == 1:
             return await run(0), received
-        by_rank = await asyncio.gather(*map(run, self._ranks))
+        by_rank = await self._of_all_shards([asyncio.create_task(run(rank)) for rank in self._ranks])
         if failures := [outcome for outcome in chain(*by_rank) if isinstance(outcome, Failed)]:
             reasons = dict.fromkeys(failure.reason for failure in failures)
             return [replace(failures[0], reason="; ".join(reasons))], received
         return list(chain(*by_rank[:requests])), received
+
+    async def _of_all_shards(self, calls: list[asyncio.Task[list[Outcome]]]) -> list[list[Outcome]]:
+        """Return the outcomes of each shard. If one raises an error, note the machines of the shards that have died."""
+        try:
+            return await asyncio.gather(*calls)
+        except Exception as error:
+            if len(set(self.nodes)) > 1 and not isinstance(error, ProcessFailed):
+                if not isinstance(error, self.lost):  # a survivor sees only a connection that has closed
+                    await asyncio.wait(calls, timeout=_BLAME_TIMEOUT)
+                ended = [(node, call) for node, call in zip(self.nodes, calls, strict=True) if call.done()]
+                self.lost_nodes = sorted({node for node, call in ended if isinstance(call.exception(), self.lost)})
+            raise
 
     def end(self, *, healthy: bool) -> None:
         """Stop joining, and release the processes, unless another coordinator has taken them over."""

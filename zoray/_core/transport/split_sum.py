@@ -73,6 +73,9 @@ class SummerHosts(Protocol):
     def spread(self, record: bytes) -> None:
         """Let the summers' machines fetch a commit before their replicas ask for it."""
 
+    def interrupt(self) -> None:
+        """Make the `call` or `fetch` that is under way stop waiting for slices, and for summers that were ended."""
+
     def close(self) -> None:
         """Make `call` and `fetch` return at once, from now on."""
 
@@ -116,6 +119,7 @@ class SplitSum:
         self._paused_until = -math.inf
         self._shares: dict[str, range] = {}
         self._pauses = 0
+        self._interruptions = 0
         self._faults = 0
         self._has_summed = False
         self._durations = deque[float](maxlen=64)
@@ -135,6 +139,11 @@ class SplitSum:
     def spread(self, record: bytes) -> None:
         """Send a commit to the summers' machines, without waiting."""
         self._hosts.spread(record)
+
+    def interrupt(self) -> None:
+        """End the job that may wait for a silent machine. It raises `PassesLost`, and blames nobody."""
+        self._interruptions += 1
+        self._hosts.interrupt()
 
     def close(self) -> None:
         """End the summers. A job that waits for them fails."""
@@ -173,12 +182,19 @@ class SplitSum:
 
     def _ask(self, job: Job[Any], entries: list[_Message], shares: Mapping[str, range]) -> list[object] | None:
         """Return the values of the summers, or of the coordinator's own if there are none. None after a fault."""
+        interruptions = self._interruptions
         order = self._order(job, entries, shares)
         began = self._clock()
         if shares:
             replies = self._hosts.call(order, shares, 2 * order.seconds)
         else:
             replies = {"": self._own.run(order, range(self._columns.blocks))}
+        if interruptions != self._interruptions:
+            for machine, reply in replies.items():
+                if isinstance(reply, Exception):  # it may still run this order, and must get no other
+                    self._replace(machine, str(reply))
+            self._sent_to = {}
+            raise PassesLost([], [])  # the state machine knows which are, and asks again
         check = None
         if shares and isinstance(job, Mean):
             check = SumCheck(job, [entry.sketches for entry in entries], self._columns)
