@@ -24,6 +24,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from actors._internal.cluster.depot_on_ray import RoutesOnRay
 from actors._internal.cluster.fleet import Events, Fleet
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.ray_transport import RayTransport
@@ -272,6 +273,7 @@ class Coordinator:
         handshake = self.fleet.handshake
         try:
             require(self.config, socket.gethostname())
+            handshake.routes = RoutesOnRay(self.folder, self.config, self.term, self.journal.say)
             handover = self._inherit(resume)
             if handover is not None:
                 await self._in_store(self.journal.carry_on_counting)
@@ -296,7 +298,7 @@ class Coordinator:
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
             await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
             self.state = await self._in_store(
-                self._first_state, self.ledger, first.eval_batches, handover, first.is_quantized
+                self._first_state, self.ledger, first.eval_batches, handover, first.is_quantized, first.trainable
             )
             self.fleet.admit(self.ledger, self.state.workers)
         except BaseException as error:
@@ -424,11 +426,11 @@ class Coordinator:
             self._handover_file.update(self.fleet.members, self.state, stopping)
 
     def _first_state(
-        self, ledger: Ledger, eval_batches: int, handover: Handover | None, is_quantized: bool = False
+        self, ledger: Ledger, eval_batches: int, handover: Handover | None, is_quantized: bool = False, trained: int = 0
     ) -> State:
         end = read_end(ledger)
         config = self.config.model_copy(update={"grow": self.grow})
-        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers, is_quantized)
+        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers, is_quantized, trained)
         self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
@@ -505,6 +507,7 @@ class Coordinator:
             if holds:
                 cleanup.push_async_callback(asyncio.to_thread, self.journal.close)  # trackers may take a while
                 cleanup.callback(remove_handover, self.term)
+            cleanup.push_async_callback(self.fleet.handshake.routes.close)
             cleanup.push_async_callback(self.fleet.close)
             cleanup.push_async_callback(self._reception.close)
             if self.finish is not None and holds:

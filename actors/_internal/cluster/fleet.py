@@ -525,7 +525,7 @@ async def collect_report(replica: Link, journal: Journal) -> None:
         sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
         journal.gathered(sizes.pop(GATHERED, 0))
         journal.exporter.memory(replica.name, sizes, [report.memory for report in reports])
-        journal.warn(*reports[0].warnings)  # all shards have the same
         for report in reports:
+            journal.warn(*report.warnings)  # each shard uploads its own part of a snapshot
             if report.completions is not None:
                 journal.record_completions(report.completions)

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 
 from actors._internal.reporting.journal import Journal
+from actors._internal.storage.routes import SnapshotRoutes
 from actors._internal.storage.self_checks import SelfChecks
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
@@ -16,7 +17,6 @@ from zoray._core.lookup.old_names import old_members
 from zoray._core.protocol.messages import replica_guest
 from zoray._core.run.identity import check_newcomer
 from zoray._core.schema import RunConfig
-from zoray._core.store.base import CONFIG
 from zoray._core.system.progress import Throttle
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Stage
@@ -30,11 +30,6 @@ _COMMITS_AT_ONCE = 512
 _COMMITS_WITH_FIRST_REQUEST = 2
 """Most commits that come along with a replica's first work, in place of a request of their own."""
 
-_UNSHARED = (
-    "a replica's machine does not share the run's folder, so its snapshots do not get there. No step depends on them, "
-    "but joining and exporting replay more; snapshot_dir can name a bucket or a shared volume"
-)
-
 
 @old_members(data_digest="actors._internal.compat.calls:data_digest")
 class Handshake:
@@ -47,6 +42,7 @@ class Handshake:
         comparison: What refuses a replica whose model or data are not the run's.
         recorded: Header of the ledger, if the run has begun before.
         replaying: Number of replicas that load a snapshot or replay now. No commits are dropped meanwhile.
+        routes: What gives each replica its addresses of the snapshots.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -56,6 +52,8 @@ class Handshake:
         self.comparison = Comparison()
         self.recorded: Header | None = None
         self.replaying = 0
+        self.routes = SnapshotRoutes()
+        self._missing_probes: dict[str, list[str]] = {}  # of `routes`, by the replica that joins
         self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
         self._snapshots = snapshots
         self._journal = journal
@@ -96,14 +94,15 @@ class Handshake:
     async def _restore(self, replica: Link, ledger: Ledger) -> int:
         folder = self._journal.folder
         agreed = await folder.store.off_loop(folder.agreed_digests, ledger, True)
-        floor = ledger.floor_folder if ledger.floor else ""
+        missing = self._missing_probes.pop(replica.name, [])
+        floor = await self.routes.address("floor", ledger.floor_folder, missing) if ledger.floor else ""
         joined = await self._ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed, floor))
         self._journal.warn(*joined.warnings)
         position = await self._ask(replica, Stage.REPLAYING, records.GetPosition())
         step = position.step
         if step < ledger.first_step:
             what = f"it could load no snapshot from step {ledger.floor_step} on, and earlier commits are dropped"
-            raise ResourceError(what, advice=f"its machine must read {ledger.floor_folder}, or the run's snapshot_dir")
+            raise ResourceError(what, advice=f"see the warnings in the log, and check {ledger.floor_folder}")
         if not 0 <= step <= ledger.next_step or position.head != await folder.store.off_loop(ledger.hash_before, step):
             raise ResourceError("it has applied commits that were removed from the ledger")
         if joined.step and joined.step == step:
@@ -125,14 +124,13 @@ class Handshake:
         """Load the model and the data, unless the replica's machine lacks files that this one has."""
         needed = [path for path in config.files if path not in config.trainable_rule.files]  # one replica reads those
         here = await asyncio.to_thread(lambda: [path for path in needed if path.startswith("/") and is_here(path)])
-        store = self._journal.folder.store
-        of_run = [] if config.snapshot_dir or store.is_remote else [store.locate(CONFIG)]
-        missing = await replica.missing_files([*here, *of_run])
+        of_run = self.routes.probes()
+        missing = await replica.missing_files([*of_run, *here])
         if inputs := [path for path in missing if path not in of_run]:
             raise missing_files_error(config, inputs, socket.gethostname())
-        if missing:
-            self._journal.warn(_UNSHARED)
-        await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
+        self._missing_probes[replica.name] = missing
+        snapshots = await self.routes.address("snapshots", self._snapshots, missing)
+        await replica.load(replica.name, config, snapshots, self.comparison.digests.get(config.site or "", ""))
 
     def _say_progress(self, replica: Link, line: str) -> None:
         """Log a line now and then for each phase, whichever replicas are in it."""
