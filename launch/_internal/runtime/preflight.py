@@ -40,6 +40,7 @@ def check_inputs(config: RunConfig) -> None:
     Raises:
         ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
     """
+    from zoray._core.data.class_labels.class_weights import check_class_weight
     from zoray._core.models.masked import check_mask
     from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray._core.models.source import find
@@ -53,6 +54,7 @@ def check_inputs(config: RunConfig) -> None:
     if isinstance(config.task, PromptTask | CausalLMTask):
         check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     policy.check_data()
+    check_class_weight(config)
     config.task.try_functions()
     if isinstance(config.task, RewardTask):
         _try_imports(config.task, config.data_rules)
