@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 import yaml
 
-from benchmarks.support.dashboards import Api, Series, unanswered
+from actors._internal.cluster.ray_transport import RayTransport
+from benchmarks.support.dashboards import Api, Series, expand, panels, unanswered
 from launch._internal.watching.monitor import SHIPPED
 from tests.integration.alerts import CASES
 from tests.support import prometheus
@@ -124,6 +125,32 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     assert missing == [] and ran.finish.reason == "storage"
     ((labels, _),) = wait_for(monitored, FAILED)
     assert (labels["run"], labels["reason"]) == ("a", "storage")
+
+
+def test_prometheus_sees_a_run_before_its_first_replica_and_after_its_last_step(
+    monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look = RayTransport.look
+
+    async def find_no_machine_until_the_alert(transport: RayTransport, config: Any) -> Any:
+        await asyncio.to_thread(wait_for, monitored, 'ALERTS{alertname="ZorayNoReplicas",run="a"}')
+        monkeypatch.setattr(RayTransport, "look", look)
+        return await look(transport, config)
+
+    async def see_gpus(coordinator: Any, record: Any) -> None:
+        if record.step == 0:
+            gauges = ("gpu_utilization_ratio", "gpu_memory_bytes")
+            coordinator.exporter.gpus_read((gauge, "w1", gpu, 0.5) for gauge in gauges for gpu in "01")
+            queries = [expand(panel.queries[0], "a", "1m") for panel in panels() if "GPU" in panel.title]
+            series = [(await asyncio.to_thread(wait_for, monitored, query))[0] for query in queries]
+            assert [(labels["host"], points[0][1]) for labels, points in series] == [("w1", 0.5), ("w1", 1.0)]
+
+    monkeypatch.setattr(RayTransport, "look", find_no_machine_until_the_alert)
+    ran = launch(inputs.config(replicas=1, output_dir=str(tmp_path / "runs"), run_name="a"), at=see_gpus)
+    first, last = (row["loss"] for row in ran.folder.rows("evaluations") if row["step"] in (0, 6))
+    wait_for(monitored, 'last_over_time(zoray_run_state{state="done"}[5m])')
+    assert first != last and monitored.now(f"last_over_time(zoray_eval_loss[5m]) == {last!r}")
+    assert monitored.now("last_over_time(zoray_committed_steps[5m]) == 6")
 
 
 def wait_for(api: Api, expression: str) -> list[Series]:

@@ -106,6 +106,9 @@ def test_a_browser_and_a_prometheus_follow_a_run_through_its_faults(start, tmp_p
             expect(page.locator("#warnings")).to_contain_text("r0")
             expect(page.locator("#lanes")).to_contain_text("scaled to 2")
             expect(page.locator("#commands")).to_contain_text("zoray stop")
+            expect(page.locator("#config")).to_contain_text("slow_length:length")
+            expect(page.locator("#curves")).to_contain_text("Learning rate")
+            expect(page.locator("#machines")).to_contain_text("machine-hours")
             assert_text_stays_text(page)
             until(lambda: all(re.search("GPU|^Loss,|^Held-out loss", title) for title in empty_panels(api, "a", "1m")))
             os.kill(run.folder.read_state()["pid"], signal.SIGKILL)
@@ -125,6 +128,9 @@ def test_a_browser_and_a_prometheus_follow_a_run_through_its_faults(start, tmp_p
             expect(page.locator("#tiles")).to_contain_text("1 of 1")
             run.stop()
             expect(page.locator("#commands")).to_contain_text("zoray resume")
+
+        passes = [row["machine_passes_seconds"] for row in run.folder.rows("steps")]
+        assert passes == sorted(passes) and passes[0] > 0, "the account goes on after the takeover and the resume"
 
         # Hosts and reasons go through Plotly, which reads tags.
         late = {"step": 0, "time": time.time(), "event": "started", "replica": "<a href='x'>r</a>", "hosts": []}

@@ -48,6 +48,7 @@ from zoray._core.evaluation import with_rewards_flag
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State
+from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
@@ -143,6 +144,7 @@ class Frontend:
         examples = 0 if config.trainable_rule.is_linear_probe else config.plan.examples
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
+        journal.classes = ClassReporter.of(config, ledger.header)
         delay = Delay.of(config)
         rows = 0 if config.hides_data else first.rows
         journal.begin(

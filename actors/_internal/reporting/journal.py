@@ -28,6 +28,7 @@ from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import pace_before
 from zoray._core.protocol.messages import Finish, StepRecord
+from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.lock import Term
 
@@ -53,6 +54,7 @@ class Journal:
     Attributes:
         events, machine_time: The writer of the timeline, and the account of the machines. A private run begins neither.
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
+        classes: What adds a classification's scores by class to the rows of evaluations.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
     """
@@ -90,6 +92,7 @@ class Journal:
         self._received = 0
         self._log = file_logger(folder, private=private)
         self.ledger: Ledger | None = None
+        self.classes = ClassReporter()
         self.reward_failure = ""
 
     def write_during(self, term: Term) -> None:
@@ -238,8 +241,9 @@ class Journal:
         evaluation = record.evaluation
         if evaluation is not None:
             row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
+            row |= self.classes.report(evaluation.class_counts)
             self.folder.append("evaluations", row | self._sites_evaluated(record))
-            self._evaluated(evaluation)
+            self._evaluated(replace(evaluation, class_counts=None))  # a status must not grow with the classes
             self._trackers.evaluation(record.step, evaluation)
             self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
         if record.digest is not None:
@@ -398,4 +402,4 @@ class Journal:
 
 def _columns(evaluation: Evaluation) -> dict[str, Any]:
     means = {name: getattr(evaluation, name) for name in ("loss", "standard_error", "accuracy", "score")}
-    return means | asdict(evaluation)
+    return means | {name: value for name, value in asdict(evaluation).items() if name != "class_counts"}

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zoray._core.protocol.membership import Membership, ReplicaPhase
+from zoray._core.protocol.membership import SILENCE_TIMEOUT, Membership, ReplicaPhase
 from zoray._core.protocol.messages import Item, Kind, StepRecord
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class MachineTime:
 
     def _follow_silence(self, members: Membership) -> None:
         """End a silent machine's time at its last sign of life. One that replies again has waited meanwhile."""
-        silent = _silent_machines(members)
+        silent = {node: noticed - SILENCE_TIMEOUT for node, noticed in members.silent.items()}
         live = {view.node for view in members.nodes}
         for node in silent.keys() - self._silent_since.keys():
             self._silent_since[node] = silent[node]
@@ -128,11 +128,6 @@ class MachineTime:
         self._totals[target] += seconds
 
 
-def _silent_machines(members: Membership) -> dict[str, float]:
-    """Return the machines that do not reply, each with the time of its last sign of life."""
-    return {place.node: members.seen for place in members.replicas.values() if not place.is_reachable}
-
-
 def _uses_by_machine(members: Membership, state: State | None) -> dict[str, _Uses]:
     """Return the machines with a replica's process, and those with room for one that the run still lacks."""
     uses: dict[str, _Uses] = {}
@@ -142,7 +137,7 @@ def _uses_by_machine(members: Membership, state: State | None) -> dict[str, _Use
             uses.setdefault(node, []).append(use)
     for owner, replicas in members.unfilled().items():
         free = (view for view in members.nodes if view.room > 0 and view.serves(owner) and not view.draining)
-        idle = [view.node for view in free if view.node not in uses]
+        idle = [view.node for view in free if view.node not in uses and view.node not in members.silent]
         uses |= {node: ["waiting"] for node in idle[: replicas * members.shards]}
     return uses
 

@@ -68,6 +68,7 @@ class Progress:
             an example once for each direction that uses it.
         forwards: Number of losses of single examples that SPSA computed in the last step; 0 with backprop.
         last_lost: Which replica was lost last, at which step and why. Empty if none was.
+        uneven_share: Share of the time that equally fast processes idle because a fixed batch does not divide evenly.
     """
 
     step: int
@@ -114,6 +115,7 @@ class Progress:
     distinct_examples: int = 0
     forwards: int = 0
     last_lost: str = ""
+    uneven_share: float = 0.0
 
     @property
     def step_examples(self) -> int:

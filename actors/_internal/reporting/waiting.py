@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from pydantic import ValidationError
 
 from actors._internal.reporting.status import RECENT, Progress, Split
+from zoray._core.protocol.shares import uneven_share
 
 if TYPE_CHECKING:
     from zoray._core.protocol.messages import StepRecord
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 _MUCH = 0.15
 """Share of waiting above which the user is told what would help."""
+
+_NOTABLE = 0.05
+"""Share of idle time from which on uneven shares are reported."""
 
 _LEAST_STEPS = 5
 """Number of steps that the share of waiting rests on, at least."""
@@ -112,6 +116,10 @@ class Waiting:
             row["waiting"] = round(max(0.0, 1 - mean.probe / mean.total), 4)
             if row["waiting"] > _MUCH:
                 row |= self._remedy(record, passes)
+        follows_replicas = record.pacing is not None and record.pacing.grow == "replicas"
+        can_be_uneven = not (follows_replicas or self._delay.steps) and len(record.passes) == 1
+        if can_be_uneven and passes > record.processes and (idle := uneven_share(passes, record.processes)) >= _NOTABLE:
+            row["uneven_share"] = round(idle, 4)
         return with_waiting_of(progress, row)
 
     def _note(self, record: StepRecord, split: Split, passes: int) -> None:
@@ -157,16 +165,21 @@ def with_waiting_of(progress: Progress, row: Mapping[str, float]) -> Progress:
         waiting=row.get("waiting"),
         advised_delay=int(row.get("advised_delay", 0)),
         lacks_passes=bool(row.get("lacks_passes")),
+        uneven_share=row.get("uneven_share", 0.0),
     )
 
 
 def waiting_facts(progress: Progress) -> list[tuple[str, str]]:
-    """Return the label and value of the share of waiting, if it is known."""
+    """Return the labels and values of the cost of uneven shares and of the share of waiting, where they are known."""
+    rows = []
+    if progress.uneven_share:
+        cost = f"the passes do not divide evenly among the replicas, which idle {progress.uneven_share:.0%} of the time"
+        rows.append(("uneven shares", f"{cost} at equal speeds; see `scale --grow` and `delay: 1` in docs/scaling.md"))
     if progress.waiting is None:
-        return []
+        return rows
     text = f"{progress.waiting:.0%} of the replicas' time in recent steps"
     if progress.advised_delay:
         text += f"; a new run with `delay: {progress.advised_delay}` would wait less (docs/scaling.md)"
     elif progress.lacks_passes:
         text += "; a step has too few passes for them (docs/scaling.md)"
-    return [("waiting", text)]
+    return [*rows, ("waiting", text)]

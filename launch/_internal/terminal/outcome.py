@@ -7,9 +7,10 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from statistics import fmean, stdev
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from actors._internal.reporting.status import evaluation_of
+from launch._internal.terminal.class_lines import class_summary
 from launch._internal.terminal.console import plain_console
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
@@ -41,16 +42,14 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
                 lines.insert(0, f"{text}, on {last.count} examples")
+    lines += class_summary(rows[-1], comparable_rows(rows)[0])
     for site, row in rows[-1].get("sites", {}).items():
         lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
     if (best := better_than_last(folder, step)) is not None:
         lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
-    elif len(evaluations) > 2 and last.loss <= first.loss:
+    elif len(evaluations) > 2 and last.loss <= first.loss and not _weights_classes(rows[-1]):
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
-    if first is not last and math.isfinite(first.loss) and not last.loss <= first.loss:
-        began = f"it was after {min(evaluations)} steps" if min(evaluations) else "it began"
-        verdict = "no better" if _may_be_chance(first, last) else "worse"
-        lines.append(f"by its held-out {metric.name}, the run ends {verdict} than {began}. {_remedy(folder, metric)}")
+    lines += _setback(folder, metric, comparable_rows(rows)[0], rows[-1])
     if others := [row["step"] for row in rows if row["step"] not in evaluations]:
         again = f"`zoray eval {folder.reference} --step {others[0]}` evaluates that step anew"
         cause = "sites that took part, or their data," if "sites" in rows[-1] else "held-out data or their scoring"
@@ -58,6 +57,25 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     if max(evaluations) < step:
         lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
     return lines
+
+
+def _weights_classes(row: dict[str, Any]) -> bool:
+    """Return whether an evaluation is of a run with class weights. Its unweighted loss may then rise as intended."""
+    return row.get("class_weight") == "set"
+
+
+def _setback(folder: RunFolder, metric: Metric, first_row: dict[str, Any], last_row: dict[str, Any]) -> list[str]:
+    """Say so if the last evaluation is worse than the first, with what to try."""
+    first = evaluation_of(first_row)
+    last = evaluation_of(last_row)
+    began = f"it was after {first_row['step']} steps" if first_row["step"] else "it began"
+    if _weights_classes(first_row) and _weights_classes(last_row):
+        is_worse = last_row["macro_f1"] < first_row["macro_f1"]
+        verdict = "macro F1, the run ends worse"
+    else:
+        is_worse = math.isfinite(first.loss) and not last.loss <= first.loss  # also if it is NaN
+        verdict = f"{metric.name}, the run ends {'no better' if _may_be_chance(first, last) else 'worse'}"
+    return [f"by its held-out {verdict} than {began}. {_remedy(folder, metric)}"] if is_worse else []
 
 
 def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:
@@ -135,6 +153,8 @@ def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
 
 def better_than_last(folder: RunFolder, end: int) -> int | None:
     """Return the step up to `end` with the lowest held-out loss, unless that is the last evaluated one."""
+    if _weights_classes(folder.last("evaluations") or {}):
+        return None
     losses = eval_losses(folder, end)
     best = best_of(losses)
     return None if best is None or best == max(losses) else best

@@ -9,10 +9,11 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from actors._internal.reporting.page.data import encode, run_data
+from actors._internal.reporting.page.data import encode, live_commands, run_data
 from actors._internal.reporting.record import PAGE_ROWS, RecordReader
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.reporting.timeline import Timeline
+from launch._internal.watching.comparison import differences, flat_keys
 from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from launch._internal.watching.plot import plot
@@ -114,6 +115,45 @@ def test_the_server_lists_and_compares_the_runs_of_its_folder_and_no_others(copi
         assert b"no run" in refused.value.read()
         with pytest.raises(ResourceError), serving(bytes, urlsplit(url).port):
             pass
+
+
+def test_lists_and_pages_tell_runs_apart(copied):
+    copied.write_state({"state": "done", "text": "done", "at": "2026-03-15T12:00:00+00:00"})
+    pages = Pages(copied.output_dir)
+    (line,) = json.loads(pages.load([]))["listing"]
+    (page,) = json.loads(pages.load(["tiny"]))["runs"]
+    for run in (line, page):
+        assert run["date"].startswith("2026-03-1") and run["model"] == copied.config().model
+        assert f"{copied.last('evaluations')['loss']:.4f}" in run["held_out"]
+    assert dict(page["config"])["max_steps"] == str(copied.config().max_steps)
+    assert page["steps"]["learning_rate"] == [row["learning_rate"] for row in copied.rows("steps")]
+
+
+def test_a_resumed_run_shows_its_step_and_no_credentials_and_commands_for_a_laptop(folder):
+    add_steps(folder, range(4))
+    starting = RunStatus("r", "starting", 1, (), Progress(0, 9), {})
+    config = {"model": "/runs/r/inputs/zoray-upload/m", "task": {"train": ["https://me:secret@host/rows?key=secret"]}}
+    page = run_data(RecordReader(folder), starting, live_commands("r", "head:8265"), False, config)
+    assert (page["position"], page["model"]) == ("4/9", "./m") and b"secret" not in encode(page)
+    assert "zoray stop r --address head:8265" in page["commands"]
+    assert "config" not in run_data(RecordReader(folder), starting, [], True, config)
+
+
+def test_inputs_are_compared_by_content(copied, other):
+    def differing():
+        return {key for key, *_ in differences([flat_keys(copied), flat_keys(other)])} - {"seed"}
+
+    for run in (copied, other):
+        kept = run.path / "inputs" / "zoray-upload"
+        kept.mkdir(parents=True)
+        (kept / "rewards.py").write_text("")
+        rows = shutil.copy(run.config().task.train, kept / f"{run.name}.jsonl")
+        run.write_config(run.config([f"task.train={rows}", f"task.functions_dir={kept}"]))
+        run.append("evaluations", run.last("evaluations") | {"data": "first"})
+    assert differing() == set()
+    (kept / "rewards.py").write_text("BONUS = 1")
+    other.append("evaluations", other.last("evaluations") | {"data": "second"})
+    assert differing() == {"(code)", "(held-out tokens)"}
 
 
 def test_a_file_keeps_any_text_inside_its_data(copied, tmp_path):

@@ -69,6 +69,12 @@ def test_a_delay_is_advised_to_a_run_that_waits_and_can_have_it(
     assert text in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.parametrize(("replicas", "delay", "is_told"), [(5, 0, True), (3, 0, False), (5, 1, False)])
+def test_the_status_says_what_uneven_shares_cost(replicas, delay, is_told, tmp_path):
+    text = dict(facts(Run(tmp_path, delay).steps([4.0], replicas=replicas, passes=6))).get("uneven shares")
+    assert "40%" in text if is_told else text is None
+
+
 @pytest.mark.parametrize(
     ("sizes", "seconds", "is_advised"),
     [

@@ -9,6 +9,7 @@ from typing import Any
 
 import pydantic_core
 
+from actors._internal.reporting.class_tables import classes_on_page
 from actors._internal.reporting.overview import flatten, overview
 from actors._internal.reporting.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
 from actors._internal.reporting.status import RunStatus, after_row, position
@@ -17,7 +18,7 @@ from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
 
 _OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered")
-_OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score")
+_OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score", "macro_f1")
 _RANKS = ("best", "worst")
 _TEXT_LENGTH = 2000
 
@@ -74,7 +75,8 @@ def summary(status: RunStatus) -> Row:
         "value": None if progress.loss is None else progress.metric.value(progress.loss),
         "epsilon": progress.epsilon,
         "wanted": status.target,
-        "working": status.count("active"),
+        "working": sum(replica.state == "active" and not replica.is_silent for replica in status.replicas),
+        "silent": [f"{replica.name} on {', '.join(replica.hosts)}" for replica in status.replicas if replica.is_silent],
         "starting": status.count("starting"),
         "speed": progress.step_examples * progress.steps_per_second,
         "batch": progress.step_examples,
@@ -107,6 +109,7 @@ def _history(record: RunRecord) -> Row:
         "steps": steps,
         "stride": record.stride,
         "evaluations": _columns(record.evaluations, _OF_EVALUATIONS, progress.metric),
+        "classes": classes_on_page(record.evaluations),
         "lanes": timeline.lanes,
         "all_lanes": timeline.replicas,
         "marks": list(timeline.marks),

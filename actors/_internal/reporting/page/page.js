@@ -56,10 +56,12 @@ function tiles(run) {
   if (known(run.epsilon)) add("Epsilon spent", figure(run.epsilon));
   addChange(`Eval ${run.metric}`, loss, figure);
   if (accuracy.some(Boolean)) addChange("Eval accuracy", accuracy, percent);
+  addChange("Eval macro F1", (run.evaluations.macro_f1 ?? []).filter(known), figure);
   if (score.some(Boolean)) addChange("Eval score", score, figure);
   if (run.live && run.wanted) {
     add("Replicas working", `${run.working} of ${run.wanted}`, run.starting ? `${run.starting} starting` : "");
   }
+  if (run.live && run.silent?.length) add("Replicas silent", run.silent.length, run.silent.slice(0, 3).join("; "));
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
   if (run.forwards) add("Forwards in a step", run.forwards.toLocaleString("en-US"), "each of one example");
   if (known(run.goodput)) add("Goodput", percent(run.goodput), "after the first start");
@@ -151,6 +153,7 @@ function draw() {
   const colored = (name, index) => [swatch("●", runColor(index)), name];
   fill("runs", shown.listing ? listing(shown.listing) : runTable(run ? [] : runs, colored));
   fill("differences", table(["key", ...names], differences), "Keys that differ");
+  fill("classes", classCards(run?.classes));
   fill("replicas", table(["replica", "state", "host", "shards"], run?.replicas ?? []), "Replicas");
   fill("warnings", (run?.warnings ?? []).map((text) => element("p", text)).reverse(), "Latest warnings");
   fill("completions", (run?.completions ?? []).map(completion), "Latest completions");

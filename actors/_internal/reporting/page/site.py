@@ -31,7 +31,7 @@ def document(data: bytes | None = None) -> str:
         ResourceError: plotly is not installed.
     """
     library = _library()
-    files = [*([library] if data else []), _HERE / "charts.js", _HERE / "page.js"]
+    files = [*([library] if data else []), _HERE / "charts.js", _HERE / "classes.js", _HERE / "page.js"]
     scripts = [file.read_text("utf-8") for file in files]
     tags = [] if data else ['<script defer src="plotly.js"></script>']
     tags += [f"<script>{script}</script>" for script in scripts]
