@@ -541,10 +541,10 @@ def all_checks(folder: Path) -> Iterator[partial[None]]:
     yield partial(check_quantized, folder / "gpt2", 4, "spsa")
     yield partial(check_quantized, folder / "llama", 8, "adamw")
     yield partial(check_calibration, folder / "llama", quantization={"bits": 4})
-    yield partial(check_calibration, folder / "gpt2", kind="classification")
+    yield partial(check_calibration, folder / "gpt2", kind="classification", task={"class_weight": {"bad": 3}})
     words = {"prompt": "the film is good . " * 3 + "{text}", "label_words": {"bad": "bad", "good": "good"}}
     yield partial(check_linear_probe, folder / "llama", dtype="bfloat16", task={**words, "max_length": 32})
-    yield partial(check_linear_probe, folder / "gpt2", dtype="float32")
+    yield partial(check_linear_probe, folder / "gpt2", dtype="float32", task={"class_weight": {"bad": 3}})
     yield partial(check_fault_of_one_process, folder / "gpt2")
     yield partial(check_order_of_modules)
     if DEVICE == "cpu":
