@@ -121,7 +121,8 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
         return losses, list(map(_shown, task.objective.completions, task.objective.scoring.latest))
 
     before, old_completions = scored()
-    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), None)
+    step = step_to_load(folder, config, ledger.next_step, None, ledger.floor)
+    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
     after, new_completions = scored()
     if not has_rewards:
         _show_choices(config, tokenizer, batch, before.outputs, after.outputs, count)

@@ -239,6 +239,7 @@ class TaskSection(Section):
     def _is_a_prompt(cls, value: str | None, info: ValidationInfo) -> str | None:
         if value is not None and (problem := syntax_error(value)):
             advice = "Write columns in braces, with _ for spaces and hyphens: '{Review_Text} Answer:'."
+            advice += " Put braces that are text, as in JSON, between {% raw %} and {% endraw %}."
             raise invalid(f"task.{info.field_name}", f"{value!r} is not a valid prompt: {problem}.", advice)
         return value
 
