@@ -35,6 +35,12 @@ def _adopt() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
+def hiding(folder: Path) -> list[str]:
+    """Return the words before a command that make a folder empty and read-only for it."""
+    script = 'mount -t tmpfs -r none "$0" && exec "$@"'
+    return ["unshare", "--map-root-user", "--mount", "sh", "-c", script, str(folder)]
+
+
 class Raylets:
     """A head without CPUs, and machines that are added and killed. Commands that start in the block use it."""
 
@@ -63,9 +69,9 @@ class Raylets:
             del os.environ[name]
         self._files.cleanup()
 
-    def add(self, cpus: int) -> psutil.Process:
-        """Start a machine, and wait until it has joined."""
-        return self._start(f"--address={self.address}", f"--num-cpus={cpus}")
+    def add(self, cpus: int, hidden: Path | None = None) -> psutil.Process:
+        """Start a machine, and wait until it has joined. It does not share the folder `hidden`."""
+        return self._start(f"--address={self.address}", f"--num-cpus={cpus}", hidden=hidden)
 
     def as_driver(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call `function(address, *arguments)` in a new process: Ray reads its token when it is imported."""
@@ -84,9 +90,11 @@ class Raylets:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
 
-    def _start(self, *words: str) -> psutil.Process:
+    def _start(self, *words: str, hidden: Path | None = None) -> psutil.Process:
         ray = str(Path(sys.executable).with_name("ray"))
         command = [ray, "start", "--block", "--object-store-memory=100000000", *words]
+        if hidden is not None:
+            command = [*hiding(hidden), *command]
         environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
         for _ in range(3):  # on a busy machine, Ray's start may time out
             process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, preexec_fn=_adopt)
