@@ -51,6 +51,7 @@ class DataPolicy:
         from actors._internal.worker.redaction import redacted_unless_terminal
         from zoray._core.data.forms import files_by_form
         from zoray._core.data.labels import number_of_label
+        from zoray._core.data.missing_column import naming_keys
         from zoray._core.data.source import find_files, keeps_empty_rows, read_rows
 
         rules = self.config.data_rules
@@ -58,7 +59,7 @@ class DataPolicy:
         with redacted_unless_terminal(self.config):
             for form, of_form in files_by_form(self.config.task, files, rules):
                 rows = read_rows(of_form, form.columns, rules=rules, keep_empty=keeps_empty_rows(form, rules))
-                for cells, place in islice(rows, _ROWS):
+                for cells, place in islice(naming_keys(rows, form), _ROWS):
                     if isinstance(form, LabelWordsTask):
                         number_of_label(form, cells, place, rules)
 

@@ -97,7 +97,7 @@ def test_braces_in_the_data_have_no_meaning(tmp_path: Path) -> None:
         ({"template": "copa"}, {**COPA, "question": "why"}, ["cannot be filled in", "why", "row 1"]),
         ({"template": "copa"}, {**COPA, "question": "cause", "label": 2}, ["none of the 2 choices"]),
         ({"template": "record"}, {**RECORD, "entities": ["Ann"]}, ["not several texts"]),
-        ({"template": "squad"}, {**SQUAD, "answers": {"text": []}}, ["not a text or a list of texts", "row 1"]),
+        ({"template": "squad"}, {**SQUAD, "answers": {"text": []}}, ["is empty", "row 1"]),
         ({"template": "squad"}, {**SQUAD, "answers": {"texts": ["a"]}}, ["answers.text", "row 1"]),
         ({"template": "squad"}, {**SQUAD, "answers": {"text": ["a\nb"]}}, ["contains task.stop", "row 1"]),
         (

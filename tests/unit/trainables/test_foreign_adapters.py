@@ -76,6 +76,7 @@ def test_resized_embeddings_with_a_bias_or_a_tower(family, tmp_path):
 
 
 @pytest.mark.parametrize("padding", [0, 8])
+@pytest.mark.release
 def test_embeddings_of_the_same_size_or_smaller(padding, tmp_path):
     base = make_model("llama", tmp_path, vocab_size=VOCABULARY + padding, tie_word_embeddings=False)
     model = AutoModelForCausalLM.from_pretrained(base)
@@ -91,6 +92,7 @@ def test_a_stored_run_is_not_resized_for_its_tokenizer(tmp_path):
     assert_same(load_model(load(write_config(tmp_path, base=adapter, model_rules=5))), with_adapter(base, adapter))
 
 
+@pytest.mark.release
 def test_a_classifier_takes_the_embeddings_of_a_language_model(tmp_path):
     adapter = save_adapter(make_model("llama", tmp_path), tmp_path / "sft", added_tokens=3)
     run = build_run(tmp_path, base=adapter, kind="classification", max_steps=1, **ADAMW)
@@ -126,7 +128,9 @@ def test_the_class_without_a_head_and_the_keys_of_other_trainers(tmp_path, caplo
     assert "lorap_emb_lr" in caplog.text
 
 
-@pytest.mark.parametrize("version", ["4.51", "4.52", "no tower"])
+@pytest.mark.parametrize(
+    "version", ["4.51", *(pytest.param(v, marks=pytest.mark.release) for v in ("4.52", "no tower"))]
+)
 def test_the_names_of_transformers_4(version, tmp_path):
     base = make_family("Gemma 3", tmp_path)
     adapter = save_adapter(base, tmp_path / "sft", target_modules=["v_proj"])
@@ -199,6 +203,7 @@ def test_the_advice_for_another_base_names_the_right_one(tmp_path):
     build_run(tmp_path, base=named, from_adapter=adapter, max_steps=1)
 
 
+@pytest.mark.release
 def test_the_advice_for_another_head_works(tmp_path):
     base = make_model("llama", tmp_path, num_labels=3)
     adapter = save_adapter(base, tmp_path / "sft", AutoModelForSequenceClassification, task_type="SEQ_CLS")
@@ -215,6 +220,7 @@ def test_the_advice_for_another_head_works(tmp_path):
     build_run(tmp_path / "texts", base=adapter, max_steps=1)
 
 
+@pytest.mark.release
 def test_the_advice_for_tokens_without_a_tokenizer_works(tmp_path):
     adapter = save_adapter(make_model("llama", tmp_path), tmp_path / "sft", added_tokens=3, **RESIZED["only tokens"])
     tokenizer = AutoTokenizer.from_pretrained(adapter)

@@ -35,7 +35,12 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
     names = {identifier(name).lower(): identifier(name) for name in cells}
     label = _first(names, (identifier(str(task["label_column"])).lower(),) if "label_column" in task else _LABELS)
     completion = _first(names, COMPLETIONS)
+    pair = next(
+        ([names[better], names[worse]] for better, worse in _PREFERENCES if {better, worse} <= names.keys()), None
+    )
     if "prompt" in task:
+        if pair and not (completion or "text" in names or "text_column" in task):
+            return {"kind": "multiple_choice", "prompt": task["prompt"], "choices": pair, "answer": pair[0]}
         return {"kind": "causal_lm", "text_column": completion or "text"}
     if "text_column" in task:
         is_text = not is_chat(cells.get(str(task["text_column"])), ANY_RULES)
@@ -48,11 +53,9 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
         completion = _first(names, _SUMMARIES)
     has_completions = bool(prompt and completion)
 
-    for better, worse in _PREFERENCES:
-        if better in names and worse in names:
-            choices = [names[better], names[worse]]
-            prompt = prompt or {"prompt": f"{{{chat}}}" if chat else None}
-            return {"kind": "multiple_choice", **prompt, "choices": choices, "answer": choices[0]}
+    if pair:
+        prompt = prompt or {"prompt": f"{{{chat}}}" if chat else None}
+        return {"kind": "multiple_choice", **prompt, "choices": pair, "answer": pair[0]}
     if (chat or has_completions) and label and str(values[label]).lower() in ("true", "false", "0", "1"):
         return {}  # unpaired preferences, whose bad completions must not be learned
     if chat:

@@ -14,6 +14,7 @@ from typing import Any
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.missing_column import naming_keys
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
 from zoray._core.lookup.versions import ANY_RULES, versioned
@@ -52,7 +53,7 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
     examples = 0.0
     is_estimate = False
     keep_empty = keeps_empty_rows(task, rules)
-    rows = read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty)
+    rows = naming_keys(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty), task)
     for cells, _ in with_progress(rows, _COUNTING):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
@@ -71,7 +72,9 @@ def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[flo
     if not isinstance(task, CausalLMTask):
         return None
     rules = lookahead_rules(config.data_rules)
-    first_rows = islice(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules), _SAMPLE_ROWS)
+    first_rows = islice(
+        naming_keys(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules), task), _SAMPLE_ROWS
+    )
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None
     can_fork = sys.platform != "darwin"  # macOS aborts a fork that looks for a proxy, as a download does

@@ -10,10 +10,10 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
-from zoray._core.config.column_forms import COMPLETIONS, PROMPTS, TEXTS, TaskKeys, identifier, keys_for_columns
+from zoray._core.config.column_forms import CHATS, COMPLETIONS, PROMPTS, TEXTS, TaskKeys, identifier, keys_for_columns
 from zoray._core.data.cells import as_text, as_texts, is_blank
 from zoray._core.data.chat.messages import is_chat
-from zoray._core.data.chat.turns import ROLES
+from zoray._core.data.chat.turns import MESSAGES, ROLES
 from zoray._core.data.class_labels.label_sets import SEPARATORS
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
@@ -49,7 +49,6 @@ _WORD_TAGS = re.compile(r"(O|[BIELSU]-\S+)( (O|[BIELSU]-\S+))+")
 _PLACEHOLDER = re.compile(r"<\|?(start_of_)?(image|audio|video)([_ ]?\d+|_pad)?\|?>|\[IMG\]")
 _SEPARATOR = re.compile(f"[{SEPARATORS}]")
 
-_AS_COMPLETIONS = "write task: {{kind: causal_lm, prompt: '{{{}}}', text_column: {}}}"
 _DECODE = (
     "Zoray tokenizes texts itself. Give the rows as they were before (text, messages, or prompt and completion), or "
     "decode them."
@@ -166,16 +165,35 @@ def advice_for_unknown(sample: Sample) -> str | None:
     if sample.column("tokens", "words"):
         return "Zoray labels no tokens. Write the wanted output as a text, in rows of prompt and completion."
     if sample.column("question") and sample.column("context") and sample.column("answers"):
-        return "For answers as SQuAD has them, set task.template to squad."
+        untitled = (
+            r'write `task.template: squad` and `task.prompt: "Context: {context}\nQuestion: {question}\nAnswer:"`'
+        )
+        return f"For answers as SQuAD has them, {'set task.template to squad' if sample.column('title') else untitled}."
     if sample.column("choices", "options", "endings") or len(sample.matching(_CHOICE)) > 1:
         return "For a multiple choice, give task.prompt, task.choices and task.answer (docs/tasks.md)."
     if len(pair := sample.matching(_PREFERENCE)) == 2:
         return f"For preferences, rename the columns {' and '.join(pair)} to chosen and rejected."
     if sample.column("label"):
         return "For a classification, name the text in task.text_column, and a second one in task.text_pair_column."
+    if (chat := sample.column(*CHATS)) and isinstance(sample.cells[chat], list):
+        return f"The column {chat} needs one list of messages in each row, each with its role. {MESSAGES}"
     if prompt and not sample.column(*COMPLETIONS):
-        return "Prompts without completions need task.reward, task.judge, task.environment or a teacher."
+        return _advice_for_prompts(sample, prompt)
+    if all(isinstance(cell, list | dict) or is_bookkeeping(name, cell) for name, cell in sample.cells.items()):
+        return "No column has a text. Move the texts out of the lists or objects, to the columns prompt and completion."
     return None
+
+
+def _advice_for_prompts(sample: Sample, prompt: str) -> str:
+    """Return what to write for prompts whose completions, if there are any, have no usual name."""
+    advice = "Prompts without completions need task.reward, task.judge, task.environment or a teacher."
+    others = {name: cell for name, cell in sample.cells.items() if name != prompt and not is_bookkeeping(name, cell)}
+    if answers := [name for name, cell in others.items() if isinstance(cell, str) or is_chat(cell, sample.rules)]:
+        of_pairs = " If two are a better and a worse answer, rename them to chosen and rejected." if answers[1:] else ""
+        return f"To learn the column {' or '.join(answers[:4])}, rename it to completion.{of_pairs} {advice}"
+    if any(isinstance(cell, list) for cell in others.values()):
+        return f"For a list of rated answers, write a row for each pair, as chosen and rejected. {advice}"
+    return advice
 
 
 def _needless_columns(keys: TaskKeys, sample: Sample) -> list[str]:
@@ -263,7 +281,7 @@ def _has_placeholders(sample: Sample) -> bool:
 
 def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
     as_classes = f"To learn classes all the same, set task.label_column to {identifier(label)}."
-    as_completions = _AS_COMPLETIONS.format(identifier(text), identifier(label))
+    as_completions = _as_completions(sample, text, label)
     name = normalized_name(text)
     cell = sample.cells[text]
     is_prompt = name in ("prompt", "problem") and normalized_name(label) in ("gold", "result", "level", "task")
@@ -296,7 +314,7 @@ def _of_prompts(sample: Sample, prompts: list[str], completion: str) -> Iterator
             continue
         if not (sample.is_within(prompts[0], name) or sample.is_within(completion, name)):
             what = f"Many rows have the same {prompts[0]}, and differ in {name}, which the model would not see."
-            yield Doubt(what, f"To read it, {_AS_COMPLETIONS.format(identifier(name), identifier(completion))}.")
+            yield Doubt(what, f"To read it, {_as_completions(sample, name, completion)}.")
 
 
 def _of_documents(sample: Sample, text: str) -> Iterator[Doubt]:
@@ -313,7 +331,15 @@ def _of_documents(sample: Sample, text: str) -> Iterator[Doubt]:
             )
         else:
             what = f"The column {name} looks like what the model is to learn, and it is no part of {text}."
-            yield Doubt(what, f"To learn it, {_AS_COMPLETIONS.format(identifier(text), identifier(name))}. {whole}")
+            yield Doubt(what, f"To learn it, {_as_completions(sample, text, name)}. {whole}")
+
+
+def _as_completions(sample: Sample, prompt: str, answer: str) -> str:
+    """Return the advice to learn one column after another. Only a generation takes several right answers."""
+    cell = sample.cells.get(answer)
+    has_several = isinstance(cell, list) and not is_chat(cell, sample.rules)
+    kind, key = ("generation", "answer") if has_several else ("causal_lm", "text_column")
+    return f"write task: {{kind: {kind}, prompt: '{{{identifier(prompt)}}}', {key}: {identifier(answer)}}}"
 
 
 def _unpaired(name: str) -> Doubt:

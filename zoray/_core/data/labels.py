@@ -17,6 +17,9 @@ from zoray.errors import DataError, shorten
 MISSING = frozenset({"", "na", "n/a", "n.a.", "nan", "null", "<na>", "<null>", "(null)", "\\n", "undefined"})
 """Keys of what pandas, R, databases and people write for a missing value."""
 
+UNLABELED = "Published test splits hide their labels like this. Use a split with labels, or remove such rows."
+"""Advice for a label of -1, or an empty answer."""
+
 _SPREADSHEET_ERROR = re.compile(r"#(n/a|na|nv|(div/0|value|ref|num|null|spill|calc)!|name\?)")
 _NUMBER = re.compile(r"[-+]?(\d{1,30}(\.\d{0,30})?|\.\d{1,30})(e[-+]\d{1,2})?", re.ASCII)
 """Pattern of a number. The exponent needs its sign, as programs write it: `1E1` may be a code."""
@@ -101,6 +104,8 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
     advice = "Give it one in task.label_words, or remove the row."
     if all((integer(label) is None) != (integer(label_text(cell)) is None) for label in known):
         advice = f"Write task.label_words with the labels as the data spell them. It is now {task.label_words!r:.200}."
+    if label_text(cell) == "-1":
+        advice = f"{UNLABELED} If -1 is a class, give all labels their words in task.label_words."
     raise DataError(what, where=where, advice=advice)
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
+from zoray._core.data.missing_column import no_column
 from zoray._core.data.readers import columnar
 from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
@@ -285,7 +286,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str, rules: int) ->
     """
     name = column if column in row else find_column(row, column)
     if name is None:
-        raise _no_column(row, column, kind, where)
+        raise no_column(row, column, kind, where)
     cell = row[name]
     if kind == "label" and (type(cell) is list or (type(cell) is str and cell[:1] in _DOUBTFUL_STARTS)):
         cell = sole_item(cell, rules)
@@ -309,30 +310,13 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str, rules: int) ->
     return cell
 
 
-def _no_column(row: Cells, column: str, kind: CellKind, where: str) -> DataError:
-    what = f"There is no column {column!r}; there are {', '.join(short(name) for name in row) or 'none'}."
-    if "input_ids" in row and kind != "label":
-        advice = "The rows are tokenized already, and Zoray needs their texts. Name that column, or decode the tokens."
-        return DataError(what, where=where, advice=advice)
-    if not where.endswith(", row 1"):
-        advice = "Add it to this row, or remove the row. Rows of another form need a file of their own in task.train."
-        return DataError(what, where=where, advice=advice)
-    if column == "prompt":
-        advice = "Name the right one in task.prompt: '{question}', or '{messages[:-1]}' for chats with their answers."
-        return DataError(what, where=where, advice=advice)
-    key = "task.label_column" if kind == "label" else "the key that has it (task.text_column, task.prompt, ...)"
-    advice = (
-        f"Name the right one in {key}, or in task.other_forms if only some files differ. A table begins with the names "
-        "of its columns."
-    )
-    return DataError(what, where=where, advice=advice)
-
-
 def _cell_advice(cell: Any, kind: CellKind) -> str:
     if is_blank(cell):
         return "Fill in the cell, or remove the row."
     if kind == "label" and isinstance(cell, list):
         return "Set task.multi_label to true, for rows with any number of labels."
+    if kind == "document" and isinstance(cell, dict) and cell.keys() & {"role", "from"}:
+        return "Write the chat as a list with an object for each message."
     return "Write one text into each cell of this column, or name another column in the section task."
 
 

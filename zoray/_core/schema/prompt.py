@@ -190,20 +190,32 @@ def fill_template(compiled: Callable[..., Any], text: str, cells: Mapping[str, A
         return str(value) if isinstance(value, Undefined) else value
     except _NoText as error:
         what = f"{text!r} gives {error}, not a text: the model would read Python's notation of it."
-        advice = (
-            "Choose a part, as in {x[0]}, or write {x | join(', ')} or {x | tojson}. Messages go into the chat "
-            "template if the prompt is their column alone (docs/chats.md)."
-        )
+        advice = _advice_for_structure(cells)
         raise DataError(what, where=place, advice=advice) from error
     except Exception as error:
         used = {name: cell for name, cell in cells.items() if name in re.findall(r"\w+", text)}
         what = f"{text!r} cannot be filled in: {reason(error)}. The row has {_shown(used)}."
         advice = "Change the expression so that it fits these cells, or remove the row."
         if null := next((name for name, cell in used.items() if cell is None), None):
-            advice = f"Fill in the cell or remove the row. A prompt can do without it: {{{null} or ''}}."
+            advice = f"Fill in the cell of {null}, or remove the row."
+            if f"{{{null}}}" in text:
+                advice += f" If you have written the prompt, {{{null} or ''}} does without the cell."
         elif number := next((name for name, cell in used.items() if isinstance(cell, int | float)), None):
             advice += f" For the text of a number, write ({number} | string)."
         raise DataError(what, where=place, advice=advice) from error
+
+
+def _advice_for_structure(cells: Mapping[str, Any]) -> str:
+    """Return what to do about a list or an object in a prompt, which may have been recognized from the columns."""
+    name = next((name for name in sorted(cells) if isinstance(cells[name], _List | _Dict)), None)
+    if name is None:
+        return "End the expression with | join(', ') or | tojson."
+    cell = cells[name]
+    if isinstance(cell, list) and any(isinstance(item, dict) and item.keys() & {"role", "from"} for item in cell):
+        return f"Messages go into the chat template if the prompt is their column alone: `task.prompt: '{{{name}}}'`."
+    are_texts = isinstance(cell, list) and all(isinstance(item, str) for item in cell)
+    joined = f"{{{name} | join(', ')}} or " if are_texts else ""
+    return f"Write a text into each cell of {name}. Or write {joined}{{{name} | tojson}} in task.prompt."
 
 
 def _shown(cells: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zoray._core.data.chat.turns import (
+    JSON_FORMS,
     MEDIA_KEYS,
     MESSAGES,
     ROLES,
@@ -156,6 +157,9 @@ def parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
         cell = cell.get("messages") or [cell]
     if not isinstance(cell, list):
         raise chat_error(f"The cell is {excerpt(cell)}; it must be a text or a list of messages.", place, MESSAGES)
+    if cell and all(isinstance(entry, str) for entry in cell):
+        what = f"The cell is a list of texts, {excerpt(cell)}; a message must be an object with role and content."
+        raise chat_error(what, place, f"Join them to one text, or write a row for each. For a chat: {MESSAGES}")
     return [parse_turn(entry, f"{place}, message {number}") for number, entry in enumerate(cell, start=1)]
 
 
@@ -187,10 +191,13 @@ def _history(cells: Mapping[str, Any], place: str) -> list[Turn]:
         return []
     turns = []
     for entry in as_list(cells["history"], "history", place):
-        if isinstance(entry, list) and len(entry) == 2:
+        if isinstance(entry, list) and len(entry) == 2 and None not in entry:
             turns += [*parse_turns(entry[0], "user", place), *parse_turns(entry[1], "assistant", place)]
-        else:
+        elif isinstance(entry, dict) and is_chat(entry, ANY_RULES):
             turns.append(parse_turn(entry, f"{place}, column history"))
+        else:
+            what = f"The history has {excerpt(entry)}, which is neither a pair of texts nor a message."
+            raise chat_error(what, f"{place}, column history", f"Write it as {JSON_FORMS['history']}.")
     return turns
 
 

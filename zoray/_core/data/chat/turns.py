@@ -57,6 +57,16 @@ _FLAG_TEXTS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True,
 
 MESSAGES = 'Write [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}].'
 
+JSON_FORMS = {
+    "history": '[["question", "answer"]]',
+    "tools": '[{"name": "search", "parameters": {}}]',
+    "tool": '{"name": "search", "parameters": {}}',
+    "tool calls": '{"name": "search", "arguments": {}}',
+    "documents": '[{"title": "...", "text": "..."}]',
+    "document": '{"title": "...", "text": "..."}',
+}
+"""An example of each part of a row that is read as JSON, for errors."""
+
 _RANGE_KEYS = ("train_detail", "training_detail")
 """Axolotl's ranges of characters, each with `train`."""
 
@@ -119,7 +129,8 @@ def parse_turn(raw: Any, place: str) -> Turn:
     raw_role = str(raw.get("role", raw.get("from", ""))).strip().lower()
     if raw_role not in ROLES:
         what = f"The role {raw_role!r} is unknown." if raw_role else f"The message {excerpt(raw)} has no role."
-        raise chat_error(what, place, 'Set "role" to system, user, assistant or tool.')
+        key = "role" if "role" in raw else "from"
+        raise chat_error(what, place, f'Set "{key}" to system, user, assistant or tool.' if raw_role else MESSAGES)
     role = ROLES[raw_role]
     content = raw.get("content", raw.get("value", raw.get("refusal")))
     calls = raw.get("tool_calls") or raw.get("function_call")
@@ -331,6 +342,8 @@ def parse_json(text: str, name: str, place: str) -> Any:
             return ast.literal_eval(text.strip())
         except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
             advice = "Correct it, or write the data as JSONL or Parquet, with lists."
+            if name in JSON_FORMS:
+                advice = f"Write it as {JSON_FORMS[name]}."
             near = text[max(0, getattr(error, "pos", 0) - 30) :][:60]
             raise chat_error(f"The text of the {name} is not JSON, at {near!r}: {error}.", place, advice) from error
 

@@ -15,6 +15,7 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed
 from zoray._core.data.chat.template import ChatTemplate, Rendered
 from zoray._core.data.chat.turns import excerpt, is_of_assistant
 from zoray._core.data.encoders.useless_rows import counting_blank
+from zoray._core.data.missing_column import naming_keys
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
 from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray._core.data.tokens import Example
@@ -104,7 +105,7 @@ class Encoder(Generic[_Section]):
             see=None if may_use_any else unused.see,
         )
         try:
-            for cells, place in rows:
+            for cells, place in naming_keys(rows, self.task):
                 for wanted in optional:
                     name = wanted if wanted in cells else find_column(list(cells), wanted)
                     if name is not None:

@@ -15,7 +15,7 @@ from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
-from zoray._core.data.encoders import formatted, useless_rows
+from zoray._core.data.encoders import formatted, refusals, useless_rows
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
 from zoray._core.data.labels import find_label, integer, label_key, number_of_label
@@ -237,8 +237,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
         isinstance(choice, str) or is_chat(choice, ANY_RULES) for choice in choices
     )
     if not are_choices or len(choices) < 2:
-        advice = "Give the row two choices or more, or remove it. To split one text, write options.split('|')."
-        raise DataError(f"task.choices gives {given!r:.200}, not several texts.", where=place, advice=advice)
+        raise refusals.no_choices(task, given, place)
     answer = evaluate(task.answer, cells, place)
     has_numbers = isinstance(given, list) and given != choices
     if isinstance(task.choices, list) and task.answer in task.choices:  # it names a column, whatever that holds
@@ -246,12 +245,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
     named = as_text(answer, ANY_RULES) if has_numbers else answer
     right = _exactly(choices, named) or _loosely(choices, named)
     if not right:
-        what = f"task.answer gives {answer!r:.80}, which is none of the {len(choices)} choices: {choices!r:.200}."
-        advice = (
-            "Write a choice's text, its letter, or its number from 0. If the data count from 1, write "
-            f"`answer: {task.answer} | int - 1`."
-        )
-        raise DataError(what, where=place, advice=advice)
+        raise refusals.unknown_answer(task, answer, choices, place)
     # Only beside a list of texts does the answer's type tell a number from a text: a CSV file has no types.
     is_untyped = isinstance(task.choices, list) or given != choices
     may_be_index = isinstance(named, str) and named.isdecimal() and int(named) < len(choices)
@@ -323,7 +317,8 @@ def _single_turn(examples: list[Example], place: str) -> Example:
     boundaries = example["start"]
     if len(examples) > 1 or len(boundaries) > 2:
         what = "A choice has several turns of the assistant, and choices are compared by one."
-        raise DataError(what, where=place, advice="Let the choices differ only in their last message.")
+        advice = "Let the choices differ only in their last message. For several answers, write a row for each pair."
+        raise DataError(what, where=place, advice=advice)
     return example if len(boundaries) == 1 else {**example, "tokens": example["tokens"][: boundaries[1]]}
 
 

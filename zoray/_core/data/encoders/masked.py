@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.choices import around_mask, prompt_with_examples
+from zoray._core.data.encoders.refusals import setting
 from zoray._core.data.labels import number_of_label
 from zoray._core.data.source import Row
 from zoray._core.data.tokens import Example, chunks, clipped, clipped_prompt, require_unicode, token_ids
 from zoray._core.schema.prompt import ENVIRONMENT, MASK
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.system.files import File
 from zoray.errors import ConfigError, ModelError
 
 if TYPE_CHECKING:
@@ -44,8 +48,15 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
         prompt = prompt_with_examples(config, tokenizer)
         (prefix,) = token_ids(tokenizer, [prompt.removesuffix(self.task.prompt)])
         self.prefix_length = len(prefix)
+        self._spaced_prompt = setting("prompt", MASK.sub(r" \g<0>", self.task.prompt))
         self.task = self.task.model_copy(update={"prompt": prompt})
-        self.words = self._word_tokens(" " if _begins_word(prompt) else "")
+        try:
+            self.words = self._word_tokens(" " if _begins_word(prompt) else "")
+        except ConfigError as error:
+            if self._spaced_words():
+                error.where = "task.prompt"
+                error.advice = f"Each word is one token with a space before the mask: write {self._spaced_prompt}."
+            raise
 
         is_added = tokenizer("a", return_special_tokens_mask=True)["special_tokens_mask"]
         self._kept_first = sum(takewhile(bool, is_added)) + self.prefix_length
@@ -54,6 +65,16 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
         if self._room < 1:
             what = f"{self.task.max_length} tokens leave no room for a text beside the mask and the special tokens."
             raise ConfigError(what, where="task.max_length", advice="Raise it.")
+
+    def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
+        """Yield the rows, and warn if the label words lack the space that a text would have before them."""
+        follows_word = re.search(r"[\w.,:;?!}]\Z", MASK.split(self.task.prompt)[0], re.ASCII)
+        if follows_word and not held_out and self._spaced_words() not in (None, self.words):
+            warn(
+                "the mask follows no space, so the label words are read without one. MeZO and LM-BFF read them with "
+                f"a space; for that, write {self._spaced_prompt}."
+            )
+        return super().read(files, warn, held_out)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         for chunk in chunks(rows):
@@ -110,6 +131,12 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
         after = min(end - position - 1, self._room - before)
         kept = tokens[:first] + tokens[position - before : position + 1 + after] + tokens[end:]
         return {"tokens": kept, "start": [first + before], "cut": [1]}
+
+    def _spaced_words(self) -> list[int] | None:
+        """Return the token of each label word after a space, if each is one."""
+        with suppress(ConfigError):
+            return self._word_tokens(" ")
+        return None
 
     def _word_tokens(self, space: str) -> list[int]:
         """Return the token of each label word, as it is spelled after `space`."""

@@ -12,7 +12,7 @@ from zoray._core.data.chat.messages import Chat, completed, conversation, is_cha
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
 from zoray._core.data.chat.turns import read_range_flags
 from zoray._core.data.class_labels.classes import Classes
-from zoray._core.data.encoders import formatted
+from zoray._core.data.encoders import formatted, refusals
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
@@ -117,15 +117,15 @@ class CausalEncoder(Encoder[CausalLMTask]):
         if self.task.prompt is None:
             chat = conversation(cell, self.other_cells(cells), place)
             pair = self.without_template(chat, required=True)
+            if pair is None and not any(turn.message["role"] == "assistant" for turn in chat.turns):
+                refusals.refuse_answer_beside_chat(self.task.text_column, cells, place)
             return chat if pair is None else with_end(pair, self._eos)
         prompt = self.prompt(cells, place)
         cell = as_text(cell, ANY_RULES)
         has_messages = not isinstance(prompt, str) or is_chat(cell, self.rules)
-        if not has_messages and not isinstance(cell, str):
-            kind = "null" if cell is None else f"a {type(cell).__name__}, {cell!r:.60}"
-            what = f"The completion is {kind}; it must be a text."
-            advice = "Write a text into the cell (json.dumps makes one of a list or an object), or remove the row."
-            raise DataError(what, where=f"{place}, column {self.task.text_column}", advice=advice)
+        is_list_of_objects = isinstance(cell, list) and any(isinstance(item, dict) for item in cell)
+        if not (isinstance(cell, str) or is_chat(cell, self.rules) or (has_messages and is_list_of_objects)):
+            raise refusals.no_completion(cell, f"{place}, column {self.task.text_column}")
         prompt, (cell,), _, is_split = self._exchange(prompt, cell, place)
         if has_messages or self.task.chat:
             chat = completed(prompt, cell, self.other_cells(cells), place)
@@ -162,15 +162,15 @@ class GenerationEncoder(Encoder[GenerationTask]):
 
     def _references(self, cells: Cells, place: str) -> list[str]:
         """Return the reference answers of a row, without white space around them."""
-        value = evaluate(self.task.answer, cells, place)
+        try:
+            value = evaluate(self.task.answer, cells, place)
+        except DataError as error:
+            refusals.advise_on_answer(error, self.task.answer, cells)
+            raise
         texts = as_texts(value if isinstance(value, list) else [value], ANY_RULES)
         answers = [self._without_ending(text.strip()) if isinstance(text, str) else "" for text in texts]
         if not answers or not all(answers):
-            raise DataError(
-                f"task.answer gives {value!r:.200}, not a text or a list of texts.",
-                where=place,
-                advice="Remove rows without an answer from the data, or correct task.answer.",
-            )
+            raise refusals.no_references(self.task.answer, value, answers, place)
         if cut := [answer for answer in answers if any(stop in answer for stop in self.stops)]:
             what = f"The answer {cut[0]!r:.80} contains task.stop, {self.task.stop!r}, at which generation ends."
             raise DataError(what, where=place, advice="Set task.stop to a text that no answer contains.")
