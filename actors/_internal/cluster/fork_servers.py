@@ -27,6 +27,9 @@ _OWN_PYTHON = ("py_executable", "container", "image_uri", "nsight", "_nsight", "
 _IN_BACKGROUND = ("sh", "-c", '"$@" &', "sh")
 """Runs a command as an orphan. Ray kills the children of a worker that ends."""
 
+_SEEING_GPUS = {"env_vars": {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}}
+"""Before 2.56, Ray hides all GPUs from an actor that reserves none. The server's libraries would remember that."""
+
 _JOB_INTERVAL = 2.0
 """Seconds between two checks whether the job still runs."""
 
@@ -47,7 +50,8 @@ class ForkServers:
         """Ask a machine of a cluster to start its server, once, and without waiting."""
         if not self.is_ready(node) and node not in self._calls:
             place = NodeAffinitySchedulingStrategy(node, soft=False)
-            starter = remote_class(_Starter).options(num_cpus=0, scheduling_strategy=place).remote()
+            starters = remote_class(_Starter).options(num_cpus=0, scheduling_strategy=place, runtime_env=_SEEING_GPUS)
+            starter = starters.remote()
             self._calls[node] = starter.start.remote()  # the actor ends after it
 
     def is_ready(self, node: str) -> bool:

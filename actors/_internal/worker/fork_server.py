@@ -144,7 +144,7 @@ def serve(listening: str, watched: str, with_worker: str, *modules: str) -> None
     _import_safely(modules)
     set_by_imports = {name: value for name, value in os.environ.items() if name not in inherited}
     with socket.socket(fileno=int(listening)) as listener:
-        request = _fork_for_each_request(listener, with_worker.split())
+        request = _fork_for_each_request(listener, with_worker.split(), set_by_imports)
     os.close(int(watched))
     _replace_stand_in(request, set_by_imports)
     gc.enable()
@@ -190,14 +190,15 @@ class _Request(NamedTuple):
     worker: WorkerSetup
 
 
-def _fork_for_each_request(listener: socket.socket, with_worker: list[str]) -> _Request:
+def _fork_for_each_request(listener: socket.socket, with_worker: list[str], set_by_imports: dict[str, str]) -> _Request:
     """Serve forever. Return in each fork."""
     while True:
         request = _read_request(listener.accept()[0])
         if request is None:
             continue
         if with_worker:
-            os.environ.update({**request.worker["environment"], **_WHILE_IMPORTING})
+            os.environ.clear()  # Ray would remember the server's own CUDA_VISIBLE_DEVICES as the machine's GPUs
+            os.environ.update(set_by_imports | request.worker["environment"] | _WHILE_IMPORTING)
             while with_worker:
                 with suppress(ImportError):  # another version of Ray may lack it
                     importlib.import_module(with_worker.pop(0))

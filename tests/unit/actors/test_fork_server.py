@@ -103,6 +103,17 @@ def test_a_worker_has_the_servers_imports_and_all_else_of_its_stand_in(start: St
     assert not {"ONLY_FIRST", "PYTORCH_NVML_BASED_CUDA_CHECK"} & second["environment"].keys()
 
 
+def test_ray_is_imported_without_the_variables_of_the_servers_starter(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "reads_environment.py").write_text("import os; VALUE = os.environ.get('CUDA_VISIBLE_DEVICES')")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    server = start("library", with_worker=("reads_environment",))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    worker = server.run()
+    assert "reads_environment" in worker["preloaded"] and worker["value"] is None
+
+
 def test_a_fork_and_its_stand_in_end_together_and_outlive_the_server(start: Start) -> None:
     server = start("library")
     frozen, killed = (psutil.Process(server.run("stay")["pid"]) for _ in range(2))
