@@ -21,6 +21,7 @@ from launch._internal.kubernetes.nodes import WorkerNodes
 from launch._internal.kubernetes.sizing import (
     avoid_spot,
     checked_shapes,
+    count_notes,
     known_traffic,
     pods_for,
     processes_per_pod,
@@ -124,7 +125,8 @@ def render_run(
         described["metadata"]["namespace"] = pods.namespace
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
-    notes = scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
+    notes = count_notes(local, limit, per_replica)
+    notes += scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
     if shapes is not None:
         notes += volume_notes(local, shapes)
     for note in notes + nodes.device_notes(local) + _upload_notes(local, config_path, overrides):

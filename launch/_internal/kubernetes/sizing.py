@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import sys
 
+from actors._internal.reporting.device_count import describe_devices
+from actors._internal.reporting.status import counted
 from launch._internal.kubernetes.templates import Object, container
 from launch._internal.runtime.traffic import LEAST_STORE, Traffic
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
@@ -48,6 +50,25 @@ def pods_for(config: RunConfig, pods_per_replica: int) -> int:
 def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
     """Return the number of replicas that fit on a number of worker pods."""
     return pods * _sharing(config, pods_per_replica) // pods_per_replica
+
+
+def count_notes(config: RunConfig, max_replicas: int | None, pods_per_replica: int) -> list[str]:
+    """Return how many devices the run takes, how many replicas its pods can hold, and what a pod asks of its node."""
+    count = describe_devices(config, config.replicas)
+    if max_replicas is not None:
+        pods = pods_for(config.model_copy(update={"replicas": max_replicas}), pods_per_replica)
+        count += f"; the workers hold at most {counted(replicas_on(pods, config, pods_per_replica), 'replica')}"
+    gpus = _gpus_per_pod(config, pods_per_replica)
+    if gpus <= 1:
+        return [count]
+    pod = f"each worker pod asks for {gpus} GPUs, and stays Pending unless one node has that many"
+    if pods_per_replica < config.memory.shards:
+        pod += f"; --pods-per-replica {config.memory.shards} gives each shard a pod of its own"
+    return [count, pod]
+
+
+def _gpus_per_pod(config: RunConfig, pods_per_replica: int) -> int:
+    return math.ceil(config.needs["GPU"] / pods_per_replica)
 
 
 def checked_shapes(config: RunConfig, has_memory: bool) -> Shapes | None:
@@ -123,7 +144,7 @@ def processes_per_pod(config: RunConfig, pods_per_replica: int) -> int:
 
 def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica: int = 1) -> None:
     """Let the worker group grow to all replicas, and give each pod what its replicas, or its shards of one, need."""
-    gpus = math.ceil(config.needs["GPU"] / pods_per_replica)
+    gpus = _gpus_per_pod(config, pods_per_replica)
     cpus = _sharing(config, pods_per_replica) * int(config.needs["CPU"]) // pods_per_replica
     group["maxReplicas"] = pods_for(config, pods_per_replica)
     group["rayStartParams"]["num-cpus"] = str(cpus)

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.table import Table
 
+from actors._internal.reporting.device_count import describe_devices, unused_gpus
 from launch._internal.policy import policy_of
 from launch._internal.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
@@ -86,12 +87,15 @@ def plan(
     gathered = gathered_bytes(config, shapes)
     storage = Storage.of(config, shapes)
     notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
+    if not config.gpus_per_replica:
+        notes += unused_gpus(config, devices or (1 if device_memory else len(_gpu_sizes())))
     if as_json:
         least, most = planned_steps(config)
         facts = {
             "model": config.model,
             "process": asdict(need),
             "processes_per_replica": config.memory.shards,
+            "gpus": config.replicas * config.needs["GPU"],
             "machine": asdict(machine),
             "ledger_bytes": ledger_bytes(config, shapes),
             "stored_bytes": storage._asdict(),
@@ -151,15 +155,21 @@ def _machine(config: RunConfig, device_memory: str | None, host_memory: str | No
         return Machine(host)
     memory = None if device_memory is None else _bytes(device_memory, "--device-memory")
     if memory is None or devices is None:
-        import torch
-
-        here = [torch.cuda.get_device_properties(i).total_memory for i in range(torch.cuda.device_count())]
+        here = _gpu_sizes()
         if memory is None and not here:
             what = "This machine has no GPU to plan for."
             raise ConfigError(what, where="gpus_per_replica", advice="Say --device-memory 80GiB.")
         memory = min(here) if memory is None else memory
         devices = (len(here) or 1) if devices is None else devices
     return Machine(host, devices, memory)
+
+
+def _gpu_sizes() -> list[int]:
+    """Return the bytes of each GPU that torch can use on this machine."""
+    import torch
+
+    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    return [torch.cuda.get_device_properties(index).total_memory for index in range(count)]
 
 
 def _bytes(text: str, option: str) -> int:
@@ -208,6 +218,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
         table.add_row(what, *(size(sizes[what]) if what in sizes else "" for sizes in places.values()))
     table.add_row("total", *(size(sum(sizes.values())) for sizes in places.values()), style="bold")
     console.print(table)
+    console.print(f"The run takes {describe_devices(config, config.replicas)}.", markup=False)
     gpus = f" and {machine.gpus} GPU(s) of {size(machine.gpu_memory)}" if machine.gpus else ""
     processes = f" ({config.memory.shards} processes each)" if config.memory.shards > 1 else ""
     console.print(f"A machine with {size(machine.host)}{gpus} holds {replicas} replica(s){processes}.", markup=False)
