@@ -7,6 +7,9 @@ import re
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
+
+import torch
 
 from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
@@ -16,6 +19,8 @@ from zoray._core.memory.process_group import Rendezvous
 
 def start(*words: object, env: Mapping[str, str] | None = None) -> subprocess.Popen[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **(env or {})}
+    if "ATEN_CPU_CAPABILITY" in (env or {}):  # a fork would have its server's kernels
+        environment.pop("ZORAY_FORK_SERVER", None)
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.Popen([*PYTHON, *map(str, words)], cwd=ROOT, env=environment, text=True, **output)  # type: ignore[call-overload,no-any-return]
 
@@ -28,6 +33,20 @@ def outputs(processes: list[subprocess.Popen[str]]) -> list[str]:
         for process in processes:
             process.kill()
             process.wait()
+
+
+def run_on_two(program: str, run_files: list[Path], of_second: Mapping[str, str] | None = None) -> list[list[Any]]:
+    """Run one of `programs` as ranks 0 and 1. Return what its processes have saved beside each run file.
+
+    Args:
+        of_second: Environment variables of rank 1.
+    """
+    rendezvous = Rendezvous("127.0.0.1")
+    command = ("-m", f"tests.support.programs.{program}")
+    ranks = enumerate((None, of_second))
+    texts = outputs([start(*command, rank, rendezvous.address, *run_files, env=env) for rank, env in ranks])
+    assert all(text.endswith("done\n") for text in texts), "\n\n".join(text[-5000:] for text in texts)
+    return [[torch.load(saved) for saved in sorted(path.parent.glob("*.pt"))] for path in run_files]
 
 
 def run_checks(tiny_model: TinyModel, folder: Path, size: int, device: str) -> None:

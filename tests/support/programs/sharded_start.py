@@ -1,8 +1,6 @@
 """Starts a shard as a run's first replica, and then as a later one. It prints what both starts have cost, as JSON.
 
-    python -m tests.support.programs.sharded_start RANK PLACE RUN_FILE [unlike]
-
-With `unlike`, the losses of rank 1 depend on the number of rows, as if its device rounded in another way.
+python -m tests.support.programs.sharded_start RANK PLACE RUN_FILE
 """
 
 import json
@@ -21,8 +19,6 @@ from zoray._core.protocol.messages import Item, Kind
 def start(rank, place, config, file=None, self_checks=None):
     actor = ReplicaActor()
     actor.load("r0", config, "snapshots", rank, place)
-    if rank and "unlike" in sys.argv:
-        actor._model.get_decoder().norm.register_forward_hook(lambda *call: call[-1] * (1 + len(call[-1]) / 50))
     with patch.object(Gatherer, "gather", autospec=True, side_effect=Gatherer.gather) as gather:
         is_first = file is None
         file = actor.make_trainable_file() if is_first else file

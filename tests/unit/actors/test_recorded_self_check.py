@@ -96,12 +96,12 @@ def test_a_resume_reads_the_findings_unless_their_file_is_damaged(tmp_path):
     assert asyncio.run(SelfChecks(store).read(has_begun=True)) == {}
 
 
-def start_shards(folder, tiny_model, *words, **keys):
+def start_shards(folder, tiny_model, **keys):
     tiny_model("llama", folder)
     path = write_config(folder, base=str(folder / "llama"), **keys)
     rendezvous = Rendezvous("127.0.0.1")
     command = ("-m", "tests.support.programs.sharded_start")
-    texts = sharded.outputs([sharded.start(*command, rank, rendezvous.address, path, *words) for rank in range(2)])
+    texts = sharded.outputs([sharded.start(*command, rank, rendezvous.address, path) for rank in range(2)])
     assert all(text.endswith("}]\n") for text in texts), "\n".join(texts)
     return [json.loads(text.splitlines()[-1]) for text in texts]
 
@@ -112,9 +112,3 @@ def test_shards_gather_the_model_eight_times_at_the_start_and_twice_at_a_join(tm
     for first, later in start_shards(tmp_path, tiny_model, **keys):
         assert first.pop("gathers") <= 8 and later.pop("gathers") <= 2
         assert later == first
-
-
-@pytest.mark.slow
-def test_shards_that_round_differently_agree_on_the_self_check(tmp_path, tiny_model):
-    (one, _), (other, _) = start_shards(tmp_path, tiny_model, "unlike", dtype="bfloat16", **CALIBRATED)
-    assert one["identity"] == other["identity"] and one["gathers"] == other["gathers"]

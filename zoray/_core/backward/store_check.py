@@ -16,8 +16,9 @@ import torch
 from torch import nn
 
 from zoray._core.backward.taps import Taps
-from zoray._core.memory.base import ELSEWHERE, WeightStore
+from zoray._core.memory.base import WeightStore
 from zoray._core.memory.blocks import listed_modules
+from zoray._core.memory.sweeps import ELSEWHERE
 from zoray._core.system.devices import out_of_memory
 from zoray.errors import ModelError, shorten
 

@@ -203,6 +203,7 @@ class PrivateBackprop(Private[Samples, Gradient]):
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Find out too whether examples can share a backward pass on this machine."""
         from zoray._core.backward.per_example import PerExample
+        from zoray._core.forward.self_check.questions import on_all_shards
         from zoray._core.models.checks import max_positions
 
         prepared = super().prepare(replica, data, header) | {"packed": False}
@@ -211,7 +212,7 @@ class PrivateBackprop(Private[Samples, Gradient]):
         if self._config.plan.rows > 1 and type(self.inner.loss) is Likelihood:
             together = PerExample(replica.model, replica.memory, max_positions(replica.model))
             alone = partial(gradient_alone, inner, replica, inner.loss.source())
-            if together.keeps_rows_apart(replica.prepared_runner, data.first(), alone):
+            if on_all_shards(replica.memory, together.keeps_rows_apart(replica.prepared_runner, data.first(), alone)):
                 self.together = together
             else:
                 logging.getLogger(__name__).warning("with this model and dtype, each example takes a backward pass")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -24,13 +24,8 @@ from zoray._core.update.reference import Shard
 Reader = Callable[[ParamSpec, int, int], torch.Tensor]
 """(parameter, start, stop) -> its elements [start, stop) in row-major order, as a 1-D tensor."""
 
-ELSEWHERE = "another of the replica's processes failed at it"
-"""The error of a process that had none of its own."""
-
 ALIGNMENT = 64
 """Alignment of torch's own allocations, in bytes."""
-
-_T = TypeVar("_T")
 
 HOLDER = "zoray"
 """An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
@@ -101,20 +96,6 @@ class WeightStore(Sweeps):
         """Overwrite what this process holds by other weights of the same layout."""
         for shard in self.shards():
             shard.values.copy_(read(shard.spec, shard.start, shard.stop))
-
-    def together(self, work: Callable[[], _T]) -> _T:
-        """Do something that may fail in each of the replica's processes; if it fails in one, all raise.
-
-        None of them then waits forever for one that has given up.
-        """
-        fault: Exception | None = None
-        try:
-            result = work()
-        except Exception as error:
-            fault = error
-        if self.total(int(fault is not None)):
-            raise fault or OSError(ELSEWHERE)
-        return result
 
 
 class Resident(WeightStore):

@@ -2,6 +2,9 @@
 
 With streamed or sharded weights, a transformer block must be copied to the device, or gathered, before it can run. A
 *sweep* transfers each block once for many forwards: the passes of a step, or the batches of an evaluation.
+
+Shards may be on unlike hardware, and wait forever unless they call the same collectives. So a value of one process
+(a rounded number, a sampled token, its free memory, a time) chooses a forward only through `total` or `from_all`.
 """
 
 from __future__ import annotations
@@ -11,6 +14,9 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
 from zoray._core.memory.turns import take_turns
+
+ELSEWHERE = "another of the replica's processes failed at it"
+"""The error of a process that had none of its own."""
 
 _T = TypeVar("_T")
 
@@ -52,7 +58,7 @@ class Sweeps:
         """
         own = self.sweep(works[self.rank :: self.size] or works[-1:])
         results: list[_T] = []
-        while len(results) < len(works):  # one of each process at a time, because NCCL stages objects on the GPU
+        while len(results) < len(works):  # one of each process at a time, because each is copied several times
             results += self.from_all(own[min(len(results) // self.size, len(own) - 1)])
         return results[: len(works)]
 
@@ -67,3 +73,17 @@ class Sweeps:
     def total(self, part: int) -> int:
         """Return the sum of all processes' parts modulo 2^64. Each of the replica's processes must call it."""
         return part % 2**64
+
+    def together(self, work: Callable[[], _T]) -> _T:
+        """Do something that may fail in each of the replica's processes; if it fails in one, all raise.
+
+        None of them then waits forever for one that has given up.
+        """
+        fault: Exception | None = None
+        try:
+            result = work()
+        except Exception as error:
+            fault = error
+        if self.total(int(fault is not None)):
+            raise fault or OSError(ELSEWHERE)
+        return result

@@ -12,28 +12,26 @@ Rajbhandari et al. 2020, ZeRO; 2021, ZeRO-Infinity.
 
 from __future__ import annotations
 
-import ctypes
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
-from torch import distributed, nn
+from torch import nn
 
 from zoray._core.directions import Directions
 from zoray._core.memory import turns
 from zoray._core.memory.base import WeightStore, is_partitioned
 from zoray._core.memory.blocks import parameters_by_block, transformer_blocks
 from zoray._core.memory.partitioning import deepspeed_settings, import_deepspeed, require_dimensions
+from zoray._core.memory.process_group import Shards
 from zoray._core.system.devices import free_bytes, trim_heap
 from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     from zoray._core.memory.gathering import Bundle
-
-_T = TypeVar("_T")
 
 _SHARE_FOR_WHOLE = 0.7
 """Share of the free memory that the gathered model and a KV cache may take. Reading the prompts needs some too."""
@@ -41,7 +39,7 @@ _SHARE_FOR_WHOLE = 0.7
 _log = logging.getLogger(__name__)
 
 
-class Zero3(WeightStore):
+class Zero3(WeightStore, Shards):
     """A weight store with one shard in each process of the current torch.distributed world.
 
     All processes must make the replica, and call its methods, in the same order. Parameters that are not partitioned
@@ -70,8 +68,7 @@ class Zero3(WeightStore):
 
         from zoray._core.memory.gathering import Gatherer
 
-        self.rank = distributed.get_rank()
-        self.size = distributed.get_world_size()
+        Shards.__init__(self)
         self._device = torch.device(get_accelerator().current_device_name())
         self._offload = offload
         self._partition(model)
@@ -118,17 +115,6 @@ class Zero3(WeightStore):
     def free_copies(self) -> None:
         """Wait until no transfer reads the parts. No copy of a trained weight outlives `forwards`."""
         self.gatherer.synchronize()
-
-    def total(self, part: int) -> int:
-        """Return the sum of all processes' parts modulo 2^64: one all-reduce of eight bytes."""
-        total = torch.tensor(ctypes.c_int64(part).value, dtype=torch.int64, device=self._device)
-        distributed.all_reduce(total)
-        return int(total) % 2**64
-
-    def from_all(self, value: _T) -> list[_T]:
-        values = [value] * self.size
-        distributed.all_gather_object(values, value)
-        return values
 
     def room(self) -> int:
         return free_bytes(self._device) // (self.size if self._device.type == "cpu" else 1)

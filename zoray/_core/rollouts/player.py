@@ -14,7 +14,8 @@ from torch import nn
 
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.packing import can_pack_length
-from zoray._core.memory.base import WeightStore
+from zoray._core.memory.process_group import processes_of
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.generator import Completion, Generator, draw_tokens
 from zoray._core.replica import Replica
 from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, OnEnd, Turns
@@ -57,14 +58,14 @@ class Player:
         batch: Batch,
         engine: AbstractContextManager[Turns],
         occasion: str | None = None,
-        memory: WeightStore | None = None,
+        memory: Sweeps | None = None,
         on_end: OnEnd | None = None,
     ) -> list[Episode]:
         """Return the episodes of a batch, with turns from an engine.
 
         Args:
             occasion: See `ToolLoop`.
-            memory: The weights of a replica, whose processes then all go on until the episodes of all have ended.
+            memory: The processes of a replica, which then all go on until the episodes of all have ended.
         """
         total: Callable[[int], int] = memory.total if memory else int
         together: Callable[[Callable[[], Any]], Any] = memory.together if memory else operator.call
@@ -83,7 +84,8 @@ class Player:
         self, model: nn.Module, batch: Batch, temperature: float, occasion: str | None = None
     ) -> list[Episode]:
         """Play with `generate` of transformers, which takes any model, also at perturbed weights."""
-        return self.play(batch, nullcontext(partial(self._generate, model, batch, temperature)), occasion)
+        engine = nullcontext(partial(self._generate, model, batch, temperature))
+        return self.play(batch, engine, occasion, processes_of(model) if self.tools else None)  # else there is one turn
 
     def with_replica(
         self, replica: Replica, batch: Batch, temperature: float, base: bool = False, on_end: OnEnd | None = None

@@ -24,7 +24,8 @@ from zoray._core.forward.packing import (
     refuse_packing,
 )
 from zoray._core.forward.prefix_tree import PrefixTree
-from zoray._core.memory.process_group import peer_failed
+from zoray._core.forward.self_check.questions import on_all_shards
+from zoray._core.memory.process_group import peer_failed, processes_of
 from zoray._core.system.devices import device_failed, upload
 from zoray.errors import reason
 
@@ -218,4 +219,5 @@ def follows_trees(model: Any, batch: Batch) -> bool:
     layers = getattr(model.config.get_text_config(), "num_hidden_layers", math.inf)
     if cache.layers < layers:  # in 16 bits, rounding could hide what another kind of layer carries
         return refuse_packing(model, "not all of its layers use the `sdpa` attention of transformers")
-    return differ_by_rounding(logits[1], alone, model.dtype) or refuse_packing(model, OTHER_OUTPUTS)
+    is_equal = differ_by_rounding(logits[1], alone, model.dtype)
+    return on_all_shards(processes_of(model), is_equal) or refuse_packing(model, OTHER_OUTPUTS)

@@ -29,8 +29,11 @@ from zoray._core.forward.batch import IGNORED, MASKED, Batch, in_parts, join_bat
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
 from zoray._core.forward.modules import ordered_product, replaced_forwards
+from zoray._core.forward.self_check.questions import on_all_shards
+from zoray._core.forward.self_check.trials import is_hardware_error
 from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.lookup.old_names import old_arguments
+from zoray._core.memory.process_group import processes_of
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.heads import output_layer
 from zoray._core.models.masked import peft_task
@@ -344,7 +347,7 @@ def common_prefix(model: nn.Module, batches: Sequence[Batch]) -> torch.Tensor | 
     prefix = candidate[: int(is_shared.cumprod(0).sum())]
     if len(prefix) < _MIN_PREFIX_TOKENS:
         return None
-    return prefix if _cache_works(model, prefix, batches[-1]) else None
+    return prefix if on_all_shards(processes_of(model), _cache_works(model, prefix, batches[-1])) else None
 
 
 def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
@@ -353,7 +356,9 @@ def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
     expected = head_inputs(model, two_rows, None)
     try:
         cached = head_inputs(model, two_rows, PrefixCache(model, prefix))
-    except (AttributeError, TypeError, ValueError, RuntimeError):  # no cache, or one that cannot be repeated
+    except (AttributeError, TypeError, ValueError, RuntimeError) as error:  # no cache, or one that cannot be repeated
+        if is_hardware_error(error):
+            raise
         return False
     tolerance = 0.01 if expected.element_size() == 4 else 0.05
     return bool((cached - expected).norm() < tolerance * expected.norm())

@@ -18,6 +18,7 @@ from zoray._core.data.source import Cells
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.objective import references
 from zoray._core.lookup.old_names import old_members
+from zoray._core.memory.process_group import processes_of
 from zoray._core.models.generator import Generator
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray.errors import DataError
@@ -123,7 +124,8 @@ class Reward(Task[RewardTask]):
 
     def gradient_batches(self, model: nn.Module, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
         """Return as many of the model's own completions as there are `ids`, weighted by their advantages."""
-        return list(self.sample_completions(model, ids[: len(ids) // COMPLETIONS_PER_PROMPT].tolist(), rows))
+        own = list(self.sample_completions(model, ids[: len(ids) // COMPLETIONS_PER_PROMPT].tolist(), rows))
+        return processes_of(model).from_all(own)[0]  # shards that round differently have sampled other tokens
 
     def no_gradient(self) -> DataError:
         """Return the error for advantages that are all 0."""

@@ -68,7 +68,7 @@ def _ask_loss(plain: ModelLoss, batch: Batch, needs_logits: bool, memory: Sweeps
 
     (logits, losses, are_the_heads), output, can_slice = yield [without_labels, with_labels, runs_in_slices]
     shifted = _is_shifted(plain, logits, losses, output, batch, memory)
-    return ModelLoss(model, shifted, head if are_the_heads and can_slice else None)
+    return ModelLoss(model, shifted, head if on_all_shards(memory, are_the_heads and can_slice) else None)
 
 
 def linear_head(model: nn.Module) -> nn.Linear | None:
@@ -99,8 +99,9 @@ def _is_shifted(
         advice = f"set output_router_logits to false in the model's configuration, or {OWN_LOSS}"
         raise ModelError(f"{name} adds the loss of its router, which belongs to no row of a batch.", advice=advice)
     reported = float(loss)
-    if not math.isfinite(reported):
-        raise explain_loss(plain, batch, reported)
+    for of_shard in memory.from_all(reported):  # one device alone may overflow, and the explanation takes a forward
+        if not math.isfinite(of_shard):
+            raise explain_loss(plain, batch, of_shard)
     best = min(losses, key=lambda shifted: abs(losses[shifted] - reported))
     # With labels that are numbers, torch computes in the logits' dtype, and returns that of the labels.
     dtype = logits.dtype if batch["labels"].is_floating_point() else loss.dtype

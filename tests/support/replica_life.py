@@ -1,0 +1,46 @@
+"""One process of a replica from its loading to its snapshot, without Ray and without a coordinator."""
+
+from functools import cache
+from itertools import chain
+from types import SimpleNamespace
+
+from actors.replica import ReplicaActor
+from tests.support.local_run import run_steps
+from zoray._core.pacing.pace import Pacing
+from zoray._core.protocol.messages import Item, Kind
+from zoray._core.step import Committer
+
+
+def live(config, snapshots, rank=0, on_loaded=lambda model: None):
+    """Start, train, evaluate and save a snapshot. Return what came out. Shards must have joined their process group."""
+    actor = ReplicaActor()
+    actor.load("r0", config, str(snapshots), rank)
+    on_loaded(actor._model)
+    file = actor.make_trainable_file()
+    reply = actor.handshake(file)
+    actor.join(reply.header, bytes(32), {})
+    memory = actor.replica.memory
+    before = actor.replica.digest()
+
+    @cache
+    def run(kind, step, count):
+        """Return the results of a step's items. Shards divide them, unless they must all run the same one."""
+        items = [Item(kind, step, part) for part in range(count)]
+        if kind is not Kind.PASS or config.privacy or count % memory.size:
+            return memory.from_all(actor._run_items(items, 0.0, None))[0]
+        shares = memory.from_all(actor._run_items(items[rank :: memory.size], 0.0, None))
+        return list(chain(*zip(*shares, strict=True)))
+
+    recipe = actor.worker.recipe
+    worker = SimpleNamespace(recipe=recipe, replica=actor.replica)
+    worker.run_pass = lambda step, part, extent: run(Kind.PASS, step, len(recipe.plan.passes))[part]
+    updates = list(run_steps([worker], Committer(recipe), Pacing.of(config), config.rate_at))
+    held_out = run(Kind.EVAL, len(updates), reply.eval_batches) if reply.eval_batches else []
+    run(Kind.SNAPSHOT, len(updates), 1)
+    return {
+        "losses": [update.commit.loss for update in updates],
+        "held_out": [part.loss for part in held_out],
+        "digests": [before, actor.replica.digest()],
+        "findings": reply.self_check,
+        "devices": {parameter.device.type for parameter in actor.replica.model.parameters()},
+    }
