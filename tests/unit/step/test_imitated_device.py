@@ -113,7 +113,7 @@ def test_a_model_reaches_the_device_tensor_by_tensor_with_the_bits_of_the_cpu(on
     on_cpu = load_model(load(write(tmp_path / "run", LOADING)), num_labels=2)
     result = on_device[1]["loading"]
     assert result["loading"] == {"on host": 0, "devices": {NAME}, "digest": base_digest(on_cpu) % 2**64}
-    assert not result["mixed"]
+    assert not result["faults"]
 
 
 def test_the_device_refuses_what_cuda_refuses(on_device):
@@ -122,7 +122,7 @@ def test_the_device_refuses_what_cuda_refuses(on_device):
 
 def test_the_host_waits_once_for_a_token_and_sends_a_few_numbers_for_each_row(on_device):
     sampled = on_device[1]["tokens"]
-    assert not sampled["mixed"], sampled["mixed"][0]
+    assert not sampled["faults"], sampled["faults"][0]
     tokens = sampled["tokens"]
     assert len(tokens) > 16 and tokens[-1]["rows"] < tokens[0]["rows"]
     assert {token["waits"] for token in tokens} == {1}
@@ -131,7 +131,7 @@ def test_the_host_waits_once_for_a_token_and_sends_a_few_numbers_for_each_row(on
 
 def test_large_attention_scores_do_not_change_what_is_sampled(on_device):
     sampled = on_device[1]["turns"]
-    assert not sampled["mixed"], sampled["mixed"][0]
+    assert not sampled["faults"], sampled["faults"][0]
     assert max(sampled["turns"]) < 0.03
     assert on_device[1]["dpo on large activations"]["packed"]
 
@@ -139,7 +139,7 @@ def test_large_attention_scores_do_not_change_what_is_sampled(on_device):
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_on_the_device_is_that_on_the_cpu(name, on_device, tmp_path):
     there = on_device[1][name]
-    assert not there["mixed"], there["mixed"][0]
+    assert not there["faults"], there["faults"][0]
     here = train(load(write(tmp_path / "cpu", RUNS[name])))
     assert there["devices"] == {NAME} and there["packed"] == here["packed"]
     tolerance = 0.03 if "dtype" in RUNS[name] else 1e-3
