@@ -16,7 +16,7 @@ from tests.support.local_run import LocalRun
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import VOCABULARY, make_model
 from zoray._core.config.load import load
-from zoray._core.loading.load import load_model
+from zoray._core.loading.load import load_model, load_placed
 from zoray._core.rollouts.source import as_reference
 from zoray.errors import ModelError
 
@@ -84,6 +84,20 @@ def test_embeddings_of_the_same_size_or_smaller(padding, tmp_path):
     theirs = peft.get_peft_model(model, peft.LoraConfig(init_lora_weights=False))
     theirs.save_pretrained(tmp_path / "sft", save_embedding_layers=True)
     check_continued(str(tmp_path / "sft"), theirs, tmp_path, VOCABULARY, **ADAMW)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("store", ["disk", "four bits"])
+def test_resized_embeddings_in_other_stores(store, tmp_path):
+    base = make_model("llama", tmp_path, hidden_size=64, intermediate_size=64, head_dim=16, tie_word_embeddings=False)
+    adapter = save_adapter(base, tmp_path / "sft", added_tokens=3)
+    on_disk = {"memory": {"kind": "streamed", "nvme_path": str(tmp_path)}, "dtype": "bfloat16"}
+    keys = on_disk if store == "disk" else {"quantization": {"bits": 4}}
+    run = build_run(tmp_path, base=adapter, max_steps=1, **keys)
+    saved = load_file(Path(adapter, "adapter_model.safetensors"))["base_model.model.lm_head.weight"]
+    for model in (load_placed(run.config)[0], load_plain(exported(run))):
+        assert torch.equal(model.lm_head.weight.bfloat16(), saved.bfloat16())
+    exported(run, adapter=True)
 
 
 def test_a_stored_run_is_not_resized_for_its_tokenizer(tmp_path):

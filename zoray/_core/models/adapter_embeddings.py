@@ -68,7 +68,8 @@ def size_with_added_tokens(config: ModelKeys) -> int | None:
     """Return the size of the adapter's tokenizer, if it has added tokens for which the base model has no rows."""
     settings = read_config(config)
     size = len(load_tokenizer(config))
-    if size <= (settings | (settings.get("text_config") or {})).get("vocab_size", size):
+    rows = (settings | (settings.get("text_config") or {})).get("vocab_size")
+    if not rows or size <= rows:
         return None
     with suppress(ModelError):  # only the adapter may have a tokenizer
         if size <= len(load_tokenizer(SourceKeys(config.model, config.revision, config.trust_remote_code))):
