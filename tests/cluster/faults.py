@@ -39,12 +39,13 @@ KEYS = {
 class Fault(NamedTuple):
     """Strikes in the second pass that a replica runs of a step, this one or a later. Its first is sent by then.
 
-    The victim is killed, or stopped if `freezes`. A summer is that of the replica's machine.
+    The victim is killed, or stopped if `freezes`. A summer is that of the replica's machine. A machine is its
+    raylet, its summer and its replica.
     """
 
     replica: str
     step: int
-    victim: Literal["summer", "replica", "coordinator"]
+    victim: Literal["summer", "replica", "coordinator", "machine"]
     freezes: bool = False
 
 
@@ -125,6 +126,9 @@ def install() -> None:
         (folder / f"started-{os.getpid()}").touch()
         pull(self, references)
 
+    def own_raylet() -> int:
+        return int(os.environ["RAY_RAYLET_PID"])
+
     def process_of(victim: str) -> int | None:
         if victim == "coordinator":
             return json.loads((folder.parent / "runs" / "disturbed" / "state.json").read_text())["pid"]
@@ -148,7 +152,9 @@ def install() -> None:
                 is_due = fault.replica == self.name and item.step >= fault.step and passes[item.step] == 2
                 if is_due and not struck.exists() and (pid := process_of(fault.victim)):
                     struck.touch()
-                    os.kill(pid, signal.SIGSTOP if fault.freezes else signal.SIGKILL)
+                    victims = [own_raylet(), pid, os.getpid()] if fault.victim == "machine" else [pid]
+                    for victim in victims:
+                        os.kill(victim, signal.SIGSTOP if fault.freezes else signal.SIGKILL)
         return work(self, request)
 
     ReplicaActor.work = disturbed_work

@@ -16,6 +16,15 @@ def test_a_summer_and_a_replica_with_a_pass_that_is_not_summed_yet_are_killed(cl
 
 
 @pytest.mark.release
+def test_no_sum_waits_for_a_silent_machine_with_a_summer_and_a_pass(cluster):
+    cluster.env["RAY_health_check_failure_threshold"] = "10000"
+    runs = Runs(cluster, replicas=3)
+    alone = runs.alone()
+    assert runs.disturbed(Fault("r0", 3, "machine", freezes=True)) == alone
+    assert "is silent" in runs.log and "has not replied" not in runs.log
+
+
+@pytest.mark.release
 def test_with_a_delay_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_no_summer_stays(cluster):
     runs = Runs(cluster, max_steps=10, delay=1)
     faults = [Fault("r0", 3, "summer", freezes=True), Fault("r1", 6, "coordinator"), Fault("r0", 8, "replica")]

@@ -8,8 +8,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -129,6 +129,24 @@ class Cluster:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         node.wait()
+
+    @contextmanager
+    def frozen(self, node: subprocess.Popen[bytes], pids: Iterable[int] = ()) -> Iterator[None]:
+        """Stop all processes of a node during the block, as a preemption does: no connection closes.
+
+        Args:
+            pids: Its replicas' processes. As forks of the fork server, they are no children of the node.
+        """
+        processes = [*map(psutil.Process, [node.pid, *pids]), *psutil.Process(node.pid).children(recursive=True)]
+        try:
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.suspend()
+            yield
+        finally:
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.resume()
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
         """Start a `zoray` command; `output` returns what it prints."""

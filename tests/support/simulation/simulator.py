@@ -458,11 +458,15 @@ class Process:
 
     def tick(self) -> None:
         self.feed(m.Tick())
+        self.look()
+        self._receive_guests()
+        self.later(self.world.tick, self.tick)
+
+    def look(self) -> None:
+        """Tell the membership which machines answer, and which Ray lists."""
         if changed := sorted((self.world.unanswered ^ self.members.silent.keys()) & self.world.rooms.keys()):
             self.rebalance(membership.MachinesChecked({node: node in self.members.silent for node in changed}))
         self.rebalance(self._look())
-        self._receive_guests()
-        self.later(self.world.tick, self.tick)
 
     def _receive_guests(self) -> None:
         """Give each guest's replica a seat. One that is alive keeps its weights, and any other is replaced."""

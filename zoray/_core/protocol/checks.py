@@ -5,7 +5,8 @@ after the results were sent, from a secret, and without a delay a repeated pass 
 differ, more replicas repeat the pass until two machines agree. Whoever differs from those two is released, its machines
 are avoided, and the steps that it took part in since its last good check are computed again.
 
-A check costs the time of one pass however many replicas there are, so all of them are checked at once.
+A check costs the time of one pass however many replicas there are, so all of them are checked at once. While the
+pass of a silent replica is repeated, the others are idle anyway, so the next check is brought forward to that time.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ _MAX_CONVICTIONS = 3
 _SLOWDOWN = 2.0
 """Multiple of a replica's last pass time after which a pass that it repeats is late."""
 
+_JUST_BEGUN = 0.1
+"""Share of its time up to which a running pass will end about together with a check that begins now."""
+
 _MAX_ASKED = 5
 """Replicas that run one pass before its check is given up."""
 
@@ -44,8 +48,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if not state.checked:
         state.checked = True
         if _is_due(state):
-            state.due = frozenset(_authors(state) | state.unchecked.keys())
-            state.rounds_unchecked = 0
+            _begin_check(state)
     if state.due:
         _pair_up(state, now, actions)
     # The state machine takes an item away from a replica that is overdue, so that no result is awaited forever.
@@ -60,6 +63,25 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
             if state.phase is Phase.PROBING and item in state.votes:
                 _settle(state, item, agreements, now, actions)
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
+
+
+def check_while_idle(state: State, now: float, actions: list[Action]) -> None:
+    """Begin a check if most replicas are idle, and the step's last passes have just begun. `check_passes` ends it."""
+    if state.checked or state.queue or not state.settings.check_share or state.settings.delay:
+        return
+    busy = [member for member in state.members.values() if member.items]
+    have_begun = all(
+        member.kind is Kind.PASS and now - member.since <= _JUST_BEGUN * member.pass_seconds for member in busy
+    )
+    if have_begun and 0 < len(busy) <= len(state.idle) and _authors(state) and not state.may_be_last:
+        state.checked = True
+        _begin_check(state)
+        _pair_up(state, now, actions)
+
+
+def _begin_check(state: State) -> None:
+    state.due = frozenset(_authors(state) | state.unchecked.keys())
+    state.rounds_unchecked = 0
 
 
 def take_vote(state: State, event: Reply) -> bool:
@@ -121,6 +143,7 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
         rng = random.Random(f"{state.secret}/{state.step}/{len(state.asked)}")
         passes = sorted(item for item in state.results if item.kind is Kind.PASS)
         rng.shuffle(passes)
+        passes.sort(key=lambda item: state.results[item].replica in state.idle)  # so a busy author need not be asked
         rng.shuffle(ready)
         ready.sort(key=lambda name: not state.members[name].round_trip.is_short)
         independent = _independence(state)
@@ -131,7 +154,11 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
             due.remove(name)
             others = (item for item in passes if independent(name, author[item]))
             # Best is a pass of another replica that is due. It is then asked itself only for the sake of others.
-            item = max(others, key=lambda item: (author[item] in lacking, author[item] in due), default=None)
+            item = max(
+                others,
+                key=lambda item: (author[item] in lacking, author[item] in due, item not in state.votes),
+                default=None,
+            )
             if item is None or (name in aware and name not in lacking and author[item] not in lacking):
                 continue
             if author[item] not in aware:

@@ -95,6 +95,7 @@ def set_out_work(state: State, now: float) -> None:
     state.doubted = frozenset()
     state.digests = {}
     state.checked = False
+    state.has_lost_pass = False
     state.due = frozenset()
     state.votes = {}
     state.asked = {}

@@ -222,6 +222,7 @@ class State:
         lingering: Replicas that have left `members`, and live on because summers may still read their passes.
         silent_machines: Machines that do not answer, each with the time at which that was noticed.
         suspects: Replicas on those machines. They are not in `members` meanwhile.
+        has_lost_pass: Whether a replica has become a suspect while it ran a pass of this step.
     """
 
     settings: Settings
@@ -287,6 +288,7 @@ class State:
     lingering: frozenset[str] = frozenset()
     silent_machines: Mapping[str, float] = field(default_factory=dict)
     suspects: dict[str, Member] = field(default_factory=dict)
+    has_lost_pass: bool = False
 
     @property
     def live(self) -> Mapping[str, Member]:

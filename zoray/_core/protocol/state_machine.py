@@ -15,7 +15,7 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages
 from zoray._core.protocol.ahead import put_off
-from zoray._core.protocol.checks import take_vote
+from zoray._core.protocol.checks import check_while_idle, take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, may_end_run, round_trip_of, trusted
@@ -139,6 +139,8 @@ def _proceed(state: State, now: float, actions: list[Action]) -> None:
         add_early(state, now, actions)
     if state.takes_results:
         assign.assign_work(state, now, actions)
+        if state.has_lost_pass:
+            check_while_idle(state, now, actions)
 
 
 def _reply(state: State, event: messages.Reply, now: float, actions: list[Action]) -> None:

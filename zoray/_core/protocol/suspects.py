@@ -12,6 +12,7 @@ from itertools import chain
 
 from zoray._core.protocol.assign import queue_again
 from zoray._core.protocol.membership import LONG_SILENCE
+from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.state import State
 from zoray._core.records import PassResult, PassSketches, SplitSketches
 
@@ -25,6 +26,7 @@ def follow_silence(state: State, now: float) -> None:
         state.suspects[name] = state.members.pop(name)
         state.idle.pop(name, None)
         queue_again(state, state.suspects[name].assigned)
+        state.has_lost_pass |= state.suspects[name].owes(Kind.PASS)
 
 
 def take_back(state: State, name: str) -> None:
