@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, cached_property
@@ -28,6 +29,9 @@ _DIGEST_BYTES = 32
 _HASHED_BYTES = 16 << 20
 """Size of local files up to which they are always known by their content. Some file systems have fixed times."""
 
+_UNPACKED_BY_RAY = re.compile(r"/runtime_resources/(py_modules|working_dir)_files/")
+"""Ray unpacks an upload to another path for each job, so its files are known by their content alone."""
+
 
 def key_of(files: Iterable[File], recipe: object) -> str:
     """Return the key of what is made of some files. `recipe` is all else that it depends on, as a JSON value."""
@@ -39,10 +43,20 @@ def local_key(files: list[File], recipe: object) -> str:
     paths = [Path(path) for path in stores.local_paths(file.path for file in files) if os.path.isfile(path)]
     versions: list[object] = []
     with suppress(OSError):  # their reader reports it
+        if paths and len(paths) == len(files) and all(_UNPACKED_BY_RAY.search(file.path) for file in files):
+            by_content = [File(file.name, file.size, _file_digest(file, _stamp(Path(file.path)))) for file in files]
+            return key_of(by_content, [_software(), recipe])
         versions += map(_stamp, paths)
         if sum(file.size for file in files) <= _HASHED_BYTES:
             versions += (hashlib.sha256(path.read_bytes()).hexdigest() for path in paths)
     return key_of(files, [versions, _software(), recipe])
+
+
+@cache
+def _file_digest(file: File, stamp: tuple[int, int]) -> str:
+    """Return the SHA-256 (hex) of a local file. It is read once for each `_stamp`."""
+    with open(file.path, "rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
 def _stamp(path: Path) -> tuple[int, int]:
