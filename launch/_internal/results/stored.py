@@ -11,6 +11,7 @@ import torch
 
 from actors._internal.worker.redaction import redacted_unless_terminal
 from launch._internal.policy import policy_of
+from launch._internal.results.host_memory import require_room
 from launch._internal.terminal.console import plain_console
 from launch._internal.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
@@ -25,6 +26,7 @@ from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.disk import loading_to_disk
+from zoray._core.models.mapped import GO_TO_FILES
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
@@ -42,7 +44,7 @@ from zoray._core.store.base import CONFIG
 from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import exists
 from zoray._core.system.progress import printing_progress
-from zoray.errors import DataError, LedgerError, ModelError, RunError
+from zoray.errors import DataError, LedgerError, ModelError, ResourceError, RunError
 
 
 def open_run(
@@ -107,7 +109,7 @@ def add_adapter_copy(target: RunFolder, folder: RunFolder, config: RunConfig, le
     try:
         if not _check_adapter(config, ledger):
             check_base(ledger.header, base_replica(folder, config, ledger), str(ledger.path))
-    except (LedgerError, ModelError) as error:
+    except (LedgerError, ModelError, ResourceError) as error:
         _warn(f"{target.name} lacks its first adapter, which an export needs as from_adapter=FOLDER. {error.what}")
         return
     keep(target, "adapter", config.adapter_keys)
@@ -133,6 +135,8 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     _prepare_loading(config, ledger)
     if not _check_adapter(config, ledger):
         _warn(RESPELLED_ADAPTER)
+    if not (GO_TO_FILES.get() or _fast_disk(config)):
+        require_room(folder, config)
 
     def load() -> Replica:
         with on_disk(config):
@@ -182,8 +186,13 @@ def labels_of(ledger: Ledger) -> dict[str, Any]:
 
 def on_disk(config: RunConfig) -> AbstractContextManager[None]:
     """Return a context in which models load to `memory.nvme_path`, if the run and this machine have one."""
+    path = _fast_disk(config)
+    return loading_to_disk(path) if path else nullcontext()
+
+
+def _fast_disk(config: RunConfig) -> str | None:
     path = config.memory.nvme_path
-    return loading_to_disk(path) if path and Path(path).expanduser().is_dir() else nullcontext()
+    return path if path and Path(path).expanduser().is_dir() else None
 
 
 def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,9 @@ from zoray._core.memory.arrival import on_arrival
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.system.devices import trim_heap
 from zoray.errors import ResourceError
+
+GO_TO_FILES = ContextVar("weights go to files", default=False)
+"""Whether a model that is loaded now is within `weights_in_files`, and so needs little memory."""
 
 
 @contextmanager
@@ -37,7 +41,11 @@ def weights_in_files(folder: Path, read_only: bool = False) -> Iterator[None]:
         on_arrival(partial(_move, folder, read_only)),
         register_module_module_registration_hook(trim_heap),  # `peft` replaces each layer that it has merged
     ):
-        yield
+        before = GO_TO_FILES.set(True)
+        try:
+            yield
+        finally:
+            GO_TO_FILES.reset(before)
 
 
 def move_to_cpu(model: nn.Module) -> None:
