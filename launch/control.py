@@ -157,7 +157,8 @@ class Run:
 
         Returns:
             The `step`, the mean `loss`, its `standard_error`, the `count` of examples, `accuracy` and `score`. A run
-            on rewards has `reward` too.
+            on rewards has `reward` too. A classification has `macro_f1`, and unless it is multi-label,
+            `majority_accuracy`.
         """
         scores: dict[str, float] = calls.call("evaluate", self.folder, keys, step=step)
         return scores

@@ -165,7 +165,7 @@ def test_the_readmes_five_commands_bring_an_adapter_home(apart: Apart, monkeypat
     stored = [path.read_bytes() for path in apart.runs.rglob("*") if path.is_file()]
     logs = apart.shell("zoray logs first")
     assert SECRET not in logs + job["entrypoint"] and SECRET.encode() not in b"".join(stored)
-    assert "is lost" in logs and "snapshot_dir" in logs
+    assert "is lost" in logs and "through Ray" in logs
 
     from peft import AutoPeftModelForCausalLM
 
@@ -268,3 +268,14 @@ def test_a_run_of_plain_ray_job_submit_outlasts_its_upload_and_is_found(apart: A
     assert "zoray resume" in apart.shell("zoray logs plain") and jobs.run("plain")["driver_exit_code"] == 130
     apart.shell("zoray export plain --to merged")
     assert (apart.laptop / "merged/config.json").exists()
+
+
+def test_a_resume_finds_its_tokens_and_the_run_is_deleted(apart: Apart) -> None:
+    small_project(apart, "gone", "7")
+    apart.shell("zoray submit gone/run.yaml max_steps=1 -f")
+    tokens = set(apart.root.glob("two/cache/tokenized/*/index.json"))
+    apart.shell("zoray resume gone max_steps=2 -f")
+    assert tokens and set(apart.root.glob("two/cache/tokenized/*/index.json")) == tokens
+    assert "gone" in apart.shell("zoray list")
+    apart.shell("echo y | zoray delete gone")
+    assert not (apart.runs / "gone").exists()

@@ -13,6 +13,7 @@ import yaml
 
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch.control import Run
+from tests.support.bad_link import BadLink
 from tests.support.processes import ended
 from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
 
@@ -100,11 +101,19 @@ def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_machine_or_
     assert undisturbed["commits.bin"].startswith(cluster.ledger("a")["commits.bin"])
 
 
-def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undisturbed: Ledger) -> None:
+@pytest.fixture
+def link(cluster: Cluster):
+    """A bad link with a login, which is the commands' only way to the cluster's head."""
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
     del cluster.env["RAY_ADDRESS"]
+    cluster.env["RAY_JOB_HEADERS"] = '{"Cookie": "user=me"}'
+    with BadLink(cluster.http, longest=1 << 19, cookie="user=me") as link:
+        yield link
+
+
+def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, link: BadLink, undisturbed: Ledger) -> None:
     cluster.slow.touch()
-    there = ("--address", cluster.http)
+    there = ("--address", link.address)
     assert "run far" in cluster.run("submit", "run.yaml", "run_name=far", *there)
     until(lambda: cluster.steps("far") >= 2, "step 2")
     assert "of 4 replicas" in cluster.run("scale", "far", "4", *there)  # a step has fewer passes
@@ -120,13 +129,26 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undi
     assert "nowhere" in cluster.run("logs", "bad", *there)
     cluster.run("logs", "nothing", *there, code=6)
 
-    assert cluster.http in cluster.run("stop", "far", *there)
-    until(lambda: jobs.run("far")["end_time"], "the end of the run")
+    cluster.run("delete", "far", "--yes", *there, code=6)
+    submissions = len(link.submissions)
+    assert link.address in cluster.run("stop", "far", *there) and len(link.submissions) == submissions
+    cluster.run("logs", "far", "--follow", *there, code=130)
+    assert cluster.state("far")["state"] == "stopped" and "goes_on" not in cluster.state("far")
     rows = {row["name"]: row["state"] for row in json.loads(cluster.run("list", "--json", *there))}
     assert rows == {"far": "stopped", "bad": "failed"}
     cluster.slow.unlink()
     cluster.run("resume", "far", "--follow", *there)
     assert cluster.ledger("far") == undisturbed
+    assert [job["status"] for _, job in jobs.history()] == ["STOPPED", "FAILED", "SUCCEEDED"]
+
+    large = os.urandom(5 << 20)
+    (cluster.folder / "runs/far/inputs/large").write_bytes(large)
+    cluster.run("copy", "far", "--to=home", *there)
+    assert (cluster.folder / "home/inputs/large").read_bytes() == large and link.cuts > 5
+    cluster.run("delete", "far", "--yes", *there)
+    assert not (cluster.folder / "runs/far").exists() and list(jobs.runs()) == ["bad"]
+    failed = [job for job in jobs.dashboard.json("GET", "/api/jobs/") if job["status"] == "FAILED"]
+    assert [job["submission_id"] for job in failed] == [jobs.run("bad")["submission_id"]]
 
 
 def start_options(group):

@@ -26,22 +26,24 @@ def submit(
     submit.submit(config, overrides or [], address, follow, working_dir, environment.given(env or (), runtime_env))
 
 
-def logs(run: shared.Run, address: shared.Address = None, follow: shared.Follow = False) -> None:
-    """Show what a submitted run prints, or the log of a run in a bucket."""
-    if "://" in run and address is None:
-        _print_log(run, follow)
+def logs(
+    run: shared.Run, address: shared.Address = None, follow: shared.Follow = False, output_dir: shared.Runs = "runs"
+) -> None:
+    """Show what a submitted run prints. Of a run of an earlier head, or in a bucket, show its log.txt."""
+    if ("://" in run or "://" in output_dir) and address is None:
+        _print_log(run, output_dir, follow)
         return
     from launch._internal.jobs import remote
 
-    remote.logs(run, address, follow)
+    remote.logs(run, address, follow, output_dir)
 
 
-def _print_log(run: str, follow: bool) -> None:
+def _print_log(run: str, output_dir: str, follow: bool) -> None:
     """Print a run's log, and with `follow` its further lines until the run ends."""
     from zoray._core.run.folder import RunFolder
     from zoray._core.store.base import LOG
 
-    store = RunFolder.find(run).store
+    store = RunFolder.find(run, output_dir).store
     position = 0
     while True:
         goes_on = follow and store.owner() is not None  # asked first, so that the last lines are not missed

@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from launch._internal.commands.options import Json
 from zoray.errors import ZorayError
 
 app = typer.Typer()
@@ -27,13 +30,38 @@ def look(paths: Annotated[list[str] | None, typer.Argument()] = None) -> None:
 def train(name: str, keys: str) -> None:
     """Start the run that `zoray submit` has sent as JSON."""
     from launch._internal.commands.train import train as train_file
+
+    with _run_file(name, keys) as path:
+        train_file(path)
+
+
+@app.command()
+def tune(
+    name: str,
+    keys: str,
+    train_command: list[str],
+    learning_rates: str | None = None,
+    epsilons: str | None = None,
+    steps: int | None = None,
+    as_json: Json = False,
+) -> None:
+    """Tune the run that `zoray tune` has sent as JSON."""
+    from launch._internal.training.tune import tune as tune_file
+
+    with _run_file(name, keys) as path:
+        tune_file(path, [], learning_rates, epsilons, steps, as_json, train_command)
+
+
+@contextmanager
+def _run_file(name: str, keys: str) -> Iterator[str]:
+    """Yield the path of a temporary run file with these keys."""
     from launch._internal.jobs.in_job import with_unpacked_paths
 
     with tempfile.TemporaryDirectory() as folder:
         run_file = Path(folder, f"{name}.yaml")
         run_file.write_text(json.dumps(with_unpacked_paths(json.loads(keys)), ensure_ascii=False), encoding="utf-8")
         try:
-            train_file(str(run_file))
+            yield str(run_file)
         except ZorayError as error:
             from huggingface_hub import get_token
 
@@ -72,9 +100,17 @@ def resume(
 
 
 @app.command()
+def delete(run: str, yes: bool = False, missing_ok: bool = False) -> None:
+    """Say what deleting a run removes, or with --yes remove it."""
+    from launch._internal.results.delete_on_cluster import delete_on_head
+
+    delete_on_head(run, yes, missing_ok)
+
+
+@app.command()
 def offer(link: str, arguments: list[str], result: str | None = None) -> None:
     """Run a command on a run, and offer its output and its result through the dashboard."""
-    from launch._internal.jobs import replies
+    from launch._internal.jobs import offering
 
     verb, run, *_ = arguments
     if verb in ("eval", "answers"):
@@ -82,4 +118,4 @@ def offer(link: str, arguments: list[str], result: str | None = None) -> None:
         from zoray._core.run.folder import RunFolder
 
         policy_of(RunFolder.find(run).config()).check_distant_evaluation()
-    replies.offer(link, arguments, result)
+    offering.offer(link, arguments, result)

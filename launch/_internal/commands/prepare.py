@@ -7,7 +7,18 @@ from typing import Annotated
 
 import typer
 
-from launch._internal.commands.options import Address, Config, Json, Overrides, job_server
+from launch._internal.commands.options import (
+    Address,
+    Config,
+    Env,
+    Json,
+    Overrides,
+    RuntimeEnv,
+    WorkingDir,
+    as_words,
+    job_server,
+    refuse_without_address,
+)
 
 
 def init(
@@ -79,8 +90,21 @@ def tune(
         typer.Option(min=1, help="Steps of the longest trials; by default a tenth of max_steps, at least 40."),
     ] = None,
     as_json: Json = False,
+    address: Address = None,
+    working_dir: WorkingDir = None,
+    env: Env = None,
+    runtime_env: RuntimeEnv = None,
 ) -> None:
     """Find the best learning rate by short runs. The same command continues an interrupted search."""
+    if server := job_server(address):
+        from launch._internal.jobs import environment
+        from launch._internal.training import tune_on_cluster
+
+        words = as_words(learning_rates=learning_rates, epsilons=epsilons, steps=steps, json=as_json)
+        given = environment.given(env or (), runtime_env)
+        tune_on_cluster.tune(config, overrides or [], words, server, working_dir, given)
+        return
+    refuse_without_address({"--working-dir": working_dir, "--env": env, "--runtime-env": runtime_env})
     from launch._internal.training import tune
 
     tune.tune(config, overrides or [], learning_rates, epsilons, steps, as_json)

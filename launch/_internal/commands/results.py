@@ -16,9 +16,12 @@ from launch._internal.commands.options import (
     Step,
     Trust,
     as_words,
+    job_server,
     read_on_cluster,
+    refuse_without_address,
 )
 
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
 CheckBase = Annotated[bool, typer.Option("--check-base", help="Load and check the base weights, also for an adapter.")]
 
 
@@ -112,7 +115,7 @@ def verify(
 def compact(
     run: Run,
     before: Annotated[int | None, typer.Option(help="Step of a kept snapshot; by default the last one.")] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Yes = False,
     output_dir: Runs = "runs",
     overrides: Places = None,
     trust: Trust = False,
@@ -143,6 +146,20 @@ def copy(
     from launch._internal.results.copy import copy as copy_run
 
     copy_run(run, to, output_dir, overrides or [])
+
+
+def delete(run: Run, yes: Yes = False, output_dir: Runs = "runs", address: Address = None, env: Env = None) -> None:
+    """Delete a run that has ended, with its snapshots and its copies of inputs. It first says what goes, and asks."""
+    if server := job_server(address):
+        from launch._internal.jobs import environment
+        from launch._internal.results import delete_on_cluster
+
+        delete_on_cluster.delete(run, yes, output_dir, server, environment.given(env or ()))
+        return
+    refuse_without_address({"--env": env})
+    from launch._internal.results.delete import delete as delete_run
+
+    delete_run(run, yes, output_dir)
 
 
 def migrate(

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from launch._internal.doctor.report import Report
 from launch._internal.doctor.sample import sample_config
-from launch._internal.jobs.job_client import NAME_KEY, JobServer
+from launch._internal.jobs.job_client import NAME_KEY, SHORT_KEY, JobServer
 from launch._internal.policy import policy_of
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
@@ -88,11 +88,10 @@ def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str
         command = f"printf %s {shlex.quote(text)} | zoray doctor /dev/stdin"
     server = JobServer(address)
     server.check_version()
-    job = server.submit(command, {NAME_KEY: "zoray doctor"}, {})
+    job = server.submit(command, {NAME_KEY: "zoray doctor", SHORT_KEY: "1"}, {})
     for line in server.follow(job, seconds=0.5):
         print(line, flush=True)
     ended = server.job(job)
-    server.delete(job)
     if ended["driver_exit_code"] is None:
         raise ZorayError(f"The checks did not end: {ended['message']}", where=server.address)
     if ended["driver_exit_code"]:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-from launch._internal.jobs.job_client import INPUTS_PACKAGE, JobServer
+from launch._internal.jobs.job_client import INPUTS_PACKAGE, STOP_SIGNAL_VARIABLE, JobServer
 from zoray.errors import ConfigError
 
 
@@ -55,4 +55,6 @@ def of_run(server: JobServer, run: str, changes: dict[str, Any] | None = None) -
         earlier["py_modules"] = [uri for uri in modules if not uri.startswith("gcs://") or server.has_package(uri)]
         if earlier["py_modules"] != modules:
             print("note: Ray has deleted the py_modules that were uploaded for the run's last job", file=sys.stderr)
-    return earlier | changes | {"env_vars": (earlier.get("env_vars") or {}) | changes.get("env_vars", {})}
+    variables = (earlier.get("env_vars") or {}) | changes.get("env_vars", {})
+    variables.pop(STOP_SIGNAL_VARIABLE, None)  # it is for a run's own job
+    return earlier | changes | {"env_vars": variables}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import re
@@ -12,20 +11,17 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from http.client import BadStatusLine, HTTPException, UnknownProtocol
-from ipaddress import ip_address
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import IO, Any, NoReturn
-from urllib.error import HTTPError
-from urllib.parse import urlencode, urlsplit
-from urllib.request import Request, proxy_bypass, urlopen
+from urllib.parse import urlencode
 
 from pydantic import TypeAdapter
 
 from actors._internal.reporting.status import RunStatus
+from launch._internal.jobs.dashboard import PROXY_FAULTS, Dashboard, Refused
 from launch._internal.jobs.published import FOLDER, STATUS, file_name
 from zoray._core import __version__
-from zoray.errors import ConfigError, ResourceError, RunError
+from zoray.errors import ConfigError, ResourceError, RunError, ZorayError
 
 Job = dict[str, Any]
 """Ray's description of a job."""
@@ -35,6 +31,14 @@ FOLDER_KEY = "zoray_run"
 
 NAME_KEY = "job_name"
 """Key in a job's metadata for the name that Ray's dashboard shows."""
+
+SHORT_KEY = "zoray_short_job"
+"""Key in the metadata of a command's job, which a later command deletes from Ray's list."""
+
+ADDRESS_VARIABLE = "ZORAY_USER_ADDRESS"
+"""Variable of a job with the dashboard's address, as the machine that has submitted it reaches it."""
+
+STOP_SIGNAL_VARIABLE = "RAY_JOB_STOP_SIGNAL"
 
 INPUTS_PACKAGE = "gcs://_ray_pkg_zoray_"
 """Start of the URI of a package with a run's inputs."""
@@ -46,8 +50,19 @@ _VARIABLES = {
     "ZORAY_ADDRESS": "",  # or a head that has it would send the command on
 }
 _NO_COMMAND = 127
-_WRONG_USAGE = 2
-_STOP_TIMEOUT = 10.0
+WRONG_USAGE = 2
+_CLEANUP_SECONDS = 5.0
+_UPLOAD_ATTEMPTS = 5
+
+_KEPT_MILLISECONDS = 120_000
+"""How long a short job stays in Ray's list. If it is deleted while Ray still monitors it, it comes back as FAILED."""
+
+_OVERLAP = 8
+"""Lines that the tail of a job's output must share with the known lines, to show where the new ones begin."""
+
+_TAILS = (2 * _OVERLAP, 128, 1024, 8192)
+"""Lengths of the tails that are tried, in lines."""
+
 _LONGEST_STREAM = 7 * 24 * 3600
 """Seconds after which the dashboard cuts a file off. Its default is 30."""
 
@@ -62,29 +77,48 @@ class JobServer:
     """
 
     def __init__(self, address: str | None = None) -> None:
-        address = address or os.environ.get("RAY_ADDRESS") or "127.0.0.1:8265"
-        self.address = (address if "://" in address else f"http://{address}").rstrip("/")
-        _bypass_proxy(urlsplit(self.address).hostname or "")
-        token = _find_token()
-        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._has_replied = False
+        self.dashboard = Dashboard(address or os.environ.get("RAY_ADDRESS") or "127.0.0.1:8265")
+        self.address = self.dashboard.address
+        self.headers = self.dashboard.headers
         self._folders: dict[str, bytes] = {}
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
-        """Start a job that runs a `zoray` command. Return its id."""
-        runtime_env = runtime_env | {"env_vars": _VARIABLES | runtime_env.get("env_vars", {})}
-        job: dict[str, Any] = {"entrypoint": command, "metadata": metadata, "runtime_env": runtime_env}
-        if NAME_KEY in metadata:
-            name = re.sub(r"[^A-Za-z0-9._-]+", "-", metadata[NAME_KEY])[:100]
-            job["submission_id"] = f"{name}-{secrets.token_hex(4)}"
-        if not _names_local_files(runtime_env):
+        """Start a job that runs a `zoray` command. Return its id.
+
+        The id is chosen here, and Ray refuses a second job with it. So a repeated request starts nothing.
+        """
+        variables = _VARIABLES | runtime_env.get("env_vars", {}) | {ADDRESS_VARIABLE: self.address}
+        name = re.sub(r"[^A-Za-z0-9._-]+", "-", metadata.get(NAME_KEY, "zoray"))[:100]
+        job_id = f"{name}-{secrets.token_hex(4)}"
+        runtime_env = runtime_env | {"env_vars": variables}
+        job = {"entrypoint": command, "metadata": metadata, "runtime_env": runtime_env, "submission_id": job_id}
+        if _names_local_files(runtime_env):
+            self._submit_with_files(job)
+            return job_id
+        try:
             return str(self._request("POST", body=job)["submission_id"])
+        except Refused as error:
+            if self._has_job(job_id):
+                return job_id
+            raise self._for_upload(error) from None
+
+    def _submit_with_files(self, job: dict[str, Any]) -> None:
+        """Submit a job through Ray's own client, which uploads the folders of its runtime environment."""
         from ray.job_submission import JobSubmissionClient
 
         self._request("GET")  # fails at once if there is no server; Ray's client would retry for minutes
         logging.disable(logging.INFO)  # Ray's loggers set their own levels
         try:
-            return str(JobSubmissionClient(self.address, headers=self.headers).submit_job(**deepcopy(job)))
+            for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
+                try:
+                    JobSubmissionClient(self.address, headers=self.headers).submit_job(**deepcopy(job))
+                    return
+                except (RuntimeError, OSError) as error:
+                    if self._has_job(job["submission_id"]):  # this also waits for the end of an outage
+                        return
+                    is_of_proxy = any(f"status code {status}" in str(error) for status in PROXY_FAULTS)
+                    if attempt == _UPLOAD_ATTEMPTS or not (isinstance(error, OSError) or is_of_proxy):
+                        raise
         except (RuntimeError, ValueError, TypeError, OSError) as error:
             reason = str(error).partition("\n")[0]
             advice = "Ray takes 100 MiB: list large files in .rayignore, and give the run an output_dir in a bucket"
@@ -96,20 +130,32 @@ class JobServer:
         finally:
             logging.disable(logging.NOTSET)
 
+    def _has_job(self, job: str) -> bool:
+        with suppress(Refused):
+            return bool(self.job(job))
+        return False
+
+    def _for_upload(self, error: Refused) -> ZorayError:
+        """Return the error to raise for a job or a package that the dashboard has refused."""
+        if error.status not in (400, 413) or not self.dashboard.has_replied:
+            return error
+        last_line = error.reply.strip().rpartition("\n")[2]
+        return ConfigError(f"The cluster refuses the job (HTTP {error.status}): {last_line}", where=self.address)
+
     def has_package(self, uri: str) -> bool:
         """Return whether the head has an uploaded package. Ray keeps one that was asked for, for ten minutes."""
-        with suppress(OSError, HTTPException), urlopen(self._package(uri), timeout=60):
+        with suppress(Refused):
+            self.dashboard.retrying(lambda: self.dashboard.open(_package_path(uri)).close())
             return True
         return False
 
     def put_package(self, uri: str, chunks: Iterable[bytes], size: int) -> None:
-        """Upload a zip file of `size` bytes, which a runtime environment can then name."""
-        request = self._package(uri, data=chunks, method="PUT")
-        request.add_header("Content-Length", str(size))
-        self._send(request, timeout=300)
-
-    def _package(self, uri: str, **options: Any) -> Request:
-        return Request(f"{self.address}/api/packages/{uri.replace('://', '/')}", headers=self.headers, **options)
+        """Upload a zip file of `size` bytes, which a runtime environment can then name. Each attempt reads `chunks`."""
+        path = _package_path(uri)
+        try:
+            self.dashboard.retrying(lambda: self.dashboard.open(path, "PUT", chunks, timeout=300, size=size).close())
+        except Refused as error:
+            raise self._for_upload(error) from None
 
     def job(self, job: str) -> Job:
         """Return Ray's description of a job."""
@@ -117,7 +163,19 @@ class JobServer:
 
     def delete(self, job: str) -> None:
         """Remove a job that has ended from Ray's list."""
-        self._request("DELETE", job)
+        try:
+            self._request("DELETE", job)
+        except Refused:
+            if self._has_job(job):  # otherwise an earlier attempt has deleted it
+                raise
+
+    def stop(self, job: str) -> None:
+        """Ask Ray to stop a job. It sends one signal, however often it is asked."""
+        self._request("POST", f"{job}/stop")
+
+    def short_jobs(self) -> list[Job]:
+        """Return the jobs of commands that are no runs."""
+        return [job for job in self._request("GET") if SHORT_KEY in (job["metadata"] or {})]
 
     def runs(self) -> dict[str, Job]:
         """Return the latest job of each run, by the run's name."""
@@ -129,10 +187,20 @@ class JobServer:
         jobs.sort(key=lambda job: job["start_time"])
         return [(PurePath(job["metadata"][FOLDER_KEY]).name, job) for job in jobs]
 
+    def jobs_in(self, folder: str) -> list[Job]:
+        """Return the jobs of the run in a folder, oldest first. Another folder may have a run of the same name."""
+        jobs = []
+        for _, job in self.history():
+            own = str(job["metadata"][FOLDER_KEY])
+            published = self.published(job, FOLDER) if PurePath(own).name == PurePath(folder).name else None
+            if PurePath(folder) in (PurePath(own), PurePath(os.fsdecode(published or own))):  # relative, and absolute
+                jobs.append(job)
+        return jobs
+
     def _with_folder(self, job: Job) -> Job:
         """Add the run's folder to a job of plain `ray job submit`, which publishes it once it has connected to Ray."""
         metadata = job["metadata"] or {}
-        if FOLDER_KEY not in metadata and job.get("job_id") and "zoray" in job["entrypoint"]:
+        if metadata.keys().isdisjoint({FOLDER_KEY, SHORT_KEY}) and job.get("job_id") and "zoray" in job["entrypoint"]:
             folder = self._folders.get(job["submission_id"]) or self.published(job, FOLDER)
             if folder:
                 self._folders[job["submission_id"]] = folder
@@ -143,10 +211,7 @@ class JobServer:
         """Return the latest job of a run, or raise RunError if there is none."""
         runs = self.runs()
         if name not in runs:
-            advice = (
-                f"`zoray list --address {self.address}` shows all runs. One that another head or command has started "
-                "has its log in its folder, as log.txt"
-            )
+            advice = f"`zoray list --address {self.address}` shows all runs"
             raise RunError(f"No run {name!r} was submitted to this head.", where=self.address, advice=advice)
         return runs[name]
 
@@ -167,28 +232,49 @@ class JobServer:
                 return TypeAdapter(RunStatus).validate_json(content)
         return None
 
-    def published(self, job: Job, name: str) -> bytes | None:
-        """Return a file that a run's job has published, or None if the dashboard does not have it."""
-        if job.get("job_id") and job.get("driver_node_id"):
-            with suppress(OSError, HTTPException), self.open_file(job, file_name(name, job["job_id"])) as stream:
+    def published(self, job: Job, name: str, lines: int = -1) -> bytes | None:
+        """Return a file that a run's job has published, as `read_file` does."""
+        return self.read_file(job, file_name(name, job["job_id"]), lines) if job.get("job_id") else None
+
+    def read_file(self, job: Job, name: str, lines: int = -1) -> bytes | None:
+        """Return a file among Ray's logs on a job's machine, or its last `lines`. None if the dashboard lacks it."""
+
+        def attempt() -> bytes:
+            with self.open_file(job, name, lines=lines) as stream:
                 return stream.read()
+
+        if job.get("driver_node_id"):
+            with suppress(Refused):
+                return self.dashboard.retrying(attempt)
         return None
 
-    def open_file(self, job: Job, name: str, timeout: float = 10) -> IO[bytes]:
-        """Open a file among Ray's logs on a job's machine. It raises what `urlopen` does."""
-        query = {"node_id": job["driver_node_id"], "filename": name, "lines": -1, "timeout": _LONGEST_STREAM}
-        request = Request(f"{self.address}/api/v0/logs/file?{urlencode(query)}", headers=self.headers)
-        stream: IO[bytes] = urlopen(request, timeout=timeout)
-        return stream
+    def open_file(self, job: Job, name: str, timeout: float = 30, lines: int = -1) -> IO[bytes]:
+        """Open what `read_file` returns, with one attempt. It raises what `urlopen` does."""
+        query = {"node_id": job["driver_node_id"], "filename": name, "lines": lines, "timeout": _LONGEST_STREAM}
+        return self.dashboard.open(f"/api/v0/logs/file?{urlencode(query)}", timeout=timeout)
 
     def output(self, job: str) -> list[str]:
         """Return the lines that a job has printed so far."""
-        text = self._request("GET", f"{job}/logs")["logs"].rpartition("\n")[0]
-        return [line for line in text.splitlines() if not _LINES_OF_RAY.search(line)]
+        return _whole_lines(self._request("GET", f"{job}/logs")["logs"])
+
+    def tail(self, job: Job, count: int) -> list[str]:
+        """Return about the last `count` lines of `output`, or all of them if the dashboard serves no files."""
+        content = self.read_file(job, f"job-driver-{job['submission_id']}.log", count)
+        return self.output(job["submission_id"]) if content is None else _whole_lines(content.decode(errors="replace"))
+
+    def _lines_after(self, job: Job, known: list[str]) -> list[str]:
+        """Return the output after the known lines. Ray serves no offsets, so this looks for their end in a tail."""
+        for count in _TAILS if len(known) >= _OVERLAP else ():
+            tail = self.tail(job, count)
+            candidates = (end for end in range(_OVERLAP, len(tail) + 1) if tail[end - 1] == known[-1])
+            ends = [end for end in candidates if tail[:end] == known[-end:]]
+            if len(ends) == 1:  # lines that repeat fit in several places
+                return tail[ends[0] :]
+        return self.output(job["submission_id"])[len(known) :]
 
     def follow(self, job: str, seconds: float = 1.0) -> Iterator[str]:
         """Yield the lines that a job prints until it ends, polling at an interval of `seconds`."""
-        shown = 0
+        shown: list[str] = []
         ended = False
         while not ended:
             described = self.job(job)
@@ -198,24 +284,31 @@ class JobServer:
                     "The head of the cluster has no command `zoray`.", where=self.address, advice=advice
                 )
             ended = described["status"] in ENDED
-            lines = self.output(job)
-            yield from lines[shown:]
-            shown = len(lines)
+            lines = self._lines_after(described, shown)
+            yield from lines
+            shown += lines
             time.sleep(0 if ended else seconds)
 
     @contextmanager
     def running(self, arguments: Sequence[str], runtime_env: dict[str, Any], label: Sequence[str]) -> Iterator[str]:
-        """Yield the id of a job that runs `zoray ARGUMENTS`. After the block, stop it and delete it."""
-        job = self.submit(entrypoint(*arguments), {NAME_KEY: " ".join(["zoray", *label])}, runtime_env)
+        """Yield the id of a job that runs `zoray ARGUMENTS`. After the block, stop it, and delete old short jobs."""
+        job = self.submit(entrypoint(*arguments), {NAME_KEY: " ".join(["zoray", *label]), SHORT_KEY: "1"}, runtime_env)
         try:
             yield job
         finally:
+            usual_seconds = self.dashboard.retry_seconds
+            self.dashboard.retry_seconds = min(usual_seconds, _CLEANUP_SECONDS)
             with suppress(ResourceError):  # the block's own error or result matters more
-                deadline = time.monotonic() + _STOP_TIMEOUT
-                while self.job(job)["status"] not in ENDED and time.monotonic() < deadline:
-                    self._request("POST", f"{job}/stop")
-                    time.sleep(0.2)
-                self.delete(job)
+                self._clean_up(self.job(job))
+            self.dashboard.retry_seconds = usual_seconds
+
+    def _clean_up(self, job: Job) -> None:
+        if job["status"] not in ENDED:
+            self.stop(job["submission_id"])
+        long_ago = job["start_time"] - _KEPT_MILLISECONDS  # by the head's clock
+        for earlier in self.short_jobs():
+            if earlier["status"] in ENDED and (earlier["end_time"] or long_ago) < long_ago:
+                self.delete(earlier["submission_id"])
 
     def run_command(self, *arguments: str, runtime_env: dict[str, Any] | None = None) -> tuple[str, int]:
         """Run `zoray ARGUMENTS` on the head. Return its output and its exit status."""
@@ -237,54 +330,24 @@ class JobServer:
     def raise_failure(self, job: str, runtime_env: dict[str, Any]) -> NoReturn:
         """End this command as a job has ended, whose output is printed already."""
         ended = self.job(job)
-        if ended["driver_exit_code"] == _WRONG_USAGE:
+        if ended["driver_exit_code"] == WRONG_USAGE:
             self.check_version(runtime_env)
         if not ended["driver_exit_code"]:
             raise ResourceError(f"The job on the head has ended early: {ended['message']}", where=self.address)
         raise SystemExit(ended["driver_exit_code"])
 
     def _request(self, method: str, path: str = "", body: Any = None) -> Any:
-        data = None if body is None else json.dumps(body).encode()
-        request = Request(f"{self.address}/api/jobs/{path}", data, self.headers, method=method)
-        return self._send(request, timeout=60 if body or self._has_replied else 10)
+        return self.dashboard.json(method, f"/api/jobs/{path}", body)
 
-    def _send(self, request: Request, timeout: float) -> Any:
-        try:
-            with urlopen(request, timeout=timeout) as response:
-                reply = None if request.method == "PUT" else json.load(response)
-            self._has_replied = True
-            return reply
-        except HTTPError as error:
-            if error.code in (401, 403):
-                raise ResourceError(
-                    f"The cluster refuses {'this token' if self.headers else 'requests without a token'}.",
-                    where=self.address,
-                    advice="set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head",
-                ) from None
-            if error.code in (400, 413) and request.data and self._has_replied:
-                last_line = error.read().decode(errors="replace").strip().rpartition("\n")[2]
-                raise ConfigError(f"The cluster refuses the job ({error}): {last_line}", where=self.address) from None
-            reason = str(error)
-            address_is_right = self._has_replied or error.code >= 500
-        except (OSError, ValueError, HTTPException) as error:
-            reason = str(getattr(error, "reason", error))
-            if type(error) in (BadStatusLine, UnknownProtocol, json.JSONDecodeError, UnicodeDecodeError):
-                reason = "another kind of server replies, so this is not the port of Ray's dashboard"
-            address_is_right = self._has_replied
-        if address_is_right:
-            raise ResourceError(
-                f"Ray's head has failed, was replaced, or cannot be reached any more: {reason}.",
-                where=self.address,
-                advice=(
-                    f"nothing that was committed is lost. When the head is back, `zoray list --address {self.address}` "
-                    "shows whether the run goes on, or needs `zoray resume`"
-                ),
-            )
-        raise ResourceError(
-            f"Ray's job server does not answer: {reason}.",
-            where=self.address,
-            advice="give the address of Ray's dashboard, as http://HEAD:8265, or start an ended port-forward again",
-        )
+
+def _package_path(uri: str) -> str:
+    return f"/api/packages/{uri.replace('://', '/')}"
+
+
+def _whole_lines(output: str) -> list[str]:
+    """Return a job's output without Ray's own lines, and without a last one that is still being written."""
+    end = max(output.rfind("\n"), output.rfind("\r")) + 1
+    return [line for line in output[:end].splitlines() if not _LINES_OF_RAY.search(line)]
 
 
 def entrypoint(*arguments: str) -> str:
@@ -300,21 +363,3 @@ def _names_local_files(runtime_env: dict[str, Any]) -> bool:
     paths = [*map(runtime_env.get, ("working_dir", "pip", "uv", "conda")), *runtime_env.get("py_modules", ())]
     paths += [section.get("packages") for section in paths if isinstance(section, dict)]
     return any(isinstance(path, str) and "://" not in path for path in paths)
-
-
-def _find_token() -> str:
-    """Return Ray's token, from where Ray's own client takes it. It is empty if there is none."""
-    if token := os.environ.get("RAY_AUTH_TOKEN"):
-        return token
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", "~/.ray/auth_token")).expanduser()
-    return path.read_text().strip() if path.is_file() else ""
-
-
-def _bypass_proxy(host: str) -> None:
-    """Add a host of the local network to `no_proxy`, which Ray's client reads too. A proxy would not find it."""
-    local = "." not in host
-    with suppress(ValueError):
-        local = ip_address(host).is_private
-    if local and not proxy_bypass(host):
-        known = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-        os.environ["no_proxy"] = f"{known},{host}" if known else host

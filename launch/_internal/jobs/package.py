@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 from zipfile import ZIP_DEFLATED, ZipFile
@@ -129,7 +130,7 @@ def upload_files(server: JobServer, files: Mapping[str, Path], names: str, hidde
         uri = f"{INPUTS_PACKAGE}{hashlib.file_digest(archive, 'sha256').hexdigest()[:32]}.zip"
         print(f"uploading {names} ({size(total)})", file=sys.stderr)
         if not server.has_package(uri):
-            server.put_package(uri, _chunks(archive, packed), packed)
+            server.put_package(uri, _Chunks(archive, packed), packed)
     return uri
 
 
@@ -140,9 +141,16 @@ def _compress(files: Mapping[str, Path], archive: IO[bytes]) -> None:
                 shutil.copyfileobj(file, member)
 
 
-def _chunks(archive: IO[bytes], length: int) -> Iterator[bytes]:
-    archive.seek(0)
-    with transfer_progress("uploading", length) as advance:
-        while chunk := archive.read(_CHUNK):
-            yield chunk
-            advance(len(chunk))
+@dataclass
+class _Chunks:
+    """An archive's content. Each attempt to upload it reads it from the start, and shows its progress."""
+
+    archive: IO[bytes]
+    length: int
+
+    def __iter__(self) -> Iterator[bytes]:
+        self.archive.seek(0)
+        with transfer_progress("uploading", self.length) as advance:
+            while chunk := self.archive.read(_CHUNK):
+                yield chunk
+                advance(len(chunk))

@@ -18,7 +18,10 @@ from zoray._core.run.folder import RunFolder
 STATUS = "status.json"
 FOLDER = "folder.txt"
 LOG = "log.json"
-"""The latest lines of the run's log, each with its number."""
+"""The latest lines of the run's log, each with its number. It is a JSON list whose last lines can be read alone."""
+
+NOT_LEADING = "not-leading.txt"
+"""Exists once the job has stopped leading its run. It may go on as a guest."""
 
 _LOG_LINES = 100
 
@@ -54,7 +57,7 @@ def publishing(show: Callable[[RunStatus], None], folder: RunFolder) -> Callable
         show(status)
         if lines := log.new_lines():
             recent.extend((next(numbers), line) for line in lines)
-            publish(LOG, to_json(list(recent)))
+            publish(LOG, b"[" + b"\n,".join(map(to_json, recent)) + b"\n]\n")
         publish(STATUS, to_json(status) + b"\n")
 
     return show_and_publish

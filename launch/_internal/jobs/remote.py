@@ -3,57 +3,88 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import sys
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from itertools import dropwhile
 from pathlib import PurePath
+from typing import Any
+
+from rich.table import Table
 
 from actors._internal.reporting.status import position
 from actors._internal.storage.run_log import LogLine
 from launch._internal.jobs import environment, published
-from launch._internal.jobs.job_client import ENDED, Job, JobServer
+from launch._internal.jobs.advice import for_remote_user
+from launch._internal.jobs.job_client import ENDED, Job, JobServer, entrypoint
+from launch._internal.jobs.stopping import stop_job
+from launch._internal.runtime.signals import STOPPED
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.display import Display
 from launch._internal.terminal.view import show_starting, show_status
-from zoray.errors import ResourceError
+from zoray.errors import ResourceError, RunError
 
 _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
 """The state of Ray's job for each state of a run that is named differently."""
 
-_COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILINE)
-"""A command that a message advises: in backticks, or indented on a line of its own."""
+_SHOWN = ("date", "model", "held_out")
+_FROM_FOLDER = (*_SHOWN, "held_out_step", "held_out_loss", "held_out_accuracy")
+"""The fields of a listed run that only its folder tells. A head of release 0.6.0 lacks the first three."""
 
-_WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
-_READERS = ("export", "eval", "answers", "verify", "compact", "copy", "migrate", "log", "plot")
-"""Commands that need no address for a run in a bucket."""
-
-WORKING_DIR_KEY = "zoray_working_dir"
-"""Key in a job's metadata for its `--working-dir`, as it was typed."""
+_LAST_LINES = 40
 
 
-def logs(run: str, address: str | None, follow: bool = False) -> None:
+def logs(run: str, address: str | None, follow: bool = False, output_dir: str = "runs") -> None:
     """Print what a run has printed, and with `follow` what it prints until it ends.
 
+    Ray's logs end with their head. If the run began before this head's jobs, its own log.txt comes first.
+
     Raises:
-        SystemExit: With `follow`, the run has failed, or Ctrl-C was pressed.
+        SystemExit: There is no such run; or with `follow`, it has failed, or Ctrl-C was pressed.
     """
     server = JobServer(address)
-    run = PurePath(run).name
-    latest = server.run(run)
-    jobs = [job for name, job in server.history() if name == run]
+    name = PurePath(run).name
+    jobs = [job for of_run, job in server.history() if of_run == name]
+    if not jobs:
+        _print_stored_log(server, run, output_dir)
+        if follow:
+            print(f"note: this head has no job of {name} to follow", file=sys.stderr)
+        return
     outputs = [server.output(job["submission_id"]) for job in jobs]
-    if any("resumed at step" in line or "continuing with step" in line for line in outputs[0]):
-        print(f"note: {run} began outside of this head's jobs; log.txt in its folder has it all", file=sys.stderr)
+    is_older = _began_before(jobs[0], outputs[0])
+    if is_older:
+        with suppress(SystemExit):  # the head has said why, and the jobs' output is still of use
+            _print_stored_log(server, run, output_dir)
     for number, (job, lines) in enumerate(zip(jobs, outputs, strict=True), 1):
-        if len(jobs) > 1:
+        if len(jobs) > 1 or is_older:
             print(f"--- job {number} of {len(jobs)}: {job['submission_id']}, {_state(job)} ---", file=sys.stderr)
         if not follow or number < len(jobs):
             print(for_remote_user("\n".join(lines), server.address, job), flush=True)
     if follow:
-        print_output(server, latest["submission_id"], run, follow=True)
+        print_output(server, jobs[-1]["submission_id"], name, follow=True)
+
+
+def _began_before(job: Job, output: list[str]) -> bool:
+    """Return whether a job has found its run's folder there already."""
+    if job.get("entrypoint", "").startswith((entrypoint("resume"), entrypoint("job", "resume"))):
+        return True
+    name_was_taken = _was_refused(job) and job["driver_exit_code"] == RunError.exit_code
+    return name_was_taken or any("resumed at step" in line or "continuing with step" in line for line in output)
+
+
+def _was_refused(job: Job) -> bool:
+    """Return whether a job has failed before it connected to Ray, and so has left its run as it was."""
+    return _state(job) == "failed" and not job.get("job_id")
+
+
+def _print_stored_log(server: JobServer, run: str, output_dir: str) -> None:
+    from launch._internal.jobs import replies
+
+    folder = server.folder(run, output_dir)
+    print(f"--- log.txt of {folder} ---", file=sys.stderr)
+    replies.fetch(server, ["pod", "log", folder, output_dir], environment.of_run(server, run))
+    sys.stdout.flush()
 
 
 def watch(run: str, address: str, output_dir: str = "runs") -> None:
@@ -62,11 +93,19 @@ def watch(run: str, address: str, output_dir: str = "runs") -> None:
     Raises:
         SystemExit: The run has failed.
     """
-    if not plain_console().is_terminal:
-        logs(run, address, follow=True)
-        return
     server = JobServer(address)
     job = server.runs().get(PurePath(run).name)
+    if job is not None and _was_refused(job):
+        folder = server.folder(run, output_dir)
+        output, status = server.run_command("status", folder, runtime_env=environment.of_run(server, run))
+        if not status:
+            note = f"note: the last job of {run} was refused: `zoray logs {shlex.quote(run)}` says why"
+            print(for_remote_user(note, server.address), file=sys.stderr)
+            print(for_remote_user(output, server.address))
+            return
+    if job is not None and not plain_console().is_terminal:
+        logs(run, address, follow=True, output_dir=output_dir)
+        return
     if job is not None:
         try:
             job = _draw_until_end(server, job)
@@ -86,7 +125,7 @@ def _draw_until_end(server: JobServer, job: Job) -> Job:
 
     def new_lines() -> list[LogLine]:
         nonlocal shown
-        numbered = [entry for entry in json.loads(server.published(job, published.LOG) or "[]") if entry[0] > shown]
+        numbered = log_entries_after(server, job, shown)
         shown = numbered[-1][0] if numbered else shown
         return [LogLine(*line) for _, line in numbered]
 
@@ -101,8 +140,19 @@ def _draw_until_end(server: JobServer, job: Job) -> Job:
     return job
 
 
+def log_entries_after(server: JobServer, job: Job, shown: int) -> list[Any]:
+    """Return the published lines of a run's log whose numbers are above `shown`, each with its number."""
+    entries = []
+    for lines in (2, 16, -1):
+        tail = server.published(job, published.LOG, lines) or b"[]"
+        entries = json.loads(b"[" + tail[1:])  # it begins with the bracket, or with a comma
+        if tail.startswith(b"[") or entries[0][0] <= shown + 1:
+            break
+    return [entry for entry in entries if entry[0] > shown]
+
+
 def _state(job: Job) -> str:
-    return "stopped" if job["driver_exit_code"] == 130 else str(job["status"]).lower()
+    return "stopped" if job["driver_exit_code"] == STOPPED else str(job["status"]).lower()
 
 
 def run_on_head(address: str, command: str, run: str, *words: str, output_dir: str = "runs") -> None:
@@ -115,6 +165,8 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
     as_json = "--json" in words
     if command == "status" and output_dir == "runs" and _show_without_a_job(server, run, as_json):
         return
+    if command == "stop" and _stop_without_a_job(server, server.folder(run, output_dir)):
+        return
     console = plain_console(stderr=True)
     with console.status("asking the head") if console.is_terminal else nullcontext():
         folder = server.folder(run, output_dir)
@@ -124,6 +176,17 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
     print(output, file=sys.stderr if status else sys.stdout)
     if status:
         raise SystemExit(status)
+
+
+def _stop_without_a_job(server: JobServer, folder: str) -> bool:
+    """Stop the run in a folder by stopping its own job if that is possible, and return whether it is."""
+    live = [job for job in server.jobs_in(folder) if job["status"] not in ENDED]
+    if not live or not stop_job(server, live[0]):
+        return False
+    name = PurePath(folder).name
+    text = f"{name} stops at its last committed step; if it has one, `zoray resume {shlex.quote(name)}` continues it"
+    print(for_remote_user(text, server.address, live[0]))
+    return True
 
 
 def _show_without_a_job(server: JobServer, run: str, as_json: bool) -> bool:
@@ -147,15 +210,22 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
     rows = _stored_runs(server, output_dir)
     for name, job in server.runs().items():
         state = _state(job)
-        if state not in ("stopped", "succeeded") or name not in rows:  # otherwise its folder knows best
-            rows[name] = {"name": name, "state": state, "text": _latest_activity(server, job)}
+        folder_knows_best = state in ("stopped", "succeeded") or _was_refused(job)
+        if name not in rows or not folder_knows_best:
+            stored = rows.get(name, dict.fromkeys(_FROM_FOLDER))
+            rows[name] = stored | {"name": name, "state": state, "text": _latest_activity(server, job)}
     if as_json:
         print(json.dumps(list(rows.values())))
         return
-    for row in rows.values():
-        print("{name:<24} {state:<9} {text}".format(**row))
     if not rows:
         print(f"no runs in {output_dir} on the head: start one with `zoray submit CONFIG`")
+        return
+    table = Table(box=None, pad_edge=False)
+    for heading in ("run", "state", "date", "model", "held-out", ""):
+        table.add_column(heading, overflow="fold", no_wrap=heading in ("run", "state"))
+    for row in rows.values():
+        table.add_row(row["name"], row["state"], *(row[key] or "-" for key in _SHOWN), row["text"])
+    plain_console().print(table)
 
 
 def _latest_activity(server: JobServer, job: Job) -> str:
@@ -164,14 +234,14 @@ def _latest_activity(server: JobServer, job: Job) -> str:
     if status is not None and status.progress.activity != "training":
         progress = status.progress
         return f"step {position(progress.step, progress.done, progress.max_steps)}  {progress.activity}"
-    output = server.output(job["submission_id"])
+    output = server.tail(job, _LAST_LINES)
     lines = [line for line in output if line.startswith(("step ", "error: ", "stopped "))] or output
     if lines:
         return lines[-1]
     return str(job["message"]).partition("\n")[0] if job["status"] in ENDED else "starting"
 
 
-def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]]:
+def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, Any]]:
     """Return the runs in a folder on the head. Ray's list of jobs ends with its head, but a shared volume stays."""
     output, status = server.run_command("list", "--json", f"--output-dir={output_dir}")
     if status:
@@ -182,6 +252,7 @@ def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]
         steps = f"step {position(run['step'] or 0, run.get('done'), run['max_steps'] or 0)}"
         text = f"{steps}  {run['text']}" if run["text"] else steps
         rows[run["name"]] = {"name": run["name"], "state": _JOB_STATES.get(run["state"], run["state"]), "text": text}
+        rows[run["name"]] |= {key: run.get(key) for key in _FROM_FOLDER}
     return rows
 
 
@@ -200,22 +271,9 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
         print(f"\nthe run {run} goes on; `zoray stop {run} --address {server.address}` ends it")
         raise SystemExit(130) from None
     ended = server.job(job)
+    if ended["status"] == "STOPPED":
+        raise SystemExit(STOPPED)
     if ended["status"] != "SUCCEEDED":
         if ended["driver_exit_code"] is None:
             print(ended["message"], file=sys.stderr)
         raise SystemExit(ended["driver_exit_code"] or 1)
-
-
-def for_remote_user(output: str, address: str, job: Job | None = None) -> str:
-    """Add `--address` to the commands in a head's output, and to `resume` the `--working-dir` of the run's job."""
-    working_dir = job and (job.get("metadata") or {}).get(WORKING_DIR_KEY)
-
-    def adapted(match: re.Match[str]) -> str:
-        command = (match[1] or match[3]).partition("  # ")[0]
-        verb = match[2] or match[4]
-        if "--address" in command or not (verb in _WITH_ADDRESS or (verb in _READERS and "://" not in command)):
-            return match[0]
-        options = ["--working-dir", working_dir] if verb == "resume" and working_dir else []
-        return match[0].replace(command, f"{command} {shlex.join([*options, '--address', address])}")
-
-    return _COMMAND.sub(adapted, output)

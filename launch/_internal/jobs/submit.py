@@ -16,16 +16,20 @@ from typing import Any
 
 from launch._internal.inputs import inputs_of, paths_relative_to, with_inputs_in_bucket
 from launch._internal.jobs import environment
+from launch._internal.jobs.advice import WORKING_DIR_KEY
 from launch._internal.jobs.code_update import code_at_head, upload_code
-from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, JobServer, entrypoint
+from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, JobServer, entrypoint
 from launch._internal.jobs.package import upload_inputs
-from launch._internal.jobs.remote import WORKING_DIR_KEY, print_output
+from launch._internal.jobs.remote import print_output
+from launch._internal.jobs.room import room_notes
 from launch._internal.jobs.run_code import RunCode, names_code, report_changes
+from launch._internal.jobs.stopping import STOP_SIGNAL
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from zoray._core.config.load import RunFile
 from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
+from zoray._core.schema import RunConfig
 from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, RunError, shorten
 
@@ -64,24 +68,39 @@ def submit(
     config = RunFile(config_path, overrides).complete()
     name = new_name(config, Path(config_path).stem)
     runs = server.runs()
-    if name in runs and runs[name]["status"] != "FAILED":
-        raise RunError(f"The cluster has a run {name} already.", where=server.address, advice="choose another run_name")
+    if name in runs and runs[name]["status"] not in ("FAILED", "STOPPED"):  # those may have left no folder
+        advice = f"choose another run_name, or remove that run with `zoray delete {name} --address {server.address}`"
+        raise RunError(f"The cluster has a run {name} already.", where=server.address, advice=advice)
     config = config.model_copy(update={"run_name": name})
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
+    working_dir = working_dir or local_working_dir(runtime_env or {})
+    config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
+    command = entrypoint("job", "train", name, json.dumps(config.model_dump(mode="json"), ensure_ascii=False))
+    metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
+    for note in room_notes(config, lambda path: server.dashboard.json("GET", path)):
+        print(f"note: {note}", file=sys.stderr)
+    _start(server, command, metadata, runtime_env, follow)
+
+
+def send_inputs(
+    server: JobServer, config: RunConfig, working_dir: Path | None, runtime_env: dict[str, Any]
+) -> tuple[RunConfig, dict[str, Any], Sequence[Path]]:
+    """Upload the inputs that a cluster lacks.
+
+    Returns:
+        The configuration with the cluster's paths, the job's runtime environment, and the data that stay here.
+    """
     config = with_inputs_in_bucket(config, config.output_dir)
-    working_dir = working_dir or _local_working_dir(runtime_env or {})
     root = (working_dir or Path()).resolve()
     policy = policy_of(config)
     hidden = policy.hidden_data(root)
     if working_dir is not None:
         config, hidden = policy.for_working_dir(paths_relative_to(root, config), root)
-    runtime_env = _with_uploads(runtime_env or {}, working_dir, hidden)
+    runtime_env = _with_uploads(runtime_env, working_dir, hidden)
     config, packages = upload_inputs(server, config, runtime_env, root)
     if packages:
         runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]}
-    command = entrypoint("job", "train", name, json.dumps(config.model_dump(mode="json"), ensure_ascii=False))
-    metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
-    _start(server, command, metadata, runtime_env, follow)
+    return config, runtime_env, hidden
 
 
 def resume(
@@ -107,7 +126,7 @@ def resume(
         raise RunError(f"The run {run} is in progress.", where=server.address, advice=advice)
     folder = server.folder(run, output_dir)
     hidden = [Path(path) for path in json.loads(job["metadata"].get(_HIDDEN_KEY, "[]"))] if job else []
-    working_dir = working_dir or _local_working_dir(runtime_env or {})
+    working_dir = working_dir or local_working_dir(runtime_env or {})
     runtime_env = _with_uploads(environment.of_run(server, run, runtime_env), working_dir, hidden)
     metadata = _metadata(folder, working_dir, hidden)
     command = ["resume"]
@@ -171,7 +190,8 @@ def _with_code(
     return ["job", "resume", f"--code={place}"], runtime_env | {"py_modules": modules}
 
 
-def _local_working_dir(runtime_env: dict[str, Any]) -> Path | None:
+def local_working_dir(runtime_env: dict[str, Any]) -> Path | None:
+    """Return the working directory of a runtime environment, if that is a folder of this machine."""
     folder = str(runtime_env.get("working_dir") or "")
     return Path(folder) if os.path.isdir(folder) else None
 
@@ -211,4 +231,5 @@ def _start(
 ) -> None:
     name = metadata[NAME_KEY]
     print(f"run {name}", flush=True)
-    print_output(server, server.submit(command, metadata, runtime_env), name, follow)
+    variables = runtime_env.get("env_vars", {}) | {STOP_SIGNAL_VARIABLE: STOP_SIGNAL}
+    print_output(server, server.submit(command, metadata, runtime_env | {"env_vars": variables}), name, follow)

@@ -55,7 +55,15 @@ def _is_loop(folder: Path) -> bool:
 
 def _is_key(folder: Path) -> bool:
     try:
-        stored = json.loads((folder / "key.json").read_bytes())
-    except (OSError, ValueError):
+        return is_key_file((folder / "key.json").read_bytes())
+    except OSError:
+        return False
+
+
+def is_key_file(content: bytes) -> bool:
+    """Return whether the content of a file called key.json is a privacy key."""
+    try:
+        stored = json.loads(content)
+    except ValueError:
         return False
     return isinstance(stored, dict) and {"key", "address"} <= stored.keys()

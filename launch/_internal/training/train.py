@@ -15,7 +15,8 @@ from actors._internal.storage.scaling import forget_replaced, scaled
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
 from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.jobs import in_job
-from launch._internal.jobs.published import publishing
+from launch._internal.jobs.published import NOT_LEADING, publish, publishing
+from launch._internal.jobs.stopping import stop_own_job
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect, importing_ahead
 from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
@@ -226,6 +227,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     from actors._internal.cluster.autoscaler import request_machines
     from actors._internal.supervision.supervisor import Supervisor
 
+    began = time.monotonic()
     console = plain_console()
     before = folder.read_state()
     console.print(f"run {folder.reference}: {as_submitted(config.model)}, {config.max_steps} steps")
@@ -266,18 +268,19 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
             show = display.show if embedded else publishing(display.show, folder)
+            if not embedded:
+                job.callback(publish, NOT_LEADING, b"1")
             show = job.enter_context(publishing_page(show, folder, config))
             supervisor = job.enter_context(Supervisor(folder, current, lock, embedded, show))
             try:
                 display.console.print(_describe_run(config, supervisor.prepare()))
             except StoppedAtStart as stopped:
                 console.print(stopped.what)
-                raise Stopped(by_signal=supervisor.interrupted) from None
+                raise _stopped(supervisor.interrupted) from None
         if resume:
             in_job.keep_uploads(config, folder)  # only now, when a replica has found them to be the run's
             folder.write_config(config)
         remove_start_error(folder)
-        began = time.monotonic()
         finish = lead_until_end(supervisor, folder)
         in_job.leave_deleted_folder()
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
@@ -318,9 +321,16 @@ def _describe_scaling(config: RunConfig, current: RunConfig) -> str:
     return f"the run keeps what `zoray scale` has set: {', '.join(kept)}"
 
 
+def _stopped(by_signal: bool) -> Stopped:
+    """Return the exception that ends a stopped run's command, once Ray knows that its job has not failed."""
+    if not by_signal:
+        stop_own_job()
+    return Stopped(by_signal)
+
+
 def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> None:
     if finish.reason == "stopped":
-        raise Stopped(interrupted)
+        raise _stopped(interrupted)
     if finish.reason in _ERRORS:
         kind = ResourceError if finish.lacks_resources else _ERRORS[finish.reason]
         raise kind(finish.text, where=f"step {finish.step} of {folder.name}", advice=finish.advice)

@@ -20,6 +20,7 @@ from rich.console import Console
 
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.supervision.in_process import run_here
+from launch._internal.jobs.in_job import lasting
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect
 from launch._internal.runtime.preflight import check_inputs, check_machine
@@ -53,10 +54,14 @@ def tune(
     epsilons: str | None,
     steps: int | None,
     as_json: bool,
+    train_command: Sequence[str] = (),
 ) -> None:
     """Search, and print the best values, their standard errors, and the command that trains with them.
 
     `zoray tune --help` describes the arguments. With `as_json`, all but the JSON is printed on standard error.
+
+    Args:
+        train_command: The words to advise in place of `zoray train PATH OVERRIDES`.
     """
     rates = _numbers(learning_rates, "--learning-rates")
     epsilon_values = _numbers(epsilons, "--epsilons")
@@ -70,7 +75,7 @@ def tune(
     check_inputs(config)
     config = pin_revision(config)
     console = Console(highlight=False, soft_wrap=True, stderr=as_json)
-    output_dir = local_or(config.output_dir, "runs")  # trials are short, and stay here
+    output_dir = lasting(local_or(config.output_dir, "runs"))  # trials are short, and stay here
     folder = Path(output_dir).expanduser().absolute() / f"{config.run_name or Path(path).stem}-tune"
     with ReplicaPool(embedded=connect(config)) as pool:
         search = Search(config, folder, pool, console)
@@ -99,14 +104,15 @@ def tune(
     if best.trial.learning_rate in (min(rates), max(rates)) and len(rates) > 1:
         console.print("  it is at the edge of what was tried: look further with --learning-rates")
     best_keys = (f"{name}={json.dumps(value)}" for name, value in best_values.items())
-    console.print(f"  {shlex.join(['zoray', 'train', path, *overrides, *best_keys])}", markup=False)
+    command = train_command or ["zoray", "train", path, *overrides]
+    console.print(f"  {shlex.join([*command, *best_keys])}", markup=False)
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]
         print(json.dumps({"best": best_values, "gain": gain, "standard_error": error, "last_round": rows}))
 
 
-def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
-    """Return the configuration of the trials, and the learning rate to search around if there is one."""
+def config_to_tune(path: str, overrides: Sequence[str]) -> RunConfig:
+    """Return a run file's configuration, with a learning rate of 0 if it lacks one. Refuse what cannot be tuned."""
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
@@ -115,8 +121,13 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
         if in_file:
             raise
         config = RunFile(path, ["learning_rate=0", *overrides]).complete()
-    config, _ = with_shared_cores(config)
     policy_of(config).check_tuning()
+    return config
+
+
+def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
+    """Return the configuration of the trials, and the learning rate to search around if there is one."""
+    config, _ = with_shared_cores(config_to_tune(path, overrides))
     # `learning_rate` is that of the first batch, and trials must be comparable whatever the machines.
     return config.with_fixed_batch(), config.peak_rate or None
 

@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from http.client import HTTPException
 from typing import TYPE_CHECKING
 from urllib.request import ProxyHandler, build_opener
@@ -15,15 +16,17 @@ from urllib.request import ProxyHandler, build_opener
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
+from actors._internal.reporting.overview import flatten
 from actors._internal.reporting.page.data import encode, live_commands, run_data, summary
 from actors._internal.reporting.record import RecordReader, Row
 from actors._internal.reporting.status import Progress, RunStatus
+from launch._internal.jobs.advice import for_remote_user
 from launch._internal.jobs.job_client import ENDED, Job, JobServer
 from launch._internal.jobs.published import publish
-from launch._internal.jobs.remote import for_remote_user
 from launch._internal.stored.code import Outline
 from launch._internal.stored.summary import stored_status
-from launch._internal.watching.pages import BACK, differences, flatten
+from launch._internal.watching.comparison import differences, flat_keys
+from launch._internal.watching.pages import BACK
 from launch._internal.watching.status import commands_after
 from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError, ZorayError
@@ -35,6 +38,7 @@ _PAGE = "page.json"
 _METRICS = "metrics.txt"
 _INTERVAL = 5.0
 _TIMEOUT = 10.0
+_RETRY_SECONDS = 2.0  # the page and Prometheus ask again by themselves
 
 Show = Callable[[RunStatus], None]
 
@@ -51,7 +55,8 @@ def publishing_page(show: Show, folder: RunFolder, config: RunConfig) -> Iterato
         return
     reader = RecordReader(folder)
     private = config.privacy is not None
-    keys = None if private else dict(flatten(config.model_dump(mode="json")))
+    given = config.model_dump(mode="json")
+    with_digests = cache(lambda: flat_keys(RunFolder(folder.address)))  # a run has them from its first step on
     latest = RunStatus(folder.name, "starting", 0, (), Progress(0, config.max_steps), {})
     has_ended = threading.Event()
 
@@ -61,7 +66,8 @@ def publishing_page(show: Show, folder: RunFolder, config: RunConfig) -> Iterato
         show(status)
 
     def publish_page(status: RunStatus, commands: list[str]) -> None:
-        publish(_PAGE, encode(run_data(reader, status, commands, private) | {"keys": keys}))
+        keys = None if private else with_digests() if status.progress.step else dict(flatten(given))
+        publish(_PAGE, encode(run_data(reader, status, commands, private, given) | {"keys": keys}))
 
     def keep_publishing() -> None:
         while not has_ended.wait(_INTERVAL):
@@ -99,6 +105,7 @@ class DistantPages:
 
     def __init__(self, address: str) -> None:
         self._server = JobServer(address)
+        self._server.dashboard.retry_seconds = _RETRY_SECONDS
         self._jobs = self._server.runs()
         self._ended: dict[str, Row] = {}
 
@@ -120,9 +127,10 @@ class DistantPages:
     async def metrics(self, request: web.Request) -> web.Response:
         """Reply to Prometheus with the latest metrics of the run in `?run=NAME`."""
         job = self._jobs.get(request.query.get("run", ""))
-        if job is None or not (body := await asyncio.to_thread(self._server.published, job, _METRICS)):
-            raise web.HTTPServiceUnavailable
-        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+        with suppress(ResourceError):
+            if job is not None and (body := await asyncio.to_thread(self._server.published, job, _METRICS)):
+                return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+        raise web.HTTPServiceUnavailable
 
     def _page(self, name: str, job: Job) -> Row:
         if job["submission_id"] in self._ended:

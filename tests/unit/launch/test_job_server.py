@@ -48,16 +48,16 @@ def test_a_new_head_lists_the_runs_on_its_volume(
     with redirect_stdout(StringIO()) as printed:
         status.listing(True, str(tmp_path))
     head.replies = {
-        "GET ": [job("submitted", "RUNNING")],
+        "GET ": [job("submitted", "RUNNING"), job("earlier", "FAILED")],
         "GET submitted/logs": {"logs": "step 7/9\n"},
         "POST ": {"submission_id": "list"},
         "GET list": job("list", "SUCCEEDED"),
         "GET list/logs": {"logs": f"[warning] of a library\n{printed.getvalue()}"},
-        "DELETE list": {},
     }
     listing(head.address, as_json=True, output_dir="my runs")
     assert head.commands[0].endswith(shlex.join(["zoray", "list", "--json", "--output-dir=my runs"]))
-    assert json.loads(capsys.readouterr().out) == [
+    rows = json.loads(capsys.readouterr().out)
+    assert [{key: row[key] for key in ("name", "state", "text")} for row in rows] == [
         {"name": "earlier", "state": "succeeded", "text": "step 1/1"},
         {"name": "submitted", "state": "running", "text": "step 7/9"},
     ]

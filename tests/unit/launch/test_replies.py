@@ -15,7 +15,7 @@ from zoray.errors import ConfigError, ResourceError, RunError
 
 
 class Dashboard(JobServer):
-    """Offers `files` as the reply of every command. `streams` replaces what it sends for some."""
+    """Offers `files` as the reply of every command, as 0.6.0 does. `streams` replaces what it sends for some."""
 
     def __init__(self, files, status=0):
         super().__init__("127.0.0.1:1")
@@ -24,14 +24,16 @@ class Dashboard(JobServer):
         files["index.json"] = json.dumps({"status": status, "path": "/head/m", "files": described}).encode()
         self.streams = {name: io.BytesIO(content) for name, content in files.items()}
         self.requests = []
+        self.dashboard.retry_seconds = 0
 
     def _request(self, method, path="", body=None):
         self.requests.append(f"{method} {path}")
         status = "STOPPED" if "POST j/stop" in self.requests else "RUNNING"
-        logs = f"note: of the head\n{replies._READY}\n"
-        return {"submission_id": "j", "status": status, "driver_exit_code": None, "logs": logs}
+        logs = f"note: of the head\n{replies.READY}\n"
+        job = {"submission_id": "j", "status": status, "driver_exit_code": None, "driver_node_id": "n", "start_time": 0}
+        return [] if (method, path) == ("GET", "") else job | {"logs": logs}
 
-    def open_file(self, job, name, timeout=0):
+    def open_file(self, job, name, timeout=0, lines=-1):
         return self.streams[name.partition("/")[2]]
 
 
@@ -77,7 +79,7 @@ def test_a_broken_transfer_leaves_nothing_here_or_there(name, stream, error, tmp
     server.streams[name] = stream
     with pytest.raises(error):
         replies.fetch(server, ["export", "a", "--to"], {}, tmp_path / "m")
-    assert not os.listdir(tmp_path) and {"POST j/stop", "DELETE j"} <= set(server.requests)
+    assert not os.listdir(tmp_path) and "POST j/stop" in server.requests
 
 
 def test_an_empty_folder_is_filled_and_not_replaced(tmp_path, monkeypatch):

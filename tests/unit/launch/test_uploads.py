@@ -13,8 +13,8 @@ import pytest
 
 from launch._internal.commands import job as on_head
 from launch._internal.jobs import in_job, package
+from launch._internal.jobs.advice import for_remote_user
 from launch._internal.jobs.job_client import JobServer
-from launch._internal.jobs.remote import for_remote_user
 from launch._internal.jobs.run_code import code_of
 from launch._internal.jobs.submit import resume, submit
 from zoray._core import __version__

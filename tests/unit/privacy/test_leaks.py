@@ -208,31 +208,31 @@ def test_submit_and_resume_leave_keys_and_private_data_here(project, uploaded, c
     make_key(str(project / "old" / "other key"))
     (project / "link.jsonl").symlink_to(project / "data" / "notes [1].jsonl")
     (project / "linked").symlink_to(project / "secret")
-    submit(str(project / "run.yaml"), [], "head:8265", working_dir=project)
+    submit(str(project / "run.yaml"), [], "127.0.0.1:1", working_dir=project)
     command, files = uploaded()
     assert files == {"code.py", "run.yaml"}
     assert json.dumps(str(project / "data")) in command, "the cluster reads them where it reads the key"
     assert "secret" in capsys.readouterr().err
-    resume("r", [], "head:8265", working_dir=project)
+    resume("r", [], "127.0.0.1:1", working_dir=project)
     assert uploaded()[1] == files
 
 
 def test_submit_leaves_the_data_of_sites_here(project, uploaded):
     overrides = ["privacy=null", "task.train=null", "sites={north: {train: 'data/*.jsonl'}}"]
-    submit(str(project / "run.yaml"), overrides, "head:8265", working_dir=project)
+    submit(str(project / "run.yaml"), overrides, "127.0.0.1:1", working_dir=project)
     assert uploaded()[1] == {"code.py", "run.yaml"}
 
 
 @pytest.mark.parametrize("override", ["privacy=null", "privacy.key=/on/the/cluster"])
 def test_data_that_a_run_needs_from_the_upload_go_along(override, project, uploaded, capsys):
-    submit(str(project / "run.yaml"), [override], "head:8265", working_dir=project)
+    submit(str(project / "run.yaml"), [override], "127.0.0.1:1", working_dir=project)
     assert uploaded()[1] == {"code.py", "run.yaml", "data/notes [1].jsonl"}
     assert ("warning" in capsys.readouterr().err) == (override != "privacy=null")
 
 
 def test_the_folder_of_a_key_is_no_working_dir(project, uploaded):
     with pytest.raises(ConfigError, match="never uploaded"):
-        submit(str(project / "run.yaml"), [], "head:8265", working_dir=project / "secret")
+        submit(str(project / "run.yaml"), [], "127.0.0.1:1", working_dir=project / "secret")
 
 
 def test_upload_leaves_keys_and_the_data_of_sites_here(project, capsys):

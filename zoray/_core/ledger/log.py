@@ -41,7 +41,10 @@ OLD_MAGIC = b"ZORAYLG1"
 
 COMPACTED_MAGIC = b"ZORAYLG3"
 
-FULL_DISK = "make room on its volume (`zoray compact RUN` drops old commits, as compact=true does during a run)"
+FULL_DISK = (
+    "make room on its volume (`zoray delete RUN` removes a run with its inputs; `zoray compact RUN` drops old commits, "
+    "as compact=true does during a run)"
+)
 
 _DRAFT = ".compacting-"
 

@@ -1,0 +1,94 @@
+"""`zoray delete` removes one run's files, and nothing else."""
+
+import errno
+import io
+import os
+import shutil
+from unittest.mock import Mock
+
+import pytest
+
+from zoray._core.privacy.key import make_key
+from zoray._core.store.folder_lock import FolderLock
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def write(path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("mine")
+    return path
+
+
+def test_it_says_what_goes_and_asks(zoray, copied, monkeypatch):
+    before = contents(copied.path)
+    for answer in ("n\n", ""):
+        monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+        said = zoray("delete", copied.address)
+        assert said.status == 6 and copied.address in said.out and "ledger" in said.out
+        assert contents(copied.path) == before
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    assert zoray("delete", copied.address).status == 0 and not copied.path.exists()
+
+
+def test_other_files_keys_and_the_targets_of_links_stay(zoray, copied, tmp_path):
+    elsewhere = tmp_path / "elsewhere"
+    copied.write_config(copied.config([f"snapshot_dir={elsewhere}"]))
+    snapshot = write(elsewhere / copied.name / "step-1/part")
+    staying = [write(elsewhere / name) for name in ("other/step-1/part", f"{copied.name}/notes")]
+    staying.append(write(copied.path / "export/model"))
+    for link in (copied.path / "tensorboard", copied.path / "metrics/link", snapshot.parent.with_name("step-2")):
+        link.symlink_to(elsewhere / "other")
+    make_key(str(copied.path / "key"))
+    key = contents(copied.path / "key")
+    said = zoray("delete", copied.address, "--yes")
+    assert said.status == 0 and "export" in said.out and str(elsewhere / copied.name) in said.out
+    assert sorted(os.listdir(copied.path)) == ["export", "key"] and contents(copied.path / "key") == key
+    assert all(path.read_text() == "mine" for path in staying) and not snapshot.exists()
+
+
+def test_a_live_run_a_link_a_project_and_a_key_are_refused(zoray, copied, tmp_path):
+    def refusal(run):
+        before = contents(tmp_path)
+        said = zoray("delete", str(run), "--yes")
+        assert said.status == 6 and contents(tmp_path) == before
+        return said.err
+
+    with copied.store.lock():
+        assert "zoray stop" in refusal(copied.path)
+    (tmp_path / "link").symlink_to(copied.path)
+    assert copied.address in refusal(f"{tmp_path}/link/") and copied.address in refusal(f"{tmp_path}/link/.")
+    data = write(tmp_path / "project/inputs/data")
+    shutil.copy(copied.config_path, tmp_path / "project")
+    assert "ledger" in refusal(tmp_path / "project")
+    make_key(str(copied.path / "inputs/key"))
+    assert "privacy key" in refusal(copied.path)
+    (copied.path / "lock").unlink()
+    (copied.path / "lock").symlink_to(data)
+    assert "is a link" in refusal(copied.path)
+
+
+def test_a_deletion_that_failed_is_repeated_also_on_a_full_disk(zoray, copied, monkeypatch):
+    rmtree = shutil.rmtree
+
+    def only_the_ledger(path):
+        if path.name != "ledger":
+            raise PermissionError(errno.EACCES, "denied")
+        rmtree(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", only_the_ledger)
+        assert zoray("delete", copied.address, "--yes").status == 5 and not copied.ledger.exists()
+    monkeypatch.setattr(FolderLock, "_write_claim", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    assert zoray("delete", copied.address, "--yes").status == 0 and not copied.path.exists()
+
+
+@pytest.mark.slow
+def test_a_run_in_a_bucket_is_deleted_and_its_neighbor_is_not(zoray, built, s3):
+    assert zoray("copy", built.folder.address, "--to", s3.uri("runs", "a")).status == 0
+    s3.write(b"mine", "runs", "a", "ledger.txt")
+    s3.write(b"mine", "runs", "ab", "config.yaml")
+    assert zoray("delete", "a", "--output-dir", s3.uri("runs"), "--yes").status == 0
+    assert s3.names("runs/a") == ["runs/a/ledger.txt", "runs/ab/config.yaml"]
