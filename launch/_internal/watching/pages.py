@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
-from actors._internal.reporting.overview import flatten as flatten
 from actors._internal.reporting.page.data import encode, live_commands, run_data, summary
 from actors._internal.reporting.record import RecordReader, Row
 from actors._internal.reporting.status import RunStatus
