@@ -36,6 +36,7 @@ from tests.support.local_run import LocalRun
 from tests.support.memory import batch_of, load
 from tests.support.quantized_stores import quantized_config, trained
 from tests.support.run_builder import write_config
+from tests.support.sharded_adapters import check_continued_adapter
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
@@ -534,6 +535,8 @@ def all_checks(folder: Path) -> Iterator[partial[None]]:
     yield partial(check_policy_gradient, folder / "llama", gradient_checkpointing=False)
     yield partial(check_token_rows, folder / "gpt2")
     yield partial(check_token_rows, folder / "llama")
+    yield partial(check_continued_adapter, folder / "gpt2", DEVICE)
+    yield partial(check_continued_adapter, folder / "llama", DEVICE, with_embeddings=False)
     yield partial(check_policy_gradient, folder / "llama")
     yield partial(check_delay, folder / "llama", optimizer="adamw", dtype="bfloat16")
     yield partial(check_delay, folder / "gpt2", trainable="lora", directions_per_pass=2)
