@@ -26,7 +26,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from urllib.parse import urlsplit
 
 import ray
@@ -46,6 +46,7 @@ from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
 from zoray._core.evaluation import with_rewards_flag
 from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State
 from zoray._core.run.class_report import ClassReporter
@@ -56,9 +57,6 @@ from zoray._core.store.base import Request
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ConfigError, ResourceError
-
-if TYPE_CHECKING:
-    from actors._internal.cluster.fleet import Fleet
 
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""
@@ -74,6 +72,10 @@ _OF_PROMETHEUS = "X-Prometheus-Scrape-Timeout-Seconds"
 _FLAGS = {"true": True, "false": False}
 
 
+class _Fleet(Protocol):
+    members: Membership
+
+
 class Controlled(Protocol):
     """The part of `actors.coordinator.Coordinator` that this module uses."""
 
@@ -83,8 +85,10 @@ class Controlled(Protocol):
     term: Term
     exporter: Exporter
     journal: Journal
-    fleet: Fleet
     state: State | None
+
+    @property
+    def fleet(self) -> _Fleet: ...
 
     def status(self) -> RunStatus: ...
 
