@@ -3,8 +3,9 @@
     python -m benchmarks.elasticity.late_join [--steps 10000] [--repeats 3]
 
 The only worker cannot see the run's folder, so snapshots travel through Ray, at their default interval. The replica is
-killed, and the time runs until its successor's first commit. The machine has imported the libraries and the model is
-tiny, so little else hides the time of catching up. `without_snapshots` is one more late join, after they are deleted.
+killed, and the time runs from its successor's start to its first commits. The machine has imported the libraries and
+the model is tiny, so little else hides the time of catching up.
+`without_snapshots` is one more late join, after they are deleted.
 
 It needs mount namespaces (`unshare`), and an idle machine.
 """
@@ -39,17 +40,19 @@ def reach(job: Job, step: int) -> int:
 
 
 def join_seconds(job: Job, step: int, deletes_snapshots: bool = False) -> float:
-    """Kill the replica after a step, and return the time until the run goes on."""
+    """Kill the replica after a step, and return the time from its successor's start until the run goes on."""
     reach(job, step)
     (replica,) = job.active()
-    began = time.monotonic()
     os.kill(replica.pids[0], signal.SIGKILL)
     if deletes_snapshots:
         for snapshot in job.path.glob("snapshots/step-*"):
             shutil.rmtree(snapshot, ignore_errors=True)
     killed_at = reach(job, 0)
     reach(job, killed_at + 2)  # one more step may have been on its way
-    seconds = time.monotonic() - began
+    ended = time.time()
+    # Not from the kill: a machine on which replicas keep dying gets the next one only after a pause.
+    starts = [row["time"] for row in RunFolder(job.path).scan("events") if row["event"] == "started"]
+    seconds = ended - float(starts[-1])
     print(f"a join after {killed_at} steps: {seconds:.2f} s", flush=True)
     return seconds
 
