@@ -213,7 +213,7 @@ class Run:
             step: As in `evaluate`; 0 is the base model.
             max_new_tokens: Most tokens of a completion. Default: 256, or what the model has room for.
             temperature: 0 is greedy decoding.
-            stop: Texts that end a completion.
+            stop: Texts that end a completion. Default: `task.stop`.
 
         Raises:
             RunError: The model is a classifier.

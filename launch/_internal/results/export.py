@@ -5,17 +5,18 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from safetensors import SafetensorError
 
 from launch._internal.policy import policy_of
-from launch._internal.results import stored
+from launch._internal.results import card, stored
 from launch._internal.results.base_weights import check_base_weights, scratch_folder
 from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
-from zoray._core.data.encoders.choices import prompt_with_examples
+from zoray._core.data.encoders import is_built_in
 from zoray._core.data.prompting import save_prompting
 from zoray._core.forward.token_rows import TokenRows
 from zoray._core.ledger.log import Ledger
@@ -27,9 +28,9 @@ from zoray._core.replica import Replica
 from zoray._core.run.export import Comparison, Export
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.snapshot import replay
+from zoray._core.run.usage.tokenizer import exported_tokenizer, fit_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import MASK
-from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system import files
 from zoray._core.trainables import make_trainable
 from zoray.errors import NumericsError, RunError, shorten
@@ -54,11 +55,18 @@ def export(
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     with replaying(run, output_dir, trust, salvages=True):
-        _export(run, to, step, adapter, output_dir, overrides, check_base)
+        _export(run, to, step, adapter, output_dir, overrides, check_base, trust)
 
 
 def _export(
-    run: str, to: str, step: int | None, adapter: bool, output_dir: str, overrides: Sequence[str], check_base: bool
+    run: str,
+    to: str,
+    step: int | None,
+    adapter: bool,
+    output_dir: str,
+    overrides: Sequence[str],
+    check_base: bool,
+    trust: bool,
 ) -> None:
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -71,8 +79,9 @@ def _export(
         _require_new(to)
         stored.require_model(config)
         tokenizer = load_tokenizer(config.model_keys)
-        prompt = _prompt_of(folder, config, ledger, tokenizer)
+        header = card.completed_header(folder, config, ledger, tokenizer, trust)
         goal = ledger.next_step if step is None else step
+        usage = card.usage_of(folder, config, header, tokenizer, goal)
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
         is_base_checked = has_base or check_base_weights(folder, config, ledger, overrides)
@@ -80,7 +89,7 @@ def _export(
             scratch = scratch_folder(config, staging.parent)
             with weights_in_files(scratch) if has_base else nullcontext():
                 replica, digest = proven or (stored.base_replica(folder, config, ledger), "")
-                exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger), has_base)
+                exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger), has_base, usage)
                 if has_base:
                     digest = stored.advance_weights(replica, folder, config, ledger, goal)
                 described = f"{'adapter' if adapter else 'model'} of step {goal}, digest {digest}"
@@ -90,9 +99,16 @@ def _export(
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
             tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
+            tokenizer_notes += fit_tokenizer(config, tokenizer, staging)
+            warning = None
+            if is_built_in(config.task):  # a user's task may have no use for a tokenizer
+                exported = exporter.check_tokenizer(partial(exported_tokenizer, config, staging))
+                warning = card.compare_with_run(config, header, exported)
             policy_of(config).extend_model_card(folder, ledger.next_step, staging / "README.md")
-            if prompt is not None:
-                (staging / "prompt.txt").write_text(prompt, encoding="utf-8")
+            if "prompt" in header:
+                (staging / "prompt.txt").write_text(
+                    _with_own_mask(header["prompt"], config, tokenizer), encoding="utf-8"
+                )
     except (OSError, SafetensorError) as error:
         advice = getattr(error, "advice", "name a folder with room for the model")
         raise RunError(f"The model cannot be written: {error}.", where="--to", advice=advice) from error
@@ -100,6 +116,10 @@ def _export(
         plain_console().print(change)
     for note in (*exporter.notes, *tokenizer_notes):
         plain_console(stderr=True).print(f"note: {note}")
+    if card.lacks_tools(config, header):
+        plain_console(stderr=True).print(f"note: {card.UNKNOWN_TOOLS}")
+    if warning:
+        plain_console(stderr=True).print(f"warning: {warning}")
     if has_base:
         _report(comparison, merged=exporter.merges_adapter)
     else:
@@ -179,15 +199,8 @@ def _report(comparison: Comparison | None, merged: bool) -> None:
         plain_console(stderr=True).print(warning)
 
 
-def _prompt_of(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
-    """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
-    if not isinstance(config.task, LabelWordsTask):
-        return None
-    recorded = ledger.header.get("prompt")
-    if recorded is None and stored.has_examples(config):
-        # This checks that the data, and so the examples, are still the run's.
-        stored.open_task(config, ledger, tokenizer, folder.address)
-    prompt = recorded or prompt_with_examples(config, tokenizer)
+def _with_own_mask(prompt: str, config: RunConfig, tokenizer: Any) -> str:
+    """Return a prompt of label words, with the mask token of a masked language model."""
     if not is_masked(config.model_keys):
         return prompt
     before, after = MASK.split(prompt)

@@ -15,12 +15,13 @@ from launch._internal.serving.request import MAX_CHOICES, Request, RequestError
 from zoray._core.data.chat.messages import plain_texts, prompt_chat
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.prompting import for_request, own_template
-from zoray._core.data.tokens import prompt_ids, token_ids, without_frame
+from zoray._core.data.prompting import for_request, own_template, template_text
+from zoray._core.data.tokens import common_tokens, prompt_ids, token_ids, without_frame
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.checks import max_positions
 from zoray._core.models.seq2seq import generate
 from zoray._core.models.source import padding_id
+from zoray._core.run.usage.conventions import merges_white_space, stop_texts
 from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ModelError
 
@@ -39,10 +40,11 @@ _DEFAULT_CONTEXT = 8192
 
 @dataclass(frozen=True)
 class Prompt:
-    """The tokens to continue, and how many may follow."""
+    """The tokens to continue, how many may follow, and the texts at which the run's own completions have ended."""
 
     tokens: list[int]
     max_tokens: int
+    stops: tuple[str, ...] = ()
 
 
 class Prompts:
@@ -61,7 +63,11 @@ class Prompts:
         self._config = config
         self._rules = config.data_rules if config else RunConfig.model_fields["data_rules"].default
         self._encoder = None if config is None else Encoder(config, tokenizer)
-        self._variables = variables or {}
+        self._variables = dict(variables or {})
+        if config and "tools" not in template_text(config, tokenizer):
+            self._variables.pop("tools", None)  # the run's system prompts have described them
+        self._stops = tuple(stop_texts(config)) if config else ()
+        self._merges_white_space = config is not None and merges_white_space(config)
         self._tokenizer = tokenizer
         self._context = max_positions(model) or _DEFAULT_CONTEXT
         self._vocabulary = model.get_input_embeddings().weight.shape[0]
@@ -97,7 +103,11 @@ class Prompts:
         """Return the tokens that training makes of a plain prompt."""
         if self._is_seq2seq:
             return token_ids(self._tokenizer, without_frame(self._tokenizer, [text], self._rules), special=True)[0]
-        return _continued_tokens(self._tokenizer, text, self._rules)
+        tokens = _continued_tokens(self._tokenizer, text, self._rules)
+        if self._merges_white_space and text[-1:].isspace():
+            answered = _continued_tokens(self._tokenizer, f"{text}a", self._rules)
+            return tokens[: common_tokens(tokens, answered)] or tokens
+        return tokens
 
     def _of_chat(self, messages: list[dict[str, Any]], variables: dict[str, Any]) -> list[int]:
         """Return the tokens that training makes of these messages."""
@@ -130,7 +140,7 @@ class Prompts:
             asked = f"the prompt has {len(tokens)}, and the completion may have {max_tokens}"
             what = f"The model's maximum context length is {self._context} tokens; {asked}."
             raise RequestError(what, name, "context_length_exceeded")
-        return Prompt(tokens, max_tokens)
+        return Prompt(tokens, max_tokens, self._stops)
 
 
 @versioned("rules", rules_1="_data:served_tokens")
@@ -222,8 +232,10 @@ def _complete_one(
     model: Any, tokenizer: Any, request: Request, prompt: Prompt, choice: int, emit: Callable[[Delta], None]
 ) -> None:
     before = [] if model.config.is_encoder_decoder else prompt.tokens[-_CONTEXT_TOKENS:]
-    detokenizer = Detokenizer(tokenizer, before, request.stops)
-    eos_tokens = _eos_tokens(model, tokenizer)
+    stops = request.stops if "stop" in request.model_fields_set else prompt.stops
+    detokenizer = Detokenizer(tokenizer, before, stops)
+    special = tokenizer.get_added_vocab()  # the decoded text lacks such stops
+    eos_tokens = _eos_tokens(model, tokenizer) + [special[stop] for stop in stops if stop in special]
     ended = False
 
     def after_token(tokens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:

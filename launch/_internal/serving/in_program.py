@@ -25,6 +25,7 @@ from zoray._core.models.checkpoint import load_checkpoint, load_export
 from zoray._core.models.masked import is_masked
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import load_tokenizer
+from zoray._core.run.usage.conventions import prompting_of
 from zoray._core.schema import RunConfig
 from zoray._core.trainables import make_trainable
 from zoray.errors import ConfigError, RunError
@@ -81,7 +82,7 @@ def export_to_load(run: str, to: str, step: int | None, overrides: Sequence[str]
     except RunError:
         is_adapter = False
     export(run, to, step, is_adapter, "runs", overrides, trust=True, check_base=True)  # its caller runs the model
-    return Exported(Path(to), config, is_adapter, labels_of(ledger), ledger.header.get("prompting"))
+    return Exported(Path(to), config, is_adapter, labels_of(ledger), prompting_of(ledger.header))
 
 
 class Generator:

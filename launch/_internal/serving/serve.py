@@ -18,14 +18,14 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from actors._internal.worker.yielding import serving_request
-from launch._internal.serving.masked import ServedMaskedModel
+from launch._internal.serving.label_words import ServedLabelWords, ServedMaskedModel
 from launch._internal.serving.replies import EVENTS, error_reply, event, model_card
 from launch._internal.serving.request import RequestError
 from launch._internal.serving.served import Pieces, Served, ServedClassifier, VllmServedModel
 from launch._internal.terminal.console import plain_console
 from zoray._core.models.masked import is_masked
 from zoray._core.run.folder import RunFolder
-from zoray._core.schema.tasks.supervised import ClassificationTask
+from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray.errors import LedgerError, ResourceError
 
 _POLL_SECONDS = 1.0
@@ -42,7 +42,7 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
     """Serve a run until Ctrl-C.
 
     Raises:
-        RunError: There is no such run, or it is a linear probe on a decoder's label words.
+        RunError: There is no such run.
         ResourceError: The port is taken, or the host is not this machine.
     """
     _listen(host, port).close()  # report a wrong address before the model is loaded
@@ -53,6 +53,8 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
         served_class = ServedClassifier
     elif is_masked(config.model_keys):
         served_class = ServedMaskedModel
+    elif type(task) is LabelWordsTask:
+        served_class = ServedLabelWords
     plain_console().print(f"loading the model of {run} with its updates")  # it can take a minute on busy CPUs
     with closing(served_class(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))
@@ -71,7 +73,7 @@ async def _serve(served: Served, host: str, listener: socket.socket) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    route = "/classify" if isinstance(served, ServedClassifier) else "/v1"
+    route = "/v1" if served.generates else "/classify"
     runner = web.AppRunner(application(served), access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     following = asyncio.create_task(_follow(served))
@@ -122,7 +124,7 @@ def application(served: Served) -> web.Application:
     app.router.add_get("/v1/models", models)
     if isinstance(served, ServedClassifier):
         app.router.add_post("/classify", served.handle)
-    else:
+    if served.generates:
         app.router.add_get("/v1/models/{name:.+}", model)
         app.add_routes(web.post(path, completions) for path in COMPLETIONS)
     return app

@@ -35,6 +35,7 @@ from zoray._core.models.masked import is_masked
 from zoray._core.models.source import load_tokenizer
 from zoray._core.pacing.pace import pace_before, progress_at
 from zoray._core.run.snapshot import load_floor
+from zoray._core.run.usage.conventions import prompting_of, stop_texts
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.schema.tasks.supervised import ClassificationTask
@@ -56,12 +57,12 @@ class Served:
     The arguments are those of `launch._internal.results.stored.open_run`.
     """
 
-    _generates = True
+    generates = True
 
     def __init__(self, run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
         self._folder, config, ledger = open_run(run, output_dir, overrides=overrides)
         is_classifier = config.task.architecture != "causal" or is_masked(config.model_keys)
-        if self._generates and (is_classifier or config.trainable_rule.is_linear_probe):
+        if self.generates and (is_classifier or config.trainable_rule.is_linear_probe):
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
         end = ledger.next_step
@@ -73,7 +74,7 @@ class Served:
         self.model: Any = self._replica.model
         self._one_at_a_time = threading.Lock()
         self._head = ledger.hash_before(self._replica.step) if self._replica.step >= ledger.first_step else b""
-        self._prompting = ledger.header.get("prompting", Prompting(stop_tokens=[], chat_template_kwargs={}))
+        self._prompting = prompting_of(ledger.header) or Prompting(stop_tokens=[], chat_template_kwargs={})
         self._start(config)
 
     def _start(self, config: RunConfig) -> None:
@@ -162,6 +163,7 @@ class VllmServedModel(Served):
 
     def _start(self, config: RunConfig) -> None:
         self._names = deque[str]()
+        self._stops = stop_texts(config)
         template = own_template(config) or load_tokenizer(config.model_keys).chat_template
         with NamedTemporaryFile(suffix=".jinja") as file:  # vLLM reads it as it starts
             if isinstance(template, str) and self._prompting["stop_tokens"]:
@@ -192,6 +194,8 @@ class VllmServedModel(Served):
             body["chat_template_kwargs"] = for_request(trained, asked)
         if self._prompting["stop_tokens"]:
             body.setdefault("stop_token_ids", self._prompting["stop_tokens"])
+        if self._stops and body.get("stop") is None:
+            body["stop"] = self._stops
         response = self._server.send(path, body)
         return response.headers["Content-Type"], _pieces_of(response)
 
@@ -223,7 +227,7 @@ class _ClassifyRequest(BaseModel):
 class ServedClassifier(Served):
     """A classifier that follows its run's ledger."""
 
-    _generates = False
+    generates = False
 
     def _start(self, config: RunConfig) -> None:
         assert isinstance(config.task, ClassificationTask)

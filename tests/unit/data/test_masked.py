@@ -16,7 +16,7 @@ from launch._internal.preparing.preview import preview
 from launch._internal.results.evaluate import evaluation, show_answers
 from launch._internal.results.export import export
 from launch._internal.runtime.preflight import check_inputs
-from launch._internal.serving.masked import ServedMaskedModel
+from launch._internal.serving.label_words import ServedMaskedModel
 from launch._internal.serving.request import RequestError
 from launch._internal.serving.served import Served
 from tests.support import private_runs

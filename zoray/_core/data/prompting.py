@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.data import DataConfig
-from zoray._core.data.chat.renderer import Renderer, TemplateSource
+from zoray._core.data.chat.renderer import Renderer, TemplateSource, with_fixed_date
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
 from zoray._core.lookup.versions import versioned
@@ -98,26 +98,45 @@ def with_stops(eos_token_id: int | list[int] | None, prompting: Prompting) -> li
     return list(dict.fromkeys([*_eos_tokens({"eos_token_id": eos_token_id}), *prompting["stop_tokens"]]))
 
 
+def stop_tokens_of(config: DataConfig, prompting: Prompting | None, tokenizer: Any) -> list[int]:
+    """Return the ids that end a run's completions: those of the model, the chat template and the tokenizer."""
+    of_template = prompting["stop_tokens"] if prompting else []
+    tokens = dict.fromkeys([*_eos_tokens(_generation(config)), *of_template, tokenizer.eos_token_id])
+    return [token for token in tokens if token is not None]
+
+
+def _save_stops(config: DataConfig, trained: Sequence[int], tokenizer: Any, folder: Path) -> list[str]:
+    path = folder / _GENERATION_CONFIG
+    settings = json.loads(path.read_bytes()) if path.exists() else _generation(config)
+    stops = list(dict.fromkeys([*_eos_tokens(settings), *trained]))
+    if set(stops) == set(_eos_tokens(settings)):
+        return []
+    settings.pop("_from_model_config", None)  # or transformers may go back to the values of config.json
+    path.write_text(json.dumps({**settings, "eos_token_id": stops}, indent=2) + "\n")
+    tokens = ", ".join(map(str, tokenizer.convert_ids_to_tokens(stops)))
+    return [f"the export's {_GENERATION_CONFIG} stops at {tokens}: eos_token_id={stops}"]
+
+
 def save_prompting(config: DataConfig, prompting: Prompting | None, tokenizer: Any, folder: Path) -> list[str]:
     """Give an export the run's stop tokens, and the tokenizer its template. Return a line about each change."""
     if prompting is None:  # the data were plain text
         tokenizer.chat_template = own_template(config) or tokenizer.chat_template
-        return []
-    changes = []
-    path = folder / _GENERATION_CONFIG
-    settings = json.loads(path.read_bytes()) if path.exists() else _generation(config)
-    stops = with_stops(settings.get("eos_token_id"), prompting)
-    if set(stops) != set(_eos_tokens(settings)):
-        settings.pop("_from_model_config", None)  # or transformers may go back to the values of config.json
-        path.write_text(json.dumps({**settings, "eos_token_id": stops}, indent=2) + "\n")
-        tokens = ", ".join(map(str, tokenizer.convert_ids_to_tokens(stops)))
-        changes.append(f"the export's {_GENERATION_CONFIG} stops at {tokens}: eos_token_id={stops}")
+        eos = tokenizer.eos_token_id
+        ends_with_eos = config.task.kind in ("causal_lm", "multiple_choice", "reward") and eos is not None
+        return _save_stops(config, [eos], tokenizer, folder) if ends_with_eos else []
+    changes = _save_stops(config, prompting["stop_tokens"], tokenizer, folder)
     template: Any = own_template(config) or tokenizer.chat_template
+    is_named = isinstance(template, dict)
+    source = template_text(config, tokenizer)
+    if "strftime_now" in source and "macro strftime_now" not in source:
+        template = (
+            {name: with_fixed_date(text) for name, text in template.items()} if is_named else with_fixed_date(template)
+        )
+        changes.append("the export's chat template has the date of the training's prompts, 26 July 2024")
     if defaults := _effective(TemplateSource(tokenizer, own_template(config)), prompting["chat_template_kwargs"]):
         lines = "".join(
             f"{{% set {name} = {name} if {name} is defined else {value!r} %}}\n" for name, value in defaults.items()
         )
-        is_named = isinstance(template, dict)
         template = {name: lines + text for name, text in template.items()} if is_named else lines + template
         changes.append(f"the export's chat template has the defaults of the training: {json.dumps(defaults)}")
     if template != tokenizer.chat_template:

@@ -93,6 +93,7 @@ class Header(Prepared):
         mathematics: The keys of the configuration that decide what is computed (`zoray._core.schema.fixed`).
         prompting: What a run on chats needs to be served and exported without the training data.
         prompt: The prompt of label words with its few-shot examples, for an export without the training data.
+        tools: The schemas of an episode's tools, as JSON text, which keeps the order of their keys.
         scale: SHA-256 (hex) of the run's core.safetensors, if it has one.
         sites: The data of each site. `identity.data` is then a digest of their digests.
         privacy: The noise of a private run. With sites, each of them has its own.
@@ -104,6 +105,7 @@ class Header(Prepared):
     mathematics: dict[str, Any]
     prompting: NotRequired[Prompting]
     prompt: NotRequired[str]
+    tools: NotRequired[str]
     scale: NotRequired[str]
     sites: NotRequired[dict[str, RecordedSite]]
     privacy: NotRequired[RecordedPrivacy]

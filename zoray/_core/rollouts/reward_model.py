@@ -144,7 +144,9 @@ class RewardModel(Scorer):
         inputs = self._tokenizer([text], return_tensors="pt", add_special_tokens=False)
         length = inputs["input_ids"].shape[1]
         positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None) or math.inf
-        if length > (limit := min(positions, self._tokenizer.model_max_length)):
+        # An exported classifier's `model_max_length` is the length to which its run has cut texts.
+        readable = self._tokenizer.init_kwargs.get("base_model_max_length", self._tokenizer.model_max_length)
+        if length > (limit := min(positions, readable)):
             return f"the text has more than the {limit} tokens that it reads"
         with torch.inference_mode():
             reward = float(self._model(**inputs.to(self._model.device)).logits[0, 0])

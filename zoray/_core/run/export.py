@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -38,7 +38,7 @@ from zoray._core.models.scales import use_checkpoint_dtype
 from zoray._core.models.schemes import COMPRESSED_TENSORS
 from zoray._core.models.source import find, read_config
 from zoray._core.models.target_names import fused_experts
-from zoray._core.run.model_card import quantization_code, write_adapter_card, write_model_card
+from zoray._core.run.model_card import Usage, quantization_code, write_adapter_card, write_model_card
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
@@ -79,6 +79,7 @@ class Export:
         base: The run's model before the first commit.
         labels: The arguments `num_labels` and `id2label` of `load_model`.
         has_base: Whether the model has its frozen weights. An adapter needs none, but its logits do.
+        usage: What the card says besides how to load the model.
 
     Attributes:
         notes: Sentences for the user, after `write`, on how the export differs from the base model or must be loaded.
@@ -92,7 +93,10 @@ class Export:
         adapter: bool,
         labels: Mapping[str, Any],
         has_base: bool = True,
+        usage: Usage | None = None,
     ) -> None:
+        self._usage = usage or Usage()
+        self._tokens = _sample_tokens(tokenizer)
         self.notes: list[str] = []
         self._keys = without_store(config).model_keys
         self._adapter = adapter
@@ -139,7 +143,7 @@ class Export:
                     use_checkpoint_dtype(model, self._keys)
                 self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)
-                write_model_card(self._keys, model, folder, self.notes)
+                write_model_card(self._keys, model, folder, self.notes, self._usage)
         copy_processor(self._keys, folder)
 
     def check(self, folder: Path) -> Comparison | None:
@@ -174,6 +178,22 @@ class Export:
         effect = difference(self._base_logits.unrounded, trained.unrounded)
         return Comparison(difference(logits.actual, trained.actual), effect)
 
+    def check_tokenizer(self, load: Callable[[], PreTrainedTokenizerBase]) -> PreTrainedTokenizerBase:
+        """Return the exported tokenizer, which `load` reads.
+
+        Raises:
+            NumericsError: It cannot be loaded, or makes other tokens of a text than the run's.
+        """
+        try:
+            tokenizer = load()
+            if _sample_tokens(tokenizer) == self._tokens:
+                return tokenizer
+            fault = "gives other tokens than the run's"
+        except Exception as error:  # whatever its class makes of the files
+            fault = f"cannot be loaded again: {reason(error)}"
+        what = f"The export was deleted, because its tokenizer {fault}."
+        raise NumericsError(what, where="--to", advice="check the disk, and report this")
+
     def _note_class(self, base: Any) -> None:
         """Name the class for an adapter of a multimodal model: in another one, its layers have other names."""
         if "text_config" in read_config(self._keys):
@@ -193,7 +213,7 @@ class Export:
     def _write_adapter_card(self, base: Any, folder: Path) -> None:
         """Say how to load the base model, also in the export: whoever gets it has not seen the notes."""
         settings = quantization_code(self._keys) if self._note_experts() else None
-        write_adapter_card(self._keys, base, settings, folder, self.notes)
+        write_adapter_card(self._keys, base, settings, folder, self.notes, self._usage)
         if leaves_adapter_out(self._keys):
             self.notes.append("load the base model without the adapter in its folder, as the export's README.md shows")
         if settings:
@@ -263,6 +283,10 @@ class Export:
             advice = "leave --adapter out: a whole model is loaded without peft"
         what = f"The export is not the trained model, and was deleted: {fault}."
         return NumericsError(what, where="--to", advice=advice)
+
+
+def _sample_tokens(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    return list(tokenizer("A good film, it's 12 of 10!\nThe quick fox", verbose=False)["input_ids"])
 
 
 def _weights_of(model: nn.Module) -> dict[str, torch.Tensor]:

@@ -19,6 +19,7 @@ from zoray._core.models.adapter_source import adapter_digest, adapter_settings
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system.sources import code_digest as code_digest
 from zoray._core.user_code.functions import SOURCE, source_digests
@@ -157,6 +158,8 @@ def ledger_header(
         header["prompting"] = prompting
     if prompt := _few_shot_prompt(config, task):
         header["prompt"] = prompt
+    if isinstance(config.task, RewardTask) and config.task.has_turns and config.model_rules > 5:
+        header["tools"] = json.dumps(config.task.toolbox.schemas())
     if core:
         header["scale"] = hashlib.sha256(core).hexdigest()
     return cast(Header, {**(prepared or {}), **header})

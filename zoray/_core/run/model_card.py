@@ -1,4 +1,4 @@
-"""The README.md of an export, with the code that loads it. `peft`'s own files have no place for a quantized base."""
+"""The README.md of an export, with the code that loads it. The package `usage` has the code that then uses it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray._core.config.uploads import as_submitted
+from zoray._core.models.adapter_embeddings import resized_rows
 from zoray._core.models.adapter_source import leaves_adapter_out
 from zoray._core.models.bnb import four_bit_type, quantization_arguments, unquantized_modules
 from zoray._core.models.checkpoint import AUTO, model_kind
@@ -27,20 +28,20 @@ _CARD = """---
 {code}
 ```
 
-The tokenizer has the run's chat template, if there is one. A run with label words has its prompt in `prompt.txt`.
+{text}
 """
 
 _LOAD_MODEL = """from transformers import {imports}
 
 folder = "."  # the path of this export
-tokenizer = AutoTokenizer.from_pretrained(folder)
+tokenizer = AutoTokenizer.from_pretrained(folder{trust})
 model = {model_class}.from_pretrained({arguments})"""
 
 _LOAD_ADAPTER = """from peft import PeftModel
 from transformers import {imports}
 
 folder = "."  # the path of this export
-tokenizer = AutoTokenizer.from_pretrained(folder)
+tokenizer = AutoTokenizer.from_pretrained(folder{trust})
 base = {model_class}.from_pretrained(
     {arguments},
 )
@@ -65,6 +66,13 @@ _READERS = {
 }
 
 
+class Usage(NamedTuple):
+    """The code that follows the loading of the model in a card, and the Markdown that follows the code."""
+
+    code: str = ""
+    text: str = ""
+
+
 def quantization_code(config: ModelKeys) -> str | None:
     """Return the Python expression for the base model's `quantization_config`, if it needs one."""
     scheme = stored_scheme(config).get("quant_method")
@@ -80,17 +88,19 @@ def quantization_code(config: ModelKeys) -> str | None:
     return f"BitsAndBytesConfig({', '.join(arguments)})"
 
 
-def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequence[str]) -> None:
+def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequence[str], usage: Usage) -> None:
     """Write the card of a whole model, with `notes` on how it differs from its base model."""
     dtype = config.dtype if config.trainable_rule.trains_scales else "auto"  # as in `load_export`
-    arguments = f"folder, dtype={dtype!r}" + (", trust_remote_code=True" if config.trust_remote_code else "")
+    arguments = f"folder, dtype={dtype!r}{_trust(config)}"
     model_class = _class_name(config, model)
-    code = _LOAD_MODEL.format(imports=f"AutoTokenizer, {model_class}", model_class=model_class, arguments=arguments)
-    _write(config, folder, "transformers", "A model", code, notes)
+    code = _LOAD_MODEL.format(
+        imports=f"AutoTokenizer, {model_class}", model_class=model_class, trust=_trust(config), arguments=arguments
+    )
+    _write(config, folder, "transformers", "A model", code, notes, usage)
 
 
 def write_adapter_card(
-    config: ModelKeys, base: Any, quantization: str | None, folder: Path, notes: Sequence[str]
+    config: ModelKeys, base: Any, quantization: str | None, folder: Path, notes: Sequence[str], usage: Usage
 ) -> None:
     """Write the card of an adapter. An uploaded base model gets its own path back, also in adapter_config.json.
 
@@ -106,11 +116,18 @@ def write_adapter_card(
     keys: dict[str, Any] = {"revision": find(config, weights=False).get("revision"), "dtype": config.dtype}
     if config.trust_remote_code:
         keys["trust_remote_code"] = True
+    after_loading = [_DELETE_ADAPTER] if leaves_adapter_out(config) else []
+    if rows := resized_rows(base):
+        after_loading.append(f"base.resize_token_embeddings({rows}, mean_resizing=False)  # the adapter has the values")
     if config.task.architecture == "classifier":
         keys["id2label"] = base.config.id2label
+        keys["label2id"] = {name: number for number, name in base.config.id2label.items()}
+        # `pipeline` chooses sigmoid or softmax by it, and the checkpoint may have been trained for another.
+        is_multi_label = getattr(config.task, "multi_label", False)
+        keys["problem_type"] = f"{'multi' if is_multi_label else 'single'}_label_classification"
         keys["ignore_mismatched_sizes"] = True  # the adapter has the head
-        padding = {"pad_token_id": padding_id(load_tokenizer(config))}
-        keys |= padding if base.config.get_text_config() is base.config else {"text_config": padding}
+        # As an argument, it would need a row in the checkpoint's embeddings, and it may be an added token.
+        after_loading.append(f"base.config.get_text_config().pad_token_id = {padding_id(load_tokenizer(config))}")
     model_class = _class_name(config, base)
     imports = f"AutoTokenizer, {model_class}"
     arguments = _arguments(name, keys)
@@ -130,12 +147,13 @@ def write_adapter_card(
         notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
-    code = _LOAD_ADAPTER.format(imports=imports, model_class=model_class, arguments=",\n    ".join(arguments))
-    if leaves_adapter_out(config):
-        code = code.replace("\nmodel = ", f"\n{_DELETE_ADAPTER}\nmodel = ")
+    code = _LOAD_ADAPTER.format(
+        imports=imports, model_class=model_class, trust=_trust(config), arguments=",\n    ".join(arguments)
+    )
+    code = code.replace("\nmodel = ", "\n".join(["", *after_loading, "model = "]))
     if is_uri(name):
         code = _DOWNLOAD_BASE.format(uri=shown(name)) + code
-    _write(config, folder, "peft", "A LoRA adapter", code, notes)
+    _write(config, folder, "peft", "A LoRA adapter", code, notes, usage)
 
 
 def _arguments(name: str, keys: dict[str, Any]) -> list[str]:
@@ -144,15 +162,23 @@ def _arguments(name: str, keys: dict[str, Any]) -> list[str]:
     return [source, *(f"{key}={value!r}" for key, value in keys.items() if value is not None)]
 
 
+def _trust(config: ModelKeys) -> str:
+    return ", trust_remote_code=True" if config.trust_remote_code else ""
+
+
 def _class_name(config: ModelKeys, model: Any) -> str:
     is_remote = not type(model).__module__.startswith("transformers.")
     return AUTO[model_kind(config)] if is_remote else type(model).__name__
 
 
-def _write(config: ModelKeys, folder: Path, library: str, title: str, code: str, notes: Sequence[str]) -> None:
+def _write(
+    config: ModelKeys, folder: Path, library: str, title: str, code: str, notes: Sequence[str], usage: Usage
+) -> None:
     metadata = [f"library_name: {library}", "tags: [zoray]"]
     if "revision" in find(config, weights=False):  # the hub refuses a card whose base model is a path
         metadata.append(f"base_model: {json.dumps(config.model)}")
-    card = _CARD.format(metadata="\n".join(metadata), title=title, code=code)
-    card += "".join("\nNote: " + re.sub(r"([\\`*<\[])", r"\\\1", note) + ".\n" for note in notes)
+    code = code.replace("`", r"\x60")  # only literals have backticks, which could end the code block
+    code = f"{code}\n\n{usage.code}".rstrip()
+    remarks = "".join("Note: " + re.sub(r"([\\`*<\[])", r"\\\1", note) + ".\n\n" for note in notes)
+    card = _CARD.format(metadata="\n".join(metadata), title=title, code=code, text=remarks + usage.text)
     (folder / "README.md").write_text(card, encoding="utf-8")
