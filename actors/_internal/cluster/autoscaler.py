@@ -7,8 +7,9 @@ from typing import Any
 
 import ray
 
-from actors._internal.cluster.machines import ACCELERATOR, ACCELERATOR_SHARE, free_resources, sites_of
+from actors._internal.cluster.machines import ACCELERATOR_SHARE, free_resources, sites_of
 from actors._internal.cluster.ray_private import draining_nodes
+from actors._internal.reporting.device_count import ACCELERATOR
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import reason
 

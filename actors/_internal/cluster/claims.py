@@ -9,18 +9,23 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import fsspec
 import ray
 from ray.experimental import internal_kv
 
 from actors._internal.cluster.objects import SplitReply, split_reply
 from actors._internal.cluster.server import ReplicaServer
 from actors._internal.cluster.tokenizing import as_ray_tasks
+from actors._internal.storage.routes import HEAD_PROTOCOL
 from actors._internal.worker.stand_in import UNFORKED_VARIABLE
 from zoray._core.codecs.slices import Cut
 from zoray._core.protocol.wire import decode_request
 
 if TYPE_CHECKING:
     from zoray._core.data.parallel import Spread
+
+# By name, so that only a replica which gets such an address imports it.
+fsspec.register_implementation(HEAD_PROTOCOL, "actors._internal.cluster.depot_on_ray.FilesOnHead")
 
 
 class ClaimedReplicaActor(ReplicaServer):

@@ -28,8 +28,8 @@ class SummerActor:
 
     def __init__(self, code: str) -> None:
         self._has_same_code = code == code_digest()
-        self._summer = Summer(partial(objects.fetch, is_wanted=lambda: self._is_wanted))
         self._is_wanted = True
+        self._summer = Summer(partial(objects.fetch, is_wanted=lambda: self._is_wanted))
         self._pulling: Future[bytes] | None = None
 
     def run(self, order: SumOrder, blocks: range) -> object:
