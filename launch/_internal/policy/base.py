@@ -51,7 +51,7 @@ class DataPolicy:
         from actors._internal.worker.redaction import redacted_unless_terminal
         from zoray._core.data.forms import files_by_form
         from zoray._core.data.labels import number_of_label
-        from zoray._core.data.missing_column import naming_keys
+        from zoray._core.data.readers.missing_column import naming_keys
         from zoray._core.data.source import find_files, keeps_empty_rows, read_rows
 
         rules = self.config.data_rules

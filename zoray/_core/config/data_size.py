@@ -14,8 +14,8 @@ from typing import Any
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.missing_column import naming_keys
 from zoray._core.data.parallel import row_chunks
+from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
 from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.source import load_tokenizer

@@ -17,7 +17,6 @@ from typing import Any
 
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
-from zoray._core.data.missing_column import no_column
 from zoray._core.data.readers import columnar
 from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
@@ -41,6 +40,7 @@ from zoray._core.data.readers.delimited import (
 from zoray._core.data.readers.folders import data_files, download, is_hub_name
 from zoray._core.data.readers.json_feature import with_json_values
 from zoray._core.data.readers.json_rows import read_json
+from zoray._core.data.readers.missing_column import no_column
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
 from zoray._core.lookup.versions import versioned

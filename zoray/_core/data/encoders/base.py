@@ -15,8 +15,8 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed
 from zoray._core.data.chat.template import ChatTemplate, Rendered
 from zoray._core.data.chat.turns import excerpt, is_of_assistant
 from zoray._core.data.encoders.useless_rows import counting_blank
-from zoray._core.data.missing_column import naming_keys
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
+from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray._core.data.tokens import Example
 from zoray._core.data.unused import UnusedColumns, warn_of_class_numbers, warn_of_labels
