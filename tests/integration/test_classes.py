@@ -38,7 +38,7 @@ def test_a_class_that_is_never_predicted_is_shown(inputs, launch, tmp_path):
     "keys",
     [
         {"trainable": {"calibrated": {"examples": 8}}, "directions": 4, "directions_per_pass": 2},
-        {"optimizer": "adamw", "batch_size": 4, "per_pass_batch_size": 2},
+        {"optimizer": "adamw", "learning_rate": 0.01, "batch_size": 4, "per_pass_batch_size": 2},
     ],
 )
 def test_shards_and_a_guest_change_no_weighted_step_and_no_count(inputs, launch, pool, keys):
