@@ -9,7 +9,7 @@ from rich.console import Console
 
 def plain_console(*, stderr: bool = False) -> Console:
     """Return a console that prints text as it is: no colors for numbers, no line breaks of its own."""
-    console = Console(stderr=stderr, highlight=False, soft_wrap=True, markup=False)
+    console = Console(stderr=stderr, highlight=False, soft_wrap=True, markup=False, emoji=False)
     if not console.is_terminal:
         console.width = 200  # tables in a file or a pipe are not cut
     return console

@@ -55,7 +55,8 @@ def listing(as_json: bool, output_dir: str) -> None:
         loss = "-" if progress.loss is None else progress.metric.text(progress.loss).removeprefix("loss ")
         reason = "" if status.state in ("done", "stopped") else status.text
         about = stored_overview(folder, status)
-        cells = (about[name] or "-" for name in ("held_out", "date", "model"))
+        model = os.path.basename((about["model"] or "").rstrip("/"))  # a whole path would crowd out the other columns
+        cells = (text or "-" for text in (about["held_out"], about["date"], model))
         table.add_row(status.run, status.state, where, loss, *cells, reason)
     plain_console().print(table)
 
