@@ -18,10 +18,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import fsspec
 import psutil
 
-from actors._internal.storage.routes import HEAD_PROTOCOL
 from actors._internal.worker.redaction import Redaction, redaction_for
 from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
@@ -59,9 +57,6 @@ _FIRST_REPLICA = "r0"
 
 _LOOK_TIMEOUT = 10.0
 """Seconds to find out which files a machine has."""
-
-# By name, so that only a replica which gets such an address imports it.
-fsspec.register_implementation(HEAD_PROTOCOL, "actors._internal.cluster.depot_on_ray.FilesOnHead")
 
 
 @old_members(introduce="handshake", make_core_file="make_trainable_file", meet="open_rendezvous")

@@ -127,7 +127,7 @@ class SnapshotDepot(Depot):
 
 
 class FilesOnHead(DepotFiles):
-    """The replica's part. `actors.replica` registers it with fsspec."""
+    """The replica's part. `claims` registers it with fsspec."""
 
     def call(self, job: str, method: str, *arguments: Any) -> Any:
         try:
