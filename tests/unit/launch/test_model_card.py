@@ -14,8 +14,6 @@ def loss_of(code, batches):
     script = {}
     exec(code, script)
     model = script["model"].eval()
-    for module in model.modules():
-        module.support_avx512bf16_for_cpu = False  # on some CPUs, bitsandbytes would round to bfloat16
     (batch,) = batches
     with torch.no_grad():
         return float(model(**{name: batch[name] for name in ("input_ids", "attention_mask", "labels")}).loss)

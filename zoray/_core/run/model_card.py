@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from zoray._core.config.uploads import as_submitted
 from zoray._core.models.adapter_embeddings import resized_rows
 from zoray._core.models.adapter_source import leaves_adapter_out
-from zoray._core.models.bnb import four_bit_type, quantization_arguments, unquantized_modules
+from zoray._core.models.bnb import four_bit_type, quantization_arguments, quantized_layers, unquantized_modules
 from zoray._core.models.checkpoint import AUTO, model_kind
 from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
 from zoray._core.models.source import find, load_tokenizer, padding_id
@@ -48,6 +48,11 @@ base = {model_class}.from_pretrained(
 model = PeftModel.from_pretrained(base, folder)"""
 
 _DELETE_ADAPTER = 'base.delete_adapter("default")  # transformers has loaded the adapter that lies beside the weights'
+
+_EXACT_FOUR_BITS = """
+for module in model.modules():
+    if hasattr(module, "support_avx512bf16_for_cpu"):
+        module.support_avx512bf16_for_cpu = False  # on some CPUs, bitsandbytes would round to bfloat16"""
 
 _DOWNLOAD_BASE = """import tempfile
 
@@ -96,6 +101,8 @@ def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequenc
     code = _LOAD_MODEL.format(
         imports=f"AutoTokenizer, {model_class}", model_class=model_class, trust=_trust(config), arguments=arguments
     )
+    if quantized_layers(model):
+        code += _EXACT_FOUR_BITS
     _write(config, folder, "transformers", "A model", code, notes, usage)
 
 
@@ -151,6 +158,8 @@ def write_adapter_card(
         imports=imports, model_class=model_class, trust=_trust(config), arguments=",\n    ".join(arguments)
     )
     code = code.replace("\nmodel = ", "\n".join(["", *after_loading, "model = "]))
+    if config.quantization or stored.get("quant_method") == "bitsandbytes":
+        code += _EXACT_FOUR_BITS
     if is_uri(name):
         code = _DOWNLOAD_BASE.format(uri=shown(name)) + code
     _write(config, folder, "peft", "A LoRA adapter", code, notes, usage)
