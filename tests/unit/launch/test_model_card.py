@@ -5,6 +5,7 @@ import torch
 
 from launch._internal.results.export import export
 from tests.support.local_run import LocalRun
+from tests.support.paths import ROOT
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
 
@@ -45,3 +46,18 @@ def test_every_export_has_one(tmp_path, monkeypatch, kind):
         monkeypatch.chdir(tmp_path / name)
         code = (tmp_path / name / "README.md").read_text().split("```python")[1].split("```")[0]
         assert loss_of(code, batches) == pytest.approx(run.evaluations[2].loss, abs=1e-4)
+
+
+@pytest.mark.slow
+def test_a_model_in_four_bits_gets_the_dtype_of_the_run(tmp_path, monkeypatch):
+    """The files have bfloat16, and the runs float32. The first run's export is the base model of the second."""
+    base = ROOT / "tests/model"
+    for trainable, keys in {"scales": {"quantization": {"bits": 4}}, "lora": {}}.items():
+        keys |= {"optimizer": "adamw", "trainable": trainable, "dtype": "float32", "max_eval_samples": 2}
+        run = build_run(tmp_path / trainable, base=str(base), max_steps=1, **keys)
+        batches = [LocalRun(run.config).batches.of_evaluation(0)]
+        base = tmp_path / trainable / "out"
+        export("tiny", str(base), None, trainable == "lora", run.output_dir)
+        monkeypatch.chdir(base)
+        code = (base / "README.md").read_text().split("```python")[1].split("```")[0]
+        assert loss_of(code, batches) == pytest.approx(run.evaluations[1].loss, abs=1e-4)

@@ -31,13 +31,15 @@ _CARD = """---
 {text}
 """
 
-_LOAD_MODEL = """from transformers import {imports}
+_LOAD_MODEL = """import torch
+from transformers import {imports}
 
 folder = "."  # the path of this export
 tokenizer = AutoTokenizer.from_pretrained(folder{trust})
 model = {model_class}.from_pretrained({arguments})"""
 
-_LOAD_ADAPTER = """from peft import PeftModel
+_LOAD_ADAPTER = """import torch
+from peft import PeftModel
 from transformers import {imports}
 
 folder = "."  # the path of this export
@@ -53,6 +55,16 @@ _EXACT_FOUR_BITS = """
 for module in model.modules():
     if hasattr(module, "support_avx512bf16_for_cpu"):
         module.support_avx512bf16_for_cpu = False  # on some CPUs, bitsandbytes would round to bfloat16"""
+
+_USE_DTYPE = """# transformers leaves a model that comes in bitsandbytes the dtype of its files.
+stored_dtype = {model}.get_input_embeddings().weight.dtype
+for parameter in {model}.parameters():
+    if type(parameter) is torch.nn.Parameter and parameter.dtype == stored_dtype:
+        parameter.data = parameter.data.to(torch.{dtype})
+for module in {model}.modules():
+    if hasattr(module, "compute_dtype"):
+        module.compute_dtype = torch.{dtype}"""
+"""What `use_dtype` does, since `model_rules: 4`."""
 
 _DOWNLOAD_BASE = """import tempfile
 
@@ -102,6 +114,8 @@ def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequenc
         imports=f"AutoTokenizer, {model_class}", model_class=model_class, trust=_trust(config), arguments=arguments
     )
     if quantized_layers(model):
+        if config.model_rules > 3:
+            code += "\n" + _USE_DTYPE.format(model="model", dtype=config.dtype)
         code += _EXACT_FOUR_BITS
     _write(config, folder, "transformers", "A model", code, notes, usage)
 
@@ -154,6 +168,8 @@ def write_adapter_card(
         notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
+    if stored.get("quant_method") == "bitsandbytes" and config.model_rules > 3:
+        after_loading.append(_USE_DTYPE.format(model="base", dtype=config.dtype))
     code = _LOAD_ADAPTER.format(
         imports=imports, model_class=model_class, trust=_trust(config), arguments=",\n    ".join(arguments)
     )

@@ -11,6 +11,7 @@ from pathlib import Path
 from pprint import pformat
 from typing import Any
 
+import torch
 from jinja2 import Environment, FileSystemLoader, Template
 
 from zoray._core.data.chat.renderer import Renderer, TemplateSource
@@ -43,7 +44,7 @@ _FINAL_CHANNEL = "<|channel|>final<|message|>"
 
 @dataclass(frozen=True)
 class Code:
-    """Python that defines `predict(rows)`, given the names `model` and `tokenizer`.
+    """Python that defines `predict(rows)`, given the names `torch`, `model` and `tokenizer`.
 
     Attributes:
         kind: `head`, `masked`, `choices` or `completion`.
@@ -61,7 +62,7 @@ class Code:
 
     def encoder(self, tokenizer: Any) -> Any:
         """Return the code's function from a row to its tokens."""
-        names = {"tokenizer": tokenizer}
+        names = {"torch": torch, "tokenizer": tokenizer}
         exec(self.definitions, names)  # all that comes from the run is in it as a `literal`
         return names["prompt_tokens" if self.kind == "completion" else "encode"]
 
