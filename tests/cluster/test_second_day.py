@@ -18,16 +18,18 @@ def test_a_tuned_run_outlives_its_jobs_and_is_deleted(cluster: Cluster) -> None:
     jobs = JobServer(cluster.http)
     (cluster.folder / "project").mkdir()
     (cluster.folder / "project/eval.jsonl").write_text((cluster.folder / "train.jsonl").read_text())
+    task = {"kind": "causal_lm", "train": "train.jsonl", "eval": "project/eval.jsonl", "max_length": 16}
+    run_file = {"model": str(cluster.model), "task": task, "optimizer": "adamw", "replicas": 1, "max_steps": 100_000}
+    (cluster.folder / "run.yaml").write_text(json.dumps(run_file))
     with BadLink(cluster.http, longest=1 << 20) as link:
         there = ("--address", link.address)
-        keys = ("run_name=a", "task.eval=project/eval.jsonl", "max_eval_samples=8", "--working-dir=project")
+        keys = ("run_name=a", "max_eval_samples=8", "--working-dir=project")
         said = cluster.run("tune", "run.yaml", *keys, "--learning-rates=1e-4,1e-3", "--steps=4", "--json", *there)
         *_, advice, result = said.splitlines()
         assert f"learning_rate={json.loads(result)['best']['learning_rate']}" in advice
         assert (cluster.folder / "runs/a-tune").is_dir()
 
-        cluster.slow.touch()
-        cluster.run(*shlex.split(advice)[1:], "max_steps=10000")
+        cluster.run(*shlex.split(advice)[1:])
         until(lambda: cluster.steps("a"), "a step")
         cluster.run("stop", "a")  # on the head
         until(lambda: jobs.run("a")["status"] in ENDED, "the end of the job")
