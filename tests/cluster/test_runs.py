@@ -73,9 +73,10 @@ def test_a_run_goes_on_before_ray_reports_a_dead_machine(cluster, undisturbed):
     assert cluster.ledger("a") == undisturbed
 
 
-def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_machine_or_the_job(
+def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_silent_machine_or_the_job(
     cluster: Cluster, undisturbed: Ledger
 ) -> None:
+    cluster.env["RAY_health_check_failure_threshold"] = "10000"  # only the run itself can notice a silent machine
     cluster.start_head(**{"num-cpus": "0"})
     cluster.slow.touch()
     cluster.add()
@@ -90,11 +91,21 @@ def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_machine_or_
     cluster.reach("a", cluster.steps("a") + 2, run)
     assert [adopted.pids for adopted in cluster.active("a")] == [sharded.pids]
 
-    Run(str(cluster.folder / "runs" / "a")).scale(1, "{kind: resident}")
-    cluster.kill(second)
-    until(lambda: ended(sharded.pids), "the end of the other shard")
+    log = cluster.folder / "runs" / "a" / "log.txt"
+    pids = {runs_node(second, node): pid for node, pid in zip(sharded.nodes, sharded.pids, strict=True)}
+    silences = log.read_text().count("is silent")
+    with cluster.frozen(second, [pids[True]]):
+        until(lambda: log.read_text().count("is silent") > silences, "a suspicion")
     cluster.reach("a", cluster.steps("a") + 2, run)
+    assert [woken.pids for woken in cluster.active("a")] == [sharded.pids]
+
+    Run(str(cluster.folder / "runs" / "a")).scale(1, "{kind: resident}")
+    with cluster.frozen(second, [pids[True]]):
+        until(lambda: ended([pids[False]]), "the end of the other shard")
+        cluster.reach("a", cluster.steps("a") + 2, run)
+        cluster.kill(second)
     (resident,) = cluster.active("a")
+    assert f"shard on {sharded.host}" in log.read_text()
 
     run.kill()
     until(lambda: ended([*resident.pids, cluster.state("a")["pid"]]), "the end of the job's processes")
