@@ -23,7 +23,14 @@ Places = Annotated[
 ]
 Run = Annotated[str, typer.Argument(help="Name of a run, the path of its folder, or its address in a bucket.")]
 Runs = Annotated[str, typer.Option("--output-dir", help="Folder or bucket of the runs.")]
-Trust = Annotated[bool, typer.Option("--trust", help="Load an optimizer or a task's class that the run has stored.")]
+Trust = Annotated[
+    bool,
+    typer.Option(
+        "--trust",
+        help="Load an optimizer or a task's class that the run has stored; for an export's card, also an older "
+        "run's tools.",
+    ),
+]
 Step = Annotated[
     int | None, typer.Option(help="Step of the weights; by default the last, or with load_best_model_at_end the best.")
 ]

@@ -95,12 +95,12 @@ def tune(
         best_values["find_rate"] = True
     if epsilon_values:
         best_values["epsilon"] = best.trial.epsilon
-    console.print(f"best: {search.words(best.trial)}, {gain:.4f} ± {error:.4f} below the base model's held-out loss")
+    console.print(f"best: {search.words(best.trial)}, {_with_error(gain, error)} below the base model's held-out loss")
     for other in others:
         if other.losses:
             lead, lead_error = compare(best.losses, other.losses)
             sure = "surely better" if lead > 2 * lead_error else "not surely better"
-            console.print(f"  {sure} than {search.words(other.trial)}, by {lead:.4f} ± {lead_error:.4f}")
+            console.print(f"  {sure} than {search.words(other.trial)}, by {_with_error(lead, lead_error)}")
     if best.trial.learning_rate in (min(rates), max(rates)) and len(rates) > 1:
         console.print("  it is at the edge of what was tried: look further with --learning-rates")
     best_keys = (f"{name}={json.dumps(value)}" for name, value in best_values.items())
@@ -109,6 +109,11 @@ def tune(
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]
         print(json.dumps({"best": best_values, "gain": gain, "standard_error": error, "last_round": rows}))
+
+
+def _with_error(mean: float, error: float) -> str:
+    """Format a mean with its standard error. A single held-out batch gives none."""
+    return f"{mean:.4f} ± {error:.4f}" if math.isfinite(error) else f"{mean:.4f}"
 
 
 def config_to_tune(path: str, overrides: Sequence[str]) -> RunConfig:
