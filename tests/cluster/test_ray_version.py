@@ -12,6 +12,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 import ray
+import torch
 
 from actors._internal.cluster import ray_private
 from launch._internal.jobs.job_client import JobServer
@@ -34,6 +35,31 @@ def resolve_name(name):
 pkgutil.resolve_name = resolve_name
 """
 
+OTHER_WORK = """
+import sys, ray
+from actors._internal.cluster.failures import as_zoray_error
+
+@ray.remote(num_cpus=0)
+class Actor:
+    def __init__(self, fails=False):
+        if fails:
+            raise KeyError("of its own")
+
+ray.init(log_to_driver=False)
+holder = Actor.options(num_gpus=2).remote()
+group = ray.util.placement_group([{"GPU": 2}])
+ray.get([holder.__ray_ready__.remote(), group.ready()])
+without_gpu = Actor.options(num_gpus=1, runtime_env={"env_vars": {"CUDA_VISIBLE_DEVICES": ""}})
+for actor in (Actor.remote(fails=True), without_gpu.remote()):
+    try:
+        ray.get(actor.__ray_ready__.remote())
+        print("report: it lives", flush=True)
+    except Exception as error:
+        print("report", repr(str(as_zoray_error(error, "replica r0"))), flush=True)
+sys.stdin.read()
+"""
+"""Holds four GPUs until its input ends, and reports two actors that die at their start: in their code, and in Ray's."""
+
 
 def actor_names(jobs: JobServer) -> list[str]:
     """What Ray's dashboard lists."""
@@ -48,19 +74,23 @@ def test_this_ray_has_all_private_parts() -> None:
         pkgutil.resolve_name(name.partition(".node.get_")[0])  # this process has no node
 
 
-def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster, undisturbed) -> None:
+def start_head(cluster: Cluster, **options: str) -> None:
     if ray.__version__.startswith("2.52."):  # with a token, its dashboard serves no files
         cluster.env["RAY_AUTH_MODE"] = "disabled"
     for name in ("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT"):
         cluster.env[name] = f"{TIMEOUT:.0f}"  # a Ray that was just installed has no bytecode
-    cluster.start_head(jobs=True, **{"num-cpus": "2"})
+    cluster.start_head(jobs=True, **options)
+
+
+def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster, undisturbed) -> None:
+    start_head(cluster, **{"num-cpus": "2"})
     address = cluster.env.pop("RAY_ADDRESS")
     cluster.slow.touch()
     there = ("--address", cluster.http)
     jobs = JobServer(cluster.http)
     cluster.run("submit", "run.yaml", "run_name=far", *there)
     until(lambda: cluster.steps("far") >= 1, "a step")
-    cluster.run("scale", "far", "2", *there)
+    assert "= 2 CPUs; the cluster has room for 2 replicas" in cluster.run("scale", "far", "2", *there)
     until(lambda: len(cluster.active("far")) == 2, "a second replica")
     until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 2, "the status on the dashboard")
     own = " ".join(name for name in actor_names(jobs) if name.startswith("far:"))
@@ -74,6 +104,32 @@ def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster
     log = cluster.run("logs", "far", *there)
     assert jobs.run("far")["status"] == "SUCCEEDED" and "Ray lacks" not in log and "fork server" not in log, log
     assert cluster.ledger("far") == undisturbed
+
+
+def test_replicas_get_their_gpus_and_are_counted(cluster: Cluster) -> None:
+    """The GPUs are made up, so a replica gets as far as the check of the driver."""
+    if torch.cuda.is_available():
+        pytest.skip("the test is of a machine without a GPU")
+    for name in ("ZORAY_FORK_SERVER", "CUDA_VISIBLE_DEVICES"):  # an actor without a GPU starts the job's own server
+        cluster.env.pop(name, None)
+    start_head(cluster, **{"num-cpus": "8", "num-gpus": "7"})
+    environment = dict(cluster.env)
+    del cluster.env["RAY_ADDRESS"]
+    jobs = JobServer(cluster.http)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", OTHER_WORK], env=environment, **pipes) as other_work:
+        reports = [next(line for line in other_work.stdout if line.startswith("report")) for _ in range(2)]
+        assert "KeyError: 'of its own'" in reports[0] and "IndexError" in reports[1]
+        assert not any("memory" in report for report in reports)
+        keys = ["run_name=far", "gpus_per_replica=1", "replicas=4", "memory={kind: zero3, shards: 2}"]
+        said = cluster.run("submit", "run.yaml", *keys, "--address", cluster.http)
+        assert "4 replicas × 2 shards = 8 GPUs" in said and "room for 1 replica" in said, said
+
+        def refusals() -> list[str]:
+            return [line for line in jobs.output(jobs.run("far")["submission_id"]) if "cannot join" in line]
+
+        until(refusals, "a replica's check of its GPU")
+        assert re.search("built for CPUs|no NVIDIA driver", refusals()[0]), refusals()
 
 
 def test_a_run_needs_no_private_part(cluster: Cluster, undisturbed) -> None:
