@@ -16,7 +16,8 @@ from torch import distributed
 
 from tests.support.replica_life import live
 from zoray._core.config.load import load
-from zoray._core.memory.process_group import join_process_group
+from zoray._core.data.tasks.reward import Reward
+from zoray._core.memory.process_group import Shards, join_process_group
 
 
 def require_the_same_collectives():
@@ -39,6 +40,19 @@ def require_the_same_collectives():
         setattr(distributed, name, checked(number, getattr(distributed, name)))
 
 
+def require_the_same_samples():
+    """Compare the completions that calibrate adapters. Their lengths decide how many forwards the shards divide."""
+    sample = Reward.gradient_batches
+
+    def checked(*args):
+        batches = sample(*args)
+        one, other = Shards().from_all([batch["input_ids"].tolist() for batch, _ in batches])
+        assert one == other
+        return batches
+
+    Reward.gradient_batches = checked
+
+
 def round_badly(model):
     def scaled(module, inputs, hidden):
         rows, width, _ = hidden.shape
@@ -52,6 +66,7 @@ def main(rank, rendezvous, paths):
     os.environ["DS_ACCELERATOR"] = "cpu"
     join_process_group(rendezvous, rank, 2, accelerator=False)
     require_the_same_collectives()
+    require_the_same_samples()
     if rank:
         patch("zoray._core.memory.zero3.free_bytes", lambda device: 1000).start()
     for path in paths:

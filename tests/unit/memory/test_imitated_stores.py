@@ -1,6 +1,7 @@
 """On the imitated GPU, no weight store mixes the devices or has a race, and all compute the same weights."""
 
 import logging
+import re
 
 import pytest
 import torch
@@ -80,7 +81,8 @@ def test_each_store_computes_what_the_cpu_does(method, usual, tmp_path):
 @pytest.mark.slow
 def test_a_gather_without_its_wait_stream_is_a_race(usual):
     one, other = usual[WITHOUT_WAIT]
-    assert all(any(fault.startswith("race") for fault in shard["faults"]) for shard in (one, other))
+    for shard in (one, other):  # the next block overwrites the inbox while `cat` still unpacks the last one
+        assert any(re.match("race: .*copy_.*cat", fault) for fault in shard["faults"])
 
 
 @pytest.mark.release

@@ -1,5 +1,6 @@
 """Shards with different kernels, rounding and free memory call the same collectives, and keep the same weights."""
 
+import json
 import platform
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_config
 from tests.support.sharded import run_on_two
+from tests.support.tiny_models import SENTENCES
 from zoray._core.privacy.key import make_key
 
 pytestmark = pytest.mark.timeout(600)
@@ -22,6 +24,7 @@ LABELS = {"prompt": "the cat sat on the mat " * 4 + "{text}", "label_words": {"b
 SAMPLING = {"kind": "reward", "base": str(ROOT / "tests" / "model")}  # its tokenizer has stop strings
 PRIVACY = {"epsilon": 8, "key": "../key"}
 GAME = {**PROMPTS, "chat": False, "environment": "tests.support.episode_functions:Game", "max_turns": 9}
+GAME |= {"prompt": "{prompt}", "train": "../prompts.jsonl", "eval": None}
 
 RUNS = {
     "spsa": SPSA,
@@ -46,6 +49,7 @@ MORE_RUNS = {
     ],
 )
 def test_unlike_shards_stay_in_step(runs, tiny_model, tmp_path):
+    (tmp_path / "prompts.jsonl").write_text("\n".join(json.dumps({"prompt": text}) for text in SENTENCES * 2))
     make_key(str(tmp_path / "key"))
     model = tiny_model("llama", tmp_path, max_position_embeddings=128)
     common = {"base": str(model), "max_steps": 1, "threads_per_replica": 1, "memory": {"kind": "zero3", "shards": 2}}

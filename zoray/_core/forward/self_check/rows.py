@@ -143,11 +143,12 @@ def _shared_forward(prober: Prober, points: list[Point], batches: list[Batch]) -
 
 def _disagreement(prober: Prober, actual: torch.Tensor, expected: torch.Tensor) -> str | None:
     """Compare losses (points, rows). The first two points are the two signs of one direction."""
-    error = float((actual - expected).abs().max())
-    effect = float((expected[0] - expected[1]).abs().max())
-    if on_all_shards(prober.memory, error < tolerance(prober.model.model) * effect):
-        return None
-    return f"rows come out wrong together (error {error:.2g}, effect of the perturbation {effect:.2g})"
+    own_error = float((actual - expected).abs().max())
+    own_effect = float((expected[0] - expected[1]).abs().max())
+    for error, effect in prober.memory.from_all((own_error, own_effect)):
+        if not error < tolerance(prober.model.model) * effect:
+            return f"rows come out wrong together (error {error:.2g}, effect of the perturbation {effect:.2g})"
+    return None
 
 
 def _with_inputs_of_first_row(batch: Batch) -> Batch:
