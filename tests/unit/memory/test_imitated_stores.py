@@ -27,7 +27,7 @@ REWARD["reward"] = "tests.support.reward_functions:variety"
 METHODS = {
     "spsa": {**CLASSES, "trainable": {"calibrated": {"examples": 8}}, "directions_per_pass": 2},
     "adamw": {"optimizer": "adamw", "trainable": "lora"},
-    "spsa-on-all-weights": {"trainable": "all", "directions_per_pass": 1},
+    "spsa-on-all-weights": {"trainable": ".*", "directions_per_pass": 1},
     "probe": {**CLASSES, "trainable": "head"},
     "policy-gradient": {"optimizer": "adamw", "trainable": "lora", "kind": "reward", "task": REWARD},
 }
