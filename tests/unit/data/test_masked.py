@@ -287,15 +287,16 @@ def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name:
         export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
         base = transformers.AutoModelForMaskedLM.from_pretrained(run.config.model)
         exports.append(peft.PeftModel.from_pretrained(base, tmp_path / "adapter"))
+    rounding = 2e-4 if name == "head" else 5e-6  # the probe moves the logits by about 70
     for model in exports:
-        assert plain_loss(model, tokenizer, run.config.task.eval) == pytest.approx(loss, abs=5e-6, rel=1e-5)
+        assert plain_loss(model, tokenizer, run.config.task.eval) == pytest.approx(loss, abs=rounding, rel=1e-5)
     assert (tmp_path / "whole" / "prompt.txt").read_text() == "{text} is<hole> film"
 
     reply = ServedMaskedModel("tiny", run.output_dir).classify(b'{"input": ["a dog", {"text": "a dog"}]}')
     expected = word_logits(exports[0], tokenizer, "a dog is<hole> film").softmax(0)
     assert reply["classes"] == list(WORDS)
     for answer in reply["data"]:
-        assert answer["probs"] == pytest.approx(expected.tolist(), abs=1e-5)
+        assert answer["probs"] == pytest.approx(expected.tolist(), abs=2 * rounding)
         assert answer["label"] == reply["classes"][expected.argmax()]
 
 
