@@ -34,7 +34,6 @@ _MUST_BE_EQUAL = ("zoray", "python", "ray", "torch", "transformers", "peft")
 _TIMEOUT = 120.0
 """Seconds for a process to start and to reply."""
 
-_MOUNT = "mount one volume at this path on every machine, or set snapshot_dir to an object store"
 _ALLOW = "let this user write there (in a pod: the securityContext's fsGroup), or name another folder"
 
 
@@ -95,18 +94,16 @@ class Inspector:
         return installed_versions()
 
     def exchange_files(self, place: str, name: str) -> None:
-        """Look for the command's file in a folder or on a store, and write one of this name beside it."""
+        """Write a file of this name beside the command's, if this machine sees that one in the folder or store."""
         try:
-            if "head" not in stores.list_names(place):
-                what = "This machine does not see the file that the head has written."
-                raise ResourceError(what, where=place, advice=_MOUNT)
-            _write(place, name)
+            if "head" in stores.list_names(place):
+                _write(place, name)
         except OSError as error:
             raise shareable(_storage_error(error, place)) from None
 
 
 async def check_machines(machines: Sequence[Machine], config: RunConfig, report: Report) -> None:
-    """Check the versions on each machine, and that it shares the place for snapshots with this process."""
+    """Check the versions on each machine, and whether it shares the place for snapshots with this process."""
     with _trial_place(config, report) as place:
         await asyncio.gather(*(_check_machine(machine, place, report) for machine in machines))
 
@@ -140,9 +137,13 @@ async def _check_machine(machine: Machine, place: str | None, report: Report) ->
             report.not_run("shared volume", machine.name, "the head cannot write there")
             return
         await await_reply(inspector.exchange_files.remote(place, machine.node), _TIMEOUT, machine.name)
-        if machine.node not in stores.list_names(place):
-            raise ResourceError("The head does not see the file that this machine has written.", advice=_MOUNT)
-        report.passed("shared volume", machine.name, "it and the head see each other's files")
+        if machine.node in stores.list_names(place):
+            report.passed("shared volume", machine.name, "it and the head see each other's files")
+        elif stores.is_uri(place):
+            what = "This machine and the head do not see each other's files."
+            raise ResourceError(what, where=place, advice="give every machine the same endpoint of the store")
+        else:
+            report.passed("shared volume", machine.name, "there is none, so snapshots travel through Ray to the head")
     except (ZorayError, OSError) as error:
         report.failed("shared volume", machine.name, shareable(error))
     finally:

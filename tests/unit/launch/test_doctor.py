@@ -70,12 +70,12 @@ def test_versions_may_differ_in_their_builds_only():
         _require_equal({**head, "zoray": "1 (code b)", "torch": "2.12.0"}, head)
 
 
-def test_a_folder_that_is_not_shared_or_not_writable_fails_and_nothing_is_left(tmp_path):
+def test_a_folder_that_is_not_shared_gets_no_file_and_one_that_is_not_writable_fails(tmp_path):
     report = Report()
     with _trial_place(sample_config([f"output_dir={tmp_path}/runs"]), report) as place:
         Inspector().exchange_files(place, "worker")
-        with pytest.raises(ResourceError, match="does not see"):
-            Inspector().exchange_files(f"{tmp_path}/the same path on another disk", "worker")
+        assert (tmp_path / place / "worker").exists()
+        Inspector().exchange_files(f"{tmp_path}/the same path on another disk", "worker")
     assert not report.has_failed and list(tmp_path.iterdir()) == []
     (tmp_path / "file").touch()
     with _trial_place(sample_config([f"output_dir={tmp_path}/file/runs"]), report) as place:
