@@ -90,19 +90,22 @@ def tune(
         typer.Option(min=1, help="Steps of the longest trials; by default a tenth of max_steps, at least 40."),
     ] = None,
     as_json: Json = False,
-    address: Address = None,
+    # No variable gives a default: scripts that set one for `submit` expect their search to run on this machine.
+    address: Annotated[
+        str | None, typer.Option(help="Ray's dashboard, as HEAD:8265, to search on that cluster. It has no default.")
+    ] = None,
     working_dir: WorkingDir = None,
     env: Env = None,
     runtime_env: RuntimeEnv = None,
 ) -> None:
     """Find the best learning rate by short runs. The same command continues an interrupted search."""
-    if server := job_server(address):
+    if address:
         from launch._internal.jobs import environment
         from launch._internal.training import tune_on_cluster
 
         words = as_words(learning_rates=learning_rates, epsilons=epsilons, steps=steps, json=as_json)
         given = environment.given(env or (), runtime_env)
-        tune_on_cluster.tune(config, overrides or [], words, server, working_dir, given)
+        tune_on_cluster.tune(config, overrides or [], words, address, working_dir, given)
         return
     refuse_without_address({"--working-dir": working_dir, "--env": env, "--runtime-env": runtime_env})
     from launch._internal.training import tune

@@ -220,6 +220,10 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
     if not rows:
         print(f"no runs in {output_dir} on the head: start one with `zoray submit CONFIG`")
         return
+    if not plain_console().is_terminal:  # programs read one line for each run, which begins with these three fields
+        for row in rows.values():
+            print("{name:<24} {state:<9} {text}".format(**row), *(row[key] for key in _SHOWN if row[key]), sep="  ")
+        return
     table = Table(box=None, pad_edge=False)
     for heading in ("run", "state", "date", "model", "held-out", ""):
         table.add_column(heading, overflow="fold", no_wrap=heading in ("run", "state"))

@@ -61,6 +61,9 @@ def test_a_new_head_lists_the_runs_on_its_volume(
         {"name": "earlier", "state": "succeeded", "text": "step 1/1"},
         {"name": "submitted", "state": "running", "text": "step 7/9"},
     ]
+    listing(head.address, output_dir="my runs")
+    in_a_pipe = [line.split()[:4] for line in capsys.readouterr().out.splitlines()]
+    assert in_a_pipe == [["earlier", "succeeded", "step", "1/1"], ["submitted", "running", "step", "7/9"]]
 
 
 def test_the_bytes_of_another_protocol_are_not_shown(head: Head) -> None:
