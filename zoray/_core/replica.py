@@ -437,7 +437,8 @@ def _same_batch(one: Batch, other: Batch) -> bool:
 def base_digest(model: nn.Module, model_rules: int = 1) -> int:
     """Return the digest of a model's parameters and persistent buffers.
 
-    If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
+    If the model is partitioned, this is the part of this process; the parts add up modulo 2^64. It reads the weights
+    in memory, and not as they arrive from their files, so that it also covers what was done to them after loading.
     """
     tensors = list(_base_tensors(model))
     ticker = Ticker()
