@@ -19,6 +19,7 @@ from typing import Any
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.system.progress import Ticker, share_line
+from zoray.errors import ModelError
 
 _WATCH_INTERVAL = 0.5
 _FILES_AT_ONCE = 8
@@ -26,12 +27,10 @@ _FILES_AT_ONCE = 8
 
 @contextmanager
 def downloading(config: SourceKeys) -> Iterator[Callable[[], None]]:
-    """Download the weights that this machine lacks during the block. Yield a function that waits, and shows a share.
-
-    Raises:
-        ModelError: There is no such model.
-    """
-    source = find(config, weights=False)
+    """Download the weights that are missing during the block. Yield a function that waits, and shows a share."""
+    source = {}
+    with suppress(ModelError):  # loading says why there is no such model
+        source = find(config, weights=False)
     if "revision" not in source or source["local_files_only"] or _is_complete(source):
         yield lambda: None
         return
