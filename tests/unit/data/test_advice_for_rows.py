@@ -212,3 +212,18 @@ def test_a_mask_without_a_space(tmp_path):
         task = followed(task, warning.partition(";")[2] if is_token else user.is_advised(rows, task))
         assert user.trains(rows, task) == f" {first}"
         assert not any("space" in text for text in user.opens(rows, task).warnings)
+
+
+def test_a_label_of_minus_one_is_removed_or_gets_a_word(user):
+    rows = [{"text": "Day?", "label": label} for label in (0, 1, -1)]
+    task = {"kind": "classification", "prompt": "{text}", "label_words": {0: "no", 1: "yes"}}
+    advice = user.is_advised(rows, task)
+    assert "remove" in advice and user.trains(rows[:2], task)
+    assert "task.label_words" in advice and user.trains(rows, task | {"label_words": {0: "no", 1: "yes", -1: "so"}})
+
+
+def test_braces_of_json_in_a_prompt_are_marked_as_text(user):
+    task = {"kind": "causal_lm", "text_column": "output"}
+    advice = user.is_advised([ALPACA], task | {"prompt": '{instruction} {"day": 1}'})
+    begin, end = re.findall(r"\{%.*?%\}", advice)
+    assert "Monday" in user.trains([ALPACA], task | {"prompt": "{instruction} " + begin + '{"day": 1}' + end})
