@@ -16,6 +16,8 @@ from launch._internal.serving.served import Served, ServedClassifier
 from launch._internal.watching.log import open_ledger
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.masked import MaskedEncoder
+from zoray._core.data.source import Row
 from zoray._core.data.tokens import Example
 from zoray._core.forward.batch import IGNORED, at_masks
 from zoray._core.models.masked import is_masked
@@ -78,13 +80,20 @@ class ServedLabelWords(ServedClassifier):
         with self._one_at_a_time:
             self._require_version(request.model, self.version)
             encoder = self._encoder
-            any_label = {encoder.task.label_column: self._classes[0]}
             try:
-                examples = list(encoder.encode((row | any_label, f"input {index}") for index, row in enumerate(rows)))
+                examples = self._encode(encoder, [(row, f"input {index}") for index, row in enumerate(rows)])
             except DataError as error:
                 raise RequestError(f"{error.where}: {error.what} {advice}", "input") from None
             data = [{"index": index, **self._choose(example)} for index, example in enumerate(examples)]
             return {"object": "list", "model": self.version, "classes": self._classes, "data": data}
+
+    def _encode(self, encoder: Encoder, rows: list[Row]) -> list[Example]:
+        if isinstance(encoder, MaskedEncoder):
+            return [{**prompt, "words": encoder.words} for prompt in encoder.prompts(rows)]
+        # The encoder needs a label. A made-up one must not reach a prompt that has this column.
+        column = encoder.task.label_column
+        any_label = {} if column in self._columns else {column: self._classes[0]}
+        return list(encoder.encode((cells | any_label, place) for cells, place in rows))
 
     def _fits(self, row: str | dict[str, Any]) -> bool:
         return len(self._columns) == 1 if isinstance(row, str) else row.keys() <= set(self._columns)
