@@ -106,13 +106,13 @@ def code_of(config: RunConfig, tokenizer: Any, header: Header) -> Code:
     if facts["kind"] == "completion" and facts.get("chats") and (facts["prompt"] is None or facts["drops_answer"]):
         example = {name: [{"role": "user", "content": text}] for name, text in example.items()}
     generates = facts["kind"] == "completion" or facts.get("preferences", False)
-    return Code(facts["kind"], _template().render(facts), example, _fits(facts, example), generates)
+    return Code(facts["kind"], _template().render(facts), example, _fits(facts, example, config.data_rules), generates)
 
 
-def _fits(facts: dict[str, Any], example: dict[str, Any]) -> bool:
+def _fits(facts: dict[str, Any], example: dict[str, Any], rules: int) -> bool:
     try:
         if not facts.get("drops_answer"):
-            render(facts["prompt"] or "", example, "")
+            render(facts["prompt"] or "", example, "", rules=rules)
         return isinstance(evaluate(facts.get("choices", "[]"), example, ""), list)
     except DataError:
         return False
