@@ -1,15 +1,16 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution one-word|people
+    python -m benchmarks.learning.evolution
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
 of that idea is LOO-ROLL (arXiv 2609.10980). Zoray refuses `grouped` with rewards, and this script lifts the refusal.
 
-Both kinds of evolution strategies train `calibrated`. On a seed of its own, `evolution` tries two rates, and `grouped`
-three shapes of a pass. Each takes its best for three further seeds. Policy gradients have their defaults. A run stops
-with the step that uses up its CPU time, which includes the calibration, and its learning rate falls linearly with the
-time that is left. Each core has one run. Rewards are those of greedy completions of held-out prompts.
+Both kinds of evolution strategies train `calibrated`. On the first task, with a seed of its own, `evolution` tries two
+rates, and `grouped` three shapes of a pass. Each takes its best for three further seeds of both tasks. Policy gradients
+have their defaults. A run stops with the step that uses up its CPU time, which includes the calibration, and its
+learning rate falls linearly with the time that is left. Each core has one run. Rewards are those of greedy completions
+of held-out prompts.
 
 The rule was fixed beforehand: `grouped` wins a task if the mean of its differences from `evolution` exceeds their
 standard error. It is offered only if it wins one task, and does not lose the other by the same rule.
@@ -98,14 +99,20 @@ def train(task: str, setting: Setting, seed: int) -> tuple[float, int]:
     return reward, steps
 
 
-def measure(task: str, pool: Executor) -> list[Figure]:
-    """Run all trainers on a task, in turn for each seed."""
+def tune(pool: Executor) -> dict[str, Setting]:
+    """Return each trainer's best setting on the first task."""
+    task = next(iter(TASKS))
     tuned = {trainer: settings for trainer, settings in TRAINERS.items() if len(settings) > 1}
     trials = {name: [pool.submit(train, task, setting, TRIAL_SEED) for setting in tuned[name]] for name in tuned}
     best = {trainer: settings[0] for trainer, settings in TRAINERS.items()}
     for trainer, runs_of_settings in trials.items():
         rewards = [run.result()[0] for run in runs_of_settings]
         best[trainer] = tuned[trainer][rewards.index(max(rewards))]
+    return best
+
+
+def measure(task: str, best: dict[str, Setting], pool: Executor) -> list[Figure]:
+    """Run all trainers on a task, in turn for each seed."""
     runs = [{trainer: pool.submit(train, task, best[trainer], seed) for trainer in TRAINERS} for seed in SEEDS]
     before = pool.submit(untrained, task).result()
     results = [{trainer: run.result() for trainer, run in of_seed.items()} for of_seed in runs]
@@ -119,12 +126,12 @@ def measure(task: str, pool: Executor) -> list[Figure]:
 
 
 def main() -> None:
-    """Measure one task, and record its figures."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("task", choices=TASKS)
-    task = parser.parse_args().task
+    """Measure both tasks, and record their figures."""
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     with ProcessPoolExecutor(initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        record(__file__, measure(task, pool))
+        best = tune(pool)
+        for task in TASKS:
+            record(__file__, measure(task, best, pool))
 
 
 if __name__ == "__main__":
