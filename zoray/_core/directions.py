@@ -149,14 +149,20 @@ def _aligned_bytes(bits: int) -> int:
 
 def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
     """Return bytes [start, stop) of a direction, both multiples of `BLOCK_BYTES`; 0 <= run_seed < 2^64."""
-    return _random_bytes(run_seed, (start // BLOCK_BYTES, 0, index, step), (stop - start) // 8)
+    row: Bytes = _random_bytes(run_seed, [(start // BLOCK_BYTES, 0, index, step)], (stop - start) // 8)[0]
+    return row
 
 
-def _random_bytes(run_seed: int, counter: tuple[int, int, int, int], count: int) -> Bytes:
-    """Return the bytes of `count` 64-bit words."""
-    key = np.array([run_seed, _KEY], dtype=np.uint64)
-    words = np.random.Philox(counter=np.array(counter, dtype=np.uint64), key=key).random_raw(count)
-    return words.astype("<u8", copy=False).view(np.uint8)
+def _random_bytes(run_seed: int, counters: Sequence[tuple[int, int, int, int]], count: int) -> Bytes:
+    """Return a row for each counter, with the bytes of the `count` 64-bit words that follow it."""
+    generator = np.random.Philox(key=np.array([run_seed, _KEY], dtype=np.uint64))
+    state = generator.state  # setting it again costs a tenth of a new generator
+    words = np.empty((len(counters), count), "<u8")
+    for row, counter in zip(words, counters, strict=True):
+        state["state"]["counter"][:] = counter
+        generator.state = state
+        row[:] = generator.random_raw(count)
+    return words.view(np.uint8)
 
 
 def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
@@ -184,8 +190,8 @@ class Directions:
 
     def read(self, addresses: Sequence[Address], start: int, stop: int) -> Bytes:
         """Return bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
-        rows = [direction_bytes(self.run_seed, step, index, start, stop) for step, index in addresses]
-        return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
+        counters = [(start // BLOCK_BYTES, 0, index, step) for step, index in addresses]
+        return _random_bytes(self.run_seed, counters, (stop - start) // 8)
 
     def bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> Bases:
         """Return A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step. None is the identity."""
@@ -204,7 +210,8 @@ class Directions:
         def basis(side: int, length: int) -> Bytes:
             rank = ranks[side]
             size = vector_bytes(rank, length)
-            return _random_bytes(self.run_seed, (0, 1 + spec.offset, side, step), rank * size // 8).reshape(rank, size)
+            counter = (0, 1 + spec.offset, side, step)
+            return _random_bytes(self.run_seed, [counter], rank * size // 8).reshape(rank, size)
 
         newest = self._newest_bases.get((spec.name, ranks))
         if newest is None or newest[0] != step:
