@@ -35,7 +35,7 @@ _ADAPTERS = "Use trainable: calibrated, or trainable: lora with optimizer: adamw
 
 REMOVED_KEYS = {
     "attn_implementation": "Leave it out: `transformers` chooses the attention.",
-    "digest_every": "Leave it out: replicas spend 1 % of the time on comparing their weights.",
+    "digest_every": "Leave it out: replicas spend 0.2 % of the time on comparing their weights.",
     "direction": "All directions are random signs. If those will do, leave it out.",
     "directions_per_batch": "Set method to fzoo: all directions of a step then share one batch.",
     "eval_on_start": "Leave it out: a run is evaluated at its start.",

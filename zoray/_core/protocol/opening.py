@@ -17,8 +17,8 @@ from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import Phase, Settings, State
 from zoray._core.protocol.suspects import expected_back
 
-_DIGEST_SHARE = 0.01
-"""Share of the time that may go into comparing the weights of all replicas."""
+_DIGEST_SHARE = 0.002
+"""Share of the time that may go into comparing the weights of all replicas. A step waits for the slowest of them."""
 
 _LEAST_REPLAY = 1.0
 """Without `save_steps`, a snapshot is written when it saves a new replica at least this many seconds of replay."""
