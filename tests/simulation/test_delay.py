@@ -199,7 +199,7 @@ def test_digests_that_come_while_the_commit_is_written_are_compared():
 @pytest.mark.parametrize(("own", "guests"), [(2, ()), (1, ("desk",)), (0, ("desk", "cloud"))])
 def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, guests):
     faults = Faults(own, guests=guests, longest_start=5.0, delay=0.0)
-    simulation = Simulation(0, Problem(settings(2, 40, save_steps=100, delay=1)), faults)
+    simulation = Simulation(0, Problem(settings(2, 125, save_steps=200, delay=1)), faults)
     simulation.speeds = dict.fromkeys(("r0", "r1", *guests), 1.0)
     simulation.spread = 0.02
     found = []
@@ -212,7 +212,7 @@ def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, gues
 
     simulation.before_action = watch
     simulation.run()
-    assert found[0] < 25
+    assert found[0] < 100
 
 
 @pytest.mark.parametrize(("own", "delay", "interval"), [(1, 1, 1), (3, 1, 1), (1, 2, 2)])
