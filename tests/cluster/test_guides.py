@@ -69,7 +69,10 @@ class Reader:
                 machines = ("one", "two") if len(self.jobs) == 1 else ("two",)
                 self.jobs += [self.cluster.add_worker(machine, cpus) for machine in machines]
         elif command.startswith("kill"):
-            self.cluster.kill(self.jobs[int(command.partition("%")[2]) - 1])
+            node = self.jobs[int(command.partition("%")[2]) - 1]
+            with self.cluster.frozen(node):  # as in the cloud, where a machine's end closes no connection
+                self.wait_for("spot", "is silent")
+                self.cluster.kill(node)
         elif not command.startswith(SETUP):
             for old, new in (self.replacements | {"HEAD:8265": self.cluster.http}).items():
                 command = command.replace(old, new)
@@ -101,7 +104,7 @@ def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     reader.type_through("zoray submit")
     cluster.pass_step("first", 1)
     reader.type_through("zoray scale")
-    reader.wait_for("first", "replica r1 joins")
+    reader.wait_for("first", "replica r1 joins.*2 of 4 replicas active")
     cluster.slow.unlink()
     reader.type_through("zoray delete")
     adapter = load_file(cluster.laptop / "adapter" / "adapter_model.safetensors")
