@@ -23,6 +23,7 @@ def begin_with(model: nn.Module, weights: Mapping[nn.Parameter, torch.Tensor]) -
 
 
 def has_first_weights(model: nn.Module) -> bool:
+    """Return whether the model continues an adapter, and has kept the weights that it began with."""
     return _ATTRIBUTE in vars(model)
 
 

@@ -111,6 +111,7 @@ def _commit_of(config: SourceKeys, settings_file: str = "config.json") -> str | 
 
 
 def about_teacher() -> AbstractContextManager[None]:
+    """Let the errors of a model name the key `teacher`."""
     return about("teacher")
 
 
