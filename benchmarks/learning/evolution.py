@@ -1,16 +1,16 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution
+    python -m benchmarks.learning.evolution one-word|people
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
 of that idea is LOO-ROLL (arXiv 2609.10980). Zoray refuses `grouped` with rewards, and this script lifts the refusal.
 
-Both kinds of evolution strategies train `calibrated`. On the first task, with a seed of its own, `evolution` tries two
-rates, and `grouped` three shapes of a pass. Each takes its best for three further seeds of both tasks. Policy gradients
-have their defaults. A run stops with the step that uses up its CPU time, which includes the calibration, and its
-learning rate falls linearly with the time that is left. Each core has one run. Rewards are those of greedy completions
-of held-out prompts.
+Both kinds of evolution strategies train `calibrated`. On `one-word`, with a seed of its own, `evolution` tries two
+rates, and `grouped` three shapes of a pass. Each takes its best for three further seeds, and `people` takes the
+settings that `one-word` has recorded. Policy gradients have their defaults. A run stops with the step that uses up its
+CPU time, which includes the calibration, and its learning rate falls linearly with the time that is left. Each core has
+one run. Rewards are those of greedy completions of held-out prompts.
 
 The rule was fixed beforehand: `grouped` wins a task if the mean of its differences from `evolution` exceeds their
 standard error. It is offered only if it wins one task, and does not lose the other by the same rule.
@@ -32,6 +32,7 @@ import torch
 
 from benchmarks.learning.reward import SEEDS, configure, held_out
 from benchmarks.support.figures import Figure, record
+from benchmarks.support.results import stored_figures
 from tests.support.local_run import LocalRun, run_steps
 from zoray._core.pacing.pace import Pacing
 
@@ -60,6 +61,7 @@ TRAINERS = {
     "grouped": [grouped(16, 2), grouped(8, 2), grouped(4, 4)],
     "policy-gradient": [Setting("defaults")],
 }
+TUNED_ON = "one-word"
 TRIAL_SEED = 100
 HELD_OUT = 128
 
@@ -100,15 +102,20 @@ def train(task: str, setting: Setting, seed: int) -> tuple[float, int]:
 
 
 def tune(pool: Executor) -> dict[str, Setting]:
-    """Return each trainer's best setting on the first task."""
-    task = next(iter(TASKS))
+    """Return each trainer's best setting on `TUNED_ON`."""
     tuned = {trainer: settings for trainer, settings in TRAINERS.items() if len(settings) > 1}
-    trials = {name: [pool.submit(train, task, setting, TRIAL_SEED) for setting in tuned[name]] for name in tuned}
+    trials = {name: [pool.submit(train, TUNED_ON, setting, TRIAL_SEED) for setting in tuned[name]] for name in tuned}
     best = {trainer: settings[0] for trainer, settings in TRAINERS.items()}
     for trainer, runs_of_settings in trials.items():
         rewards = [run.result()[0] for run in runs_of_settings]
         best[trainer] = tuned[trainer][rewards.index(max(rewards))]
     return best
+
+
+def recorded_setting(trainer: str) -> Setting:
+    """Return the setting that `tune` chose for a trainer."""
+    name = stored_figures()[f"evolution/{TUNED_ON}-{trainer}"]["values"]["setting"]
+    return next(setting for setting in TRAINERS[trainer] if setting.name == name)
 
 
 def measure(task: str, best: dict[str, Setting], pool: Executor) -> list[Figure]:
@@ -126,12 +133,13 @@ def measure(task: str, best: dict[str, Setting], pool: Executor) -> list[Figure]
 
 
 def main() -> None:
-    """Measure both tasks, and record their figures."""
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    """Measure one task, and record its figures."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("task", choices=TASKS)
+    task = parser.parse_args().task
     with ProcessPoolExecutor(initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        best = tune(pool)
-        for task in TASKS:
-            record(__file__, measure(task, best, pool))
+        best = tune(pool) if task == TUNED_ON else {trainer: recorded_setting(trainer) for trainer in TRAINERS}
+        record(__file__, measure(task, best, pool))
 
 
 if __name__ == "__main__":
