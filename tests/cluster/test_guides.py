@@ -114,6 +114,7 @@ def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
 
 def test_a_run_that_loses_a_machine_ends_as_an_undisturbed_one(cluster: Apart) -> None:
     reader = Reader(cluster, "spot.md")
+    reader.replacements["run_name=spot"] = "run_name=spot save_steps=5"  # or the tiny model gets no snapshot
     reader.type_through("zoray submit")
     reader.wait_for("spot", "the batch grows")
     reader.type_through("kill")
