@@ -85,6 +85,7 @@ def general(text: str) -> str:
     text = re.sub(r"\b[0-9a-f]{16}\b|\d\.\de-\d+|127\.0\.0\.1:\d+|HEAD:8265", "0", text)
     text = text.replace(f", {REAL_MODEL}", "").replace(f"./{REAL_MODEL}", REAL_MODEL)  # here an uploaded folder
     text = re.sub(rf"\b{re.escape(socket.gethostname())}\b", "w0", text)
+    text = re.sub(r"batch_size: \{.*\}", "batch_size: {0}", text)  # the number of entries follows the machines
     return re.sub(r"\b[KMG]iB\b", "B", text)
 
 
