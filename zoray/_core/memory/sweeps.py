@@ -46,10 +46,15 @@ class Sweeps:
         """
         results: list[_T] = []
         with self.forwards():
-            while self.total(len(remaining := works[len(results) :])):  # until every process is done
+            missing = len(works)  # every process has some at first, so none needs to wait for the others to say so
+            while missing:
                 # A process that is done repeats its last function, because the others gather weights from it.
-                group = remaining or works[-1:]
-                results += take_turns(group, self.room()) if self.takes_turns else [group[0]()]
+                group = works[len(results) :] or works[-1:]
+                if self.takes_turns:
+                    results += take_turns(group, self.room() if len(group) > 1 else 0)  # one runs in any case
+                else:
+                    results.append(group[0]())
+                missing = self.total(len(works[len(results) :]))
         return results[: len(works)]
 
     def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
