@@ -142,10 +142,12 @@ class Growth:
         self._logged_size = pace.size
         self._logged_at.append(step)
         verb = "grows" if pace.size > before else "shrinks"
-        sizes = f"from {progress.batch_size * before // pace.size} to {progress.batch_size} examples{progress.scope}"
+        unit, per_unit = batch_unit(pacing.first)
+        batch = progress.batch_size // per_unit
+        sizes = f"from {batch * before // pace.size} to {batch} {unit}{progress.scope}"
         gain = f"{pace.worth:.3g}"
         steps = "1 step" if gain == "1" else f"{gain} steps"
-        worth = f"a step now counts as about {steps} of {pacing.first.examples} examples"
+        worth = f"a step now counts as about {steps} of {pacing.first.examples // per_unit} {unit}"
         yield f"step {self._size_since}: the batch {verb} {sizes}, in {counted(progress.passes, 'pass')}; {worth}"
 
 
@@ -354,8 +356,9 @@ def _few_steps(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progres
     if not is_few or left < _MUCH_OF_THE_RUN * pacing.max_steps:
         return ""
     advice = _advice(record, pacing, pace, pacing.first.examples * left / max(_ENOUGH_STEPS, 2 * steps))
+    unit, per_unit = batch_unit(pacing.first)
     return (
-        f"step {record.step}: with {progress.batch_size} examples in a step, the run has only about "
+        f"step {record.step}: with {progress.batch_size // per_unit} {unit} in a step, the run has only about "
         f"{counted(steps, 'step')} left, in place of {left:.0f}. With so few updates it learns less, even from "
         f"larger batches. For more steps, {advice}"
     )
@@ -376,6 +379,16 @@ def _advice(record: StepRecord, pacing: Pacing, pace: Pace, examples: float) -> 
 
 
 # What the commands print.
+
+
+def batch_unit(shape: StepShape) -> tuple[str, int]:
+    """Return the unit in which messages give the size of a growing batch, and the number of examples in one unit.
+
+    If directions share examples, `shape.examples` would contradict the distinct examples that the status shows.
+    """
+    if shape.size_key == "directions" and shape.distinct_examples != shape.examples:
+        return "directions", shape.examples // shape.size
+    return "examples", 1
 
 
 def batch_facts(progress: Progress) -> list[tuple[str, str]]:

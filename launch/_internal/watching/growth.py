@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from actors._internal.reporting.growth import price_of_scaling
+from actors._internal.reporting.growth import batch_unit, price_of_scaling
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
 from launch._internal.stored.summary import to_json
@@ -80,10 +80,12 @@ def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, r
     stride = going_on.stride(progress.step + 1, None, replicas * config.memory.shards)
     size = stride.extent.size
     batch = (config.plan if size == config.plan.size else config.plan.resized(size)).examples
+    unit, per_unit = batch_unit(config.plan)
+    per_step = f"{batch // per_unit:,} {unit} a step"
     if config.grow == "replicas":
-        now = f", {progress.batch_size:,} now" if progress.batch_size else ""
+        now = f", {progress.batch_size // per_unit:,} now" if progress.batch_size else ""
         working = counted(replicas, "replica")
-        say(f"the batch follows the replicas at work: {batch:,} examples a step with {working}{now}")
+        say(f"the batch follows the replicas at work: {per_step} with {working}{now}")
         if before.grow != config.grow:
             length = "ends after fewer steps, as larger ones make more progress"
             if config.counts_examples:
@@ -94,7 +96,7 @@ def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, r
         if price := price_of_scaling(pacing, batch, progress):
             plain_console(stderr=True).print(f"warning: {price}")
     elif config.grow is None and before.grow is not None:
-        say(f"the batch no longer follows the {before.grow}: it returns to the run file's {batch:,} examples a step")
+        say(f"the batch no longer follows the {before.grow}: it returns to the run file's {per_step}")
 
 
 def size_columns(ledger: Ledger) -> dict[str, Callable[[Commit], float]]:

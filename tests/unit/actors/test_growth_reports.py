@@ -18,6 +18,7 @@ from actors._internal.reporting.trackers import Trackers
 from launch._internal.terminal.view import facts, line
 from tests.support.journal import CONFIG, record
 from tests.support.simulation.model import spsa
+from zoray._core.gradients.groups import GroupPlan
 from zoray._core.pacing.pace import Pacing, progress_at
 from zoray._core.plan import DirectionPlan, ExamplePlan
 from zoray._core.protocol.messages import Kind
@@ -170,6 +171,14 @@ def test_a_batch_that_keeps_changing_does_not_flood_the_log(tmp_path):
         run.step(replicas=3 + step % 2)
     run.step(20, replicas=6)
     assert len(run.changes()) == 6 and "step 40: the batch grows from 8 to 12" in run.changes()[-1]
+
+
+def test_directions_that_share_examples_grow_in_directions(tmp_path):
+    run = Run(tmp_path, first=GroupPlan(directions=16, directions_per_pass=8, batch_size=2), grow="replicas")
+    run.step(2, replicas=5)
+    (change,) = run.changes()
+    assert "from 16 to 40 directions" in change and "examples" not in change
+    assert run.progress.distinct_examples == 10
 
 
 def test_the_rest_of_an_epoch_is_no_change(tmp_path):

@@ -211,6 +211,11 @@ def test_scale_says_what_becomes_of_the_batch(scale: Any) -> None:
     assert "returns to the run file's 8 examples" in scale("2", "--no-grow", keys=limited).out
 
 
+def test_scale_counts_directions_if_they_share_examples(scale: Any) -> None:
+    said = scale("16", keys=("method=grouped",), batch_size=8)
+    assert "32 directions a step with 16 replicas, 4 now" in said.out
+
+
 @pytest.mark.parametrize("flag", ["--grow", "--no-grow"])
 def test_the_flag_reaches_a_cluster(flag: str, head: Head, zoray: Zoray) -> None:
     head.replies = {"GET ": []}
