@@ -63,9 +63,10 @@ def test_the_headline_figures_are_those_that_were_measured() -> None:
 
 def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() -> None:
     lead = README.read_text("utf-8").partition("](docs/spot.svg)")[2].partition("\n## ")[0]
-    trainers = ("zoray", "zoray-shards", "zoray-unchecked", "torchft", "ray-train")
+    trainers = ("zoray", "zoray-shards", "torchft", "ray-train")
     sources = [f"{{spot/hour-{name}/used:.0%}}" for name in trainers]
-    sources += ["{spot/hour-ray-train/without_restarts:.0%}", "{faults/soak/faults}"]
+    sources += ["{spot/hour-ray-train/without_restarts:.0%}", "{spot/hour-zoray-unchecked/used:.0%}"]
+    sources += ["{faults/soak/faults}"]
     assert figures(lead.replace("EC2", "")) == [results.filled(source, results.stored_figures()) for source in sources]
 
 
