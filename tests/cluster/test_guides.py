@@ -102,6 +102,7 @@ def cluster(tmp_path: Path) -> Iterator[Apart]:
 
 def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     reader = Reader(cluster, "submit.md")
+    reader.replacements["run_name=first"] = "run_name=first max_steps=60"  # on a busy machine, r1 joins at about 30
     reader.type_through("zoray submit")
     cluster.pass_step("first", 1)
     reader.type_through("zoray scale")
