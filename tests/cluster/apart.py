@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,13 +20,6 @@ from tests.support.ray_nodes import TIMEOUT, Cluster, free_port
 
 MACHINES = ("laptop", "head", "one", "two")
 SECRET = "hf_of_the_laptop"
-HEAD = """
-from actors._internal.cluster.ray_private import without_client_server
-from ray.scripts.scripts import main
-
-with without_client_server():  # on a busy machine it times out, and takes the head along
-    main()
-"""
 
 
 class Apart(Cluster):
@@ -46,8 +38,6 @@ class Apart(Cluster):
 
     def _start_ray(self, command: list[str]) -> tuple[subprocess.Popen[bytes], str]:
         own = self.root / self.machine
-        if command[0] == "ray":
-            command = [sys.executable, "-c", HEAD, *command[1:]]
         steps = [
             *(["mount", "-t", "tmpfs", "-r", "none", self.root / name] for name in MACHINES if name != self.machine),
             ["mount", "--bind", own / "ray", self.env["RAY_TMPDIR"]],

@@ -50,6 +50,15 @@ with without_monitors():
 """
 """The command `ray` for nodes without a job server or an autoscaler. They start with less CPU time."""
 
+PLAIN_RAY = """
+from actors._internal.cluster.ray_private import without_client_server
+from ray.scripts.scripts import main
+
+with without_client_server():  # on a busy machine it times out, and takes the head along
+    main()
+"""
+"""The command `ray` for all other nodes."""
+
 
 def until(happened: Callable[[], Any], what: str) -> None:
     """Wait until something is true."""
@@ -216,7 +225,7 @@ class Cluster:
         # With 0 the kernel chooses. Raylets that choose from one range give two workers the same port.
         options = {"object-store-memory": 100 << 20, "min-worker-port": 0, "max-worker-port": 0, **options}
         is_plain = self.whole_nodes or options.get("include-dashboard") or "autoscaling-config" in options
-        ray = ["ray"] if is_plain else [sys.executable, "-P", "-c", LEAN_RAY]
+        ray = [sys.executable, "-P", "-c", PLAIN_RAY if is_plain else LEAN_RAY]
         command = [*ray, "start", "--block", *words, *(f"--{name}={value}" for name, value in options.items())]
         for _ in range(_NODE_STARTS):
             node, output = self._start_ray(command)
