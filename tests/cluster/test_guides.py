@@ -109,7 +109,7 @@ def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     reader.wait_for("first", "replica r1 joins.*2 of 4 replicas active")
     cluster.slow.unlink()
     reader.type_through("zoray delete")
-    adapter = load_file(cluster.laptop / "my-adapter" / "adapter_model.safetensors")
+    adapter = load_file(cluster.laptop / "adapter" / "adapter_model.safetensors")
     assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
     assert not (cluster.runs / "first").exists()
 
