@@ -115,6 +115,7 @@ def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_silent_mach
 @pytest.fixture
 def link(cluster: Cluster):
     """A bad link with a login, which is the commands' only way to the cluster's head."""
+    cluster.env["ZORAY_TEST_SLOW_SECONDS"] = "1"  # on a busy machine, the run must outlast minutes of commands
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
     del cluster.env["RAY_ADDRESS"]
     cluster.env["RAY_JOB_HEADERS"] = '{"Cookie": "user=me"}'

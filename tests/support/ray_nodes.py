@@ -37,7 +37,8 @@ import os, time
 
 def likelihood(outputs, batch):
     "Mean log-likelihood of the most likely tokens; takes a while as long as a file exists."
-    time.sleep(0.5 if os.path.exists(os.environ["ZORAY_TEST_SLOW"]) else 0)
+    seconds = float(os.environ.get("ZORAY_TEST_SLOW_SECONDS", 0.5))
+    time.sleep(seconds if os.path.exists(os.environ["ZORAY_TEST_SLOW"]) else 0)
     return outputs.log_softmax(-1).amax(-1).mean(1)
 """
 
