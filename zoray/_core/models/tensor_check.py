@@ -6,6 +6,7 @@ expect.
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -41,12 +42,20 @@ def checking_tensors(config: ModelKeys, replaces_head: bool = False) -> Iterator
         replaced = output_parameters(places.model) if replaces_head else ()
         if fault := next(_faults(config, places.model, tensors, targets, replaced), None):
             refuse_misreading(config, fault)
-        report = SimpleNamespace(missing_keys=set(), unexpected_keys={name for name in targets if not targets[name]})
-        places.model._adjust_missing_and_unexpected_keys(report)  # drops those that the architecture expects to skip
-        left_out.update(report.unexpected_keys)
+        left_out.update(_unexpected(places.model, {name for name in targets if not targets[name]}))
 
     with rewriting(check):
         yield left_out
+
+
+def _unexpected(model: Any, unused: set[str]) -> set[str]:
+    """Return the names of unused tensors, without those that the architecture expects to skip."""
+    adjust = model._adjust_missing_and_unexpected_keys
+    if "unexpected_keys" in inspect.signature(adjust).parameters:  # transformers 5.0
+        return set(adjust(set(), unused)[1])
+    report = SimpleNamespace(missing_keys=set(), unexpected_keys=unused)
+    adjust(report)
+    return set(report.unexpected_keys)
 
 
 def _faults(
