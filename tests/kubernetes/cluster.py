@@ -201,4 +201,6 @@ def assert_nothing_was_sent_out(cluster: Cluster, *pods: str) -> None:
         names, values = cluster.run(f"kubectl -n zoray exec {pod} -- grep ^Ip: /proc/net/snmp").splitlines()
         assert dict(zip(names.split(), values.split(), strict=True))["OutNoRoutes"] == "0", pod
     asked = set(re.findall(r'"(?:A|AAAA) IN (\S+)', (WORK / "state" / "coredns.log").read_text()))
-    assert asked and all(name.startswith(("first-", "refused-", "undisturbed-")) for name in asked), asked
+    # All tests share the node's DNS, so its log has the heads of all their runs.
+    heads = ("tickets-", "first-", "refused-", "undisturbed-")
+    assert asked and all(name.startswith(heads) for name in asked), asked
