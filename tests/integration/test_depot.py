@@ -69,9 +69,11 @@ def test_a_sender_that_is_lost_halfway_costs_only_its_snapshot(inputs, launch, u
         FilesOnHead.call = failing
 
     async def arm(coordinator):
+        # The fault may come before the replica's reply, and a run waits 30 minutes for that of its first snapshot.
+        await arrival(coordinator, 8)
         await coordinator.fleet._replicas["r0"].actors[0].__ray_call__.remote(fail_at_second_piece)
 
-    faults = after({2: arm, 7: lambda coordinator: coordinator.scale(2)})
+    faults = after({10: arm, 15: lambda coordinator: coordinator.scale(2)})
     ran = launch(inputs.config(replicas=1, save_steps=8, **LONG), at=faults)
     assert_same_result(ran, undisturbed)
     assert ran.logged("WARNING", "r0") and is_complete(str(ran.folder.snapshots), 24)

@@ -347,3 +347,23 @@ def test_neither_checks_nor_a_stop_wait_for_a_snapshot_that_hangs() -> None:
     assert not of(Finish, run.log)
     run.feed(Tick(), 11.0)
     assert (run.end.reason, run.end.step, run.end.digest) == ("stopped", 9, 7)
+
+
+@pytest.mark.parametrize(("frozen_at", "minutes"), [(2, 32), (4, 3)], ids=["first snapshot", "later snapshot"])
+def test_a_run_ends_without_a_replica_that_froze_in_a_snapshot(frozen_at: int, minutes: int) -> None:
+    run = Run(max_steps=6, save_steps=2, check_share=0.03, snapshot_timeout=30.0)
+    todo = run.join("a", "b")
+    frozen = None
+    while not of(Finish, run.log) and run.now < 60 * minutes:
+        while todo:
+            assign = todo.pop(0)
+            if assign.items[0] == Item(Kind.SNAPSHOT, frozen_at):
+                frozen = assign.replica
+            if assign.replica != frozen:
+                todo += run.answer(assign)
+        actions = run.feed(Tick(), run.now + 10.0)
+        for commit in of(AppendCommit, actions):
+            actions += run.feed(CommitDurable(commit.commit.step))
+        todo += of(Assign, actions)
+    assert (run.end.reason, run.end.step, run.end.digest) == ("done", 6, 7)
+    assert [release.replica for release in of(Release, run.log)] == [frozen]
