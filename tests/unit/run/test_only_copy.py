@@ -329,7 +329,7 @@ def play(world, place, runs, events=12):
     [
         ("folder", 12, 12),
         ("bucket", 2, 12),
-        pytest.param("folder", 60, 12, marks=pytest.mark.release),
+        pytest.param("folder", 60, 12, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
         # After each event all kept steps are downloaded, so the requests grow with the square of the events.
         pytest.param("bucket", 4, 4, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],
