@@ -115,7 +115,7 @@ def _replica(
     name: str, members: Membership, state: State | None, handshake: HandshakeReply | None, now: float
 ) -> ReplicaStatus:
     place = members.everyone[name]
-    member = state.members.get(name) if state else None
+    member = state.live.get(name) if state else None
     return ReplicaStatus(
         name=name,
         state=place.phase.value,

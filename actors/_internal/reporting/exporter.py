@@ -209,7 +209,7 @@ class Exporter:
             self._site_replicas.labels(self._run, site).set(replying.count(site))
         self._lag.clear()
         self._memory.clear()
-        for name, member in state.members.items():
+        for name, member in state.live.items():
             self._lag.labels(self._run, name).set(state.step - member.held)
             for kind, size in self._memory_sizes.get(name, {}).items():
                 self._memory.labels(self._run, name, kind).set(size)
