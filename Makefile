@@ -63,7 +63,7 @@ test: .venv/.stamp ## the tests to run while you work: two to four minutes on tw
 test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 30 minutes
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)"
 
-test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: an hour
+test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: two hours
 	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-previous test-environments lowest newest other-rays release-pods
 
 release-marked: .venv/.stamp
