@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,7 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 
+import psutil
 import pytest
 import s3fs
 
@@ -24,7 +26,7 @@ from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.store import manifest, objects
 from zoray._core.store.ledger import BLOCK
-from zoray._core.store.lock import JobNotes
+from zoray._core.store.lock import JobNotes, this_process
 from zoray._core.system import file_clients
 from zoray.errors import LedgerError, RunError
 
@@ -172,6 +174,23 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
     monkeypatch.delenv("ZORAY_JOB_UID")
     monkeypatch.setattr("zoray._core.store.bucket_lock.STALE_AFTER", 0.0)
     folder.store.lock().acquire().release()
+
+
+@pytest.mark.parametrize("last_state", ["stopped", "running"], ids=["ended", "killed"])
+def test_a_reader_that_finds_a_job_gone_has_its_last_state(runs, proxy, monkeypatch, last_state):
+    monkeypatch.setattr(manifest, "READ_INTERVAL", 3600.0)
+    folder = new_run(runs)
+    reader = elsewhere(folder).store
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as job:
+        owner = this_process("a") | {"pid": job.pid, "started": psutil.Process(job.pid).create_time()}
+        folder.store.manifests.update(lambda version: replace(version, owner=owner, state={"state": "running"}))
+        assert reader.in_progress()
+        folder.write_state({"state": last_state})
+    assert not reader.in_progress()
+    assert reader.read_state() == {"state": last_state}
+    proxy.requests.clear()
+    assert reader.owner() is None
+    assert not proxy.requests
 
 
 def test_failing_requests_and_paged_listings_lose_and_repeat_nothing(runs, proxy, monkeypatch):

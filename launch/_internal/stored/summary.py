@@ -65,6 +65,8 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     """
     stored = folder.read_state()
     alive = folder.store.in_progress()
+    if not alive and stored.get("state") in ("starting", "running", None):
+        stored = folder.read_state()  # the job may have ended properly since the first read
     state = stored.get("state", "starting")
     text = stored.get("text")
     if state in ("starting", "running") and not alive:

@@ -217,6 +217,16 @@ def test_a_request_waits_for_a_coordinator_that_is_starting(folder, monkeypatch,
 # ---- a run that is over ----
 
 
+def test_a_job_that_ends_while_its_status_is_read_is_not_lost(folder, monkeypatch):
+    def end_job():
+        folder.write_state({"state": "stopped", "text": "as asked"})
+
+    folder.write_state({"state": "running"})
+    monkeypatch.setattr(folder.store, "owner", end_job)
+    status = stored_status(folder)
+    assert (status.state, status.text) == ("stopped", "as asked")
+
+
 def test_a_killed_job_is_an_error_that_says_how_to_go_on(folder: RunFolder) -> None:
     folder.write_state({"state": "running"})
     assert stored_status(folder).state == "lost"

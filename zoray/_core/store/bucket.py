@@ -48,6 +48,7 @@ class BucketStore(RunStore):
         self.log_place = f"`zoray logs {self.address}`"
         self._header: bytes | None = None
         self._lapse: float | None = None
+        self._gone_owner: Owner | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return BucketStore, (self.address,)
@@ -180,7 +181,14 @@ class BucketStore(RunStore):
         return BucketLock(self.objects, self.manifests, self._lapse)
 
     def owner(self) -> Owner | None:
-        return living_owner(self.address, self.manifests.current(), self._lapse)
+        manifest = self.manifests.current()
+        owner = living_owner(self.address, manifest, self._lapse)
+        if owner is None and manifest.owner not in (None, self._gone_owner):
+            # The cached version may be older than the owner's last, which says how the run ended.
+            self.manifests.refresh()
+            self._gone_owner = manifest.owner
+            return self.owner()
+        return owner
 
     def shorten_lapse(self, seconds: float) -> None:
         self._lapse = seconds
