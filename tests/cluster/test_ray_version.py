@@ -36,7 +36,7 @@ pkgutil.resolve_name = resolve_name
 """
 
 OTHER_WORK = """
-import sys, ray
+import os, sys, ray
 from actors._internal.cluster.failures import as_zoray_error
 
 @ray.remote(num_cpus=0)
@@ -45,6 +45,7 @@ class Actor:
         if fails:
             raise KeyError("of its own")
 
+sys.stdout = sys.stderr  # a thread of Ray prints that a worker has died, even into the middle of a line
 ray.init(log_to_driver=False)
 holder = Actor.options(num_gpus=2).remote()
 group = ray.util.placement_group([{"GPU": 2}])
@@ -53,9 +54,10 @@ without_gpu = Actor.options(num_gpus=1, runtime_env={"env_vars": {"CUDA_VISIBLE_
 for actor in (Actor.remote(fails=True), without_gpu.remote()):
     try:
         ray.get(actor.__ray_ready__.remote())
-        print("report: it lives", flush=True)
+        report = "it lives"
     except Exception as error:
-        print("report", repr(str(as_zoray_error(error, "replica r0"))), flush=True)
+        report = str(as_zoray_error(error, "replica r0"))
+    os.write(1, f"report {report!r}\\n".encode())
 sys.stdin.read()
 """
 """Holds four GPUs until its input ends, and reports two actors that die at their start: in their code, and in Ray's."""
