@@ -1,6 +1,6 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution one-word|people
+    python -m benchmarks.learning.evolution one-word|people [--lengths]
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
@@ -78,6 +78,18 @@ def untrained(task: str) -> float:
     return held_out(prepare(task, Setting("defaults"), 0))[0]
 
 
+def completion_lengths(task: str) -> Figure:
+    """Count the base model's held-out completions that reach `max_new_tokens`, by tokenizing their texts."""
+    run = prepare(task, Setting("defaults"), 0)
+    objective = run.task.objective
+    limit = run.config.task.max_new_tokens
+    lengths: list[int] = []
+    for number in range(run.task.eval_batches):
+        run.worker.evaluate(run.batches.of_evaluation(number))
+        lengths += map(len, objective.generator.token_ids(objective.completions))
+    return Figure(f"{task}-lengths", at_limit=sum(length >= limit for length in lengths), completions=len(lengths))
+
+
 def train(task: str, setting: Setting, seed: int) -> tuple[float, int]:
     """Return the held-out reward and the number of steps of a run."""
     budget = TASKS[task][1]
@@ -136,7 +148,12 @@ def main() -> None:
     """Measure one task, and record its figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=TASKS)
-    task = parser.parse_args().task
+    parser.add_argument("--lengths", action="store_true", help="only measure the base model's completion lengths")
+    arguments = parser.parse_args()
+    task = arguments.task
+    if arguments.lengths:
+        record(__file__, [completion_lengths(task)])
+        return
     with ProcessPoolExecutor(initializer=torch.set_num_threads, initargs=(1,)) as pool:
         best = tune(pool) if task == TUNED_ON else {trainer: recorded_setting(trainer) for trainer in TRAINERS}
         record(__file__, measure(task, best, pool))
