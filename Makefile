@@ -29,7 +29,7 @@ test test-slow test-release test-previous test-environments test-vllm cluster ne
 
 .PHONY: help .venv install quickstart quickstart-reward \
 	test test-slow test-release test-previous test-environments lowest newest vllm test-vllm \
-	other-rays cluster kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
+	other-rays cluster kubernetes-image kubernetes kubernetes-short simulate soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' Makefile
@@ -124,6 +124,9 @@ kubernetes: .venv/.stamp kubernetes-image ## the manifests on real pods of one n
 
 kubernetes-short: .venv/.stamp kubernetes-image ## of those, one run with a scaling and a deleted head
 	$(PYTEST) -m "not release" tests/kubernetes
+
+simulate: .venv/.stamp ## new random schedules of faults for MINUTES=5; SEED=7 repeats one; STRICT=1 allows no known fault
+	@$(BIN)/python -m tests.support.simulation $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(STRICT),--strict)
 
 soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
 	$(BIN)/python -m benchmarks.elasticity.faults soak

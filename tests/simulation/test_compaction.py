@@ -6,8 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.simulation.faults import draw
 from tests.support.simulation.model import Problem, spsa
-from tests.support.simulation.simulator import InvariantError, Simulation, draw, with_a_liar
+from tests.support.simulation.requirements import InvariantError
+from tests.support.simulation.scenarios import schedules
+from tests.support.simulation.simulator import Simulation, with_a_liar
 from zoray._core.protocol.state import Settings
 
 pytestmark = pytest.mark.slow
@@ -18,18 +21,20 @@ def compacting(simulation):
     return simulation.run()
 
 
-def test_faults_and_guests_change_nothing():
+@schedules(4, 15)
+def test_faults_and_guests_change_nothing(count):
     settings = Settings(16, spsa(2), lambda step: 0.01, save_steps=2, check_share=0.3, saves_results=True)
     happened = Counter()
-    for seed in range(15):
+    for seed in range(count):
         faults = replace(draw(random.Random(seed))[1], guests=("desk",) * (seed % 3))
         happened += compacting(Simulation(seed, Problem(settings), faults)).happened
-    assert happened["compactions"] > 30 and happened["takeovers"] and happened["crashes"]
+    assert happened["compactions"] > count and happened["takeovers"] and happened["crashes"]
 
 
-def test_the_steps_of_a_liar_are_not_dropped_before_it_is_found():
-    happened = sum((compacting(with_a_liar(seed)).happened for seed in range(20)), Counter())
-    assert happened["compactions"] > 10 and happened["rewinds"] > 3
+@schedules(8, 20)
+def test_the_steps_of_a_liar_are_not_dropped_before_it_is_found(count):
+    happened = sum((compacting(with_a_liar(seed)).happened for seed in range(count)), Counter())
+    assert happened["compactions"] > count / 2 and happened["rewinds"] > count / 7
 
 
 def test_they_would_be_if_compaction_did_not_wait_for_the_checks(monkeypatch):

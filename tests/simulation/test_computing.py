@@ -9,20 +9,21 @@ from dataclasses import replace
 import pytest
 
 from tests.support.protocol import Run, of
+from tests.support.simulation.clock import NEVER
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem
 from tests.support.simulation.scenarios import SIX_STEPS
-from tests.support.simulation.simulator import NEVER, Faults, Simulation
+from tests.support.simulation.simulator import Simulation
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.membership import ScaleRequested
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.step import Committer
 from zoray.errors import NumericsError
 
-MAY_STOP = Faults(computing=20.0, delay=3.0, message_doubled=0.3, stop_every=NEVER / 2)
+SLOW_SUM = Faults(computing=20.0, delay=3.0, storing=0.5)
 
 
 def stop(process):
-    process.feed(m.StopRequested())
+    process.stop()
 
 
 def stop_twice(process):
@@ -31,16 +32,16 @@ def stop_twice(process):
 
 
 def die(process):
-    process.later(0.0, lambda: process.world.take_over(NEVER))
+    process.world.after(0.0, lambda: process.world.take_over(NEVER))
 
 
 def freeze(process):
-    process.later(0.0, lambda: process.world.take_over(15.0))
+    process.world.after(0.0, lambda: process.world.take_over(15.0))
 
 
 def lose_all_replicas(process):
-    for name in tuple(process.replicas):
-        process.crash(name)
+    for replica in process.world.alive():
+        replica.crash()
 
 
 def disturbed(simulation, kind, number, fault):
@@ -62,7 +63,7 @@ def disturbed(simulation, kind, number, fault):
 def test_a_fault_during_a_sum_or_a_write_changes_no_commit_and_loses_no_record(kind, fault):
     for number in (0, 1, 4):
         problem = Problem(replace(SIX_STEPS, check_share=number // 4))
-        played = disturbed(Simulation(number, problem, MAY_STOP), kind, number, fault)
+        played = disturbed(Simulation(number, problem, SLOW_SUM), kind, number, fault)
         assert played.happened["disturbed"]
         if fault in (stop, stop_twice) and kind is m.AppendCommit:
             assert (played.ends[0].reason, played.ends[0].step) == ("stopped", number + 1)
@@ -73,11 +74,11 @@ def test_a_rollback_during_a_sum_discards_it():
     """A replica that joins makes the others give their digests, which shows the wrong weights."""
 
     def add_a_replica(process):
-        process.later(0.0, lambda: process.rebalance(ScaleRequested(3)))
+        process.scale(3)
 
     happened = Counter()
     for seed in range(6):
-        faults = Faults(replicas=2, delay=30.0, computing=600.0)
+        faults = Faults(replicas=2, delay=5.0, computing=600.0)
         simulation = Simulation(seed, Problem(SIX_STEPS), faults, corrupt={"r0": 2})
         happened += disturbed(simulation, m.Compute, 3, add_a_replica).happened
     assert happened["Rewind while computing"]
@@ -87,7 +88,7 @@ def test_a_rollback_during_a_sum_discards_it():
 def test_a_run_that_is_stopped_during_a_rollback_ends_where_its_ledger_does():
     happened = Counter()
     for seed in range(6):
-        faults = replace(MAY_STOP, replicas=3, delay=30.0)
+        faults = replace(SLOW_SUM, replicas=3, delay=5.0)
         simulation = Simulation(seed, Problem(SIX_STEPS), faults, corrupt={"r0": 2})
         happened += disturbed(simulation, m.Rewind, 0, stop_twice).happened
     assert happened["disturbed"]

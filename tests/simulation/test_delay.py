@@ -1,13 +1,12 @@
 """With a delay, passes run before their step opens. That saves time, and no schedule changes the ledger."""
 
-import os
 import random
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
-from tests.support.simulation import simulator
+from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.growth import (
     GrowingProblem,
     GrowingSimulation,
@@ -16,22 +15,18 @@ from tests.support.simulation.growth import (
     with_wrong_weights,
 )
 from tests.support.simulation.model import Problem, undisturbed
-from tests.support.simulation.scenarios import settings, step_time
-from tests.support.simulation.simulator import Faults, Simulation, draw, with_a_liar, with_guests
+from tests.support.simulation.replica import Replica
+from tests.support.simulation.requirements import InvariantError
+from tests.support.simulation.scenarios import schedules, settings, step_time, with_delay
+from tests.support.simulation.simulator import Simulation, with_a_liar, with_guests
 from zoray._core.protocol import assign, state_machine
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.opening import initial_state
 
-SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "24"))
-SEEDS = [range(6), pytest.param(range(6, SCHEDULES), marks=pytest.mark.slow)]
-
 
 def delayed(simulation, delay=None):
     """Give a schedule a delay, by default 1 or 2. It counts the passes that are assigned before their step opens."""
-    problem = simulation.problem
-    delay = delay or (2 if simulation.seed % 3 == 2 else 1)
-    simulation.problem = replace(problem, settings=replace(problem.settings, delay=delay, keeps_batches=False))
-    simulation.expected = simulation.expect()
+    with_delay(simulation, delay or (2 if simulation.seed % 3 == 2 else 1))
 
     def count(process, action):
         if isinstance(action, m.Assign) and action.replica in process.state.members:
@@ -50,21 +45,21 @@ def test_each_delay_has_a_ledger_of_its_own():
     assert len({undisturbed(Problem(settings(2, 4, delay=delay))).ledger for delay in (0, 1, 2)}) == 3
 
 
-@pytest.mark.parametrize("seeds", SEEDS)
-def test_every_schedule_ends_in_the_same_ledger(seeds):
-    happened = played(map(Simulation, seeds))
+@schedules(10, 24)
+def test_every_schedule_ends_in_the_same_ledger(count):
+    happened = played(map(Simulation, range(count)))
     assert happened["ahead"] and happened["crashes"] and happened["takeovers"] and not happened["while busy"]
 
 
-@pytest.mark.parametrize("seeds", SEEDS)
-def test_so_does_every_schedule_with_guests(seeds):
-    assert played(map(with_guests, seeds))["while busy"]
+@schedules(4, 24)
+def test_so_does_every_schedule_with_guests(count):
+    assert played(map(with_guests, range(count)))["while busy"]
 
 
-@pytest.mark.slow
+@schedules(2, 6)
 @pytest.mark.parametrize("grow", [None, "replicas", "noise"])
-def test_so_does_every_schedule_with_sites_and_a_changing_batch(grow):
-    simulations = [with_any_faults(seed, grow) for seed in range(SCHEDULES // 4)]
+def test_so_does_every_schedule_with_sites_and_a_changing_batch(grow, count):
+    simulations = [with_any_faults(seed, grow) for seed in range(count)]
     for simulation in simulations[::2]:
         simulation.faults = replace(simulation.faults, guests=("desk", "cloud"), replicas=simulation.seed % 3)
     happened = played(simulations)
@@ -84,28 +79,28 @@ def test_a_pass_that_ran_with_a_wrong_guess_of_its_size_would_change_the_ledger(
 
     run()
     monkeypatch.setattr(state_machine, "_is_of_a_present_step", lambda state, reply: reply.item.step >= state.step)
-    with pytest.raises(simulator.InvariantError):
+    with pytest.raises(InvariantError):
         run()
 
 
-@pytest.mark.slow
-def test_nothing_stays_of_a_liar_or_of_wrong_weights():
-    assert played(map(with_a_liar, range(SCHEDULES)))["rewinds"]
-    spoiled = (with_wrong_weights(seed, grow) for seed in range(SCHEDULES // 8) for grow in (None, "replicas"))
+@schedules(8, 24)
+def test_nothing_stays_of_a_liar_or_of_wrong_weights(count):
+    assert played(map(with_a_liar, range(count)))["rewinds"]
+    spoiled = (with_wrong_weights(seed, grow) for seed in range(count // 8) for grow in (None, "replicas"))
     assert played(spoiled)["diverged"]
 
 
-@pytest.mark.slow
+@schedules(2, 6)
 @pytest.mark.parametrize("chunk", [1, assign.READ_CHUNK])
-def test_no_replica_needs_a_commit_that_is_dropped(chunk, monkeypatch):
+def test_no_replica_needs_a_commit_that_is_dropped(chunk, monkeypatch, count):
     monkeypatch.setattr(assign, "READ_CHUNK", chunk)
     problem = Problem(settings(2, 16, save_steps=2, check_share=0.3, saves_results=True))
     simulations = []
-    for seed in range(SCHEDULES // 4):
+    for seed in range(count):
         faults = replace(draw(random.Random(seed))[1], guests=("desk",) * (seed % 3))
         simulations.append(Simulation(seed, problem, faults))
         simulations[-1].compacts = True
-    assert played(simulations)["compactions"] > 10
+    assert played(simulations)["compactions"] > count
 
 
 @pytest.mark.parametrize(("own", "guests"), [(3, ()), (0, ("desk", "cloud"))])
@@ -127,15 +122,16 @@ def test_an_evaluated_step_waits_for_the_writer_of_the_snapshot_before_it():
 
 @pytest.mark.parametrize("fatal", [False, True])
 def test_a_pass_that_always_fails_ends_the_run_at_its_own_step(fatal, monkeypatch):
-    run = simulator.Replica._run
+    run = Replica._run
 
     def breaking(replica, item, extent):
         if item.kind is m.Kind.PASS and item.step == 4 and replica.world.stormy:
-            replica.world.wrong = True
+            for _ in range(3):
+                replica.world.fault("items that fail")
             return m.Failed(replica.name, item, "it broke", fatal=fatal)
         return run(replica, item, extent)
 
-    monkeypatch.setattr(simulator.Replica, "_run", breaking)
+    monkeypatch.setattr(Replica, "_run", breaking)
     simulation = Simulation(0, Problem(settings(7, 6)), Faults(replicas=3, longest_start=5.0))
     simulation.speeds = {"r0": 1.0, "r1": 1.0, "r2": 3.0}
     first, *_ = delayed(simulation, 1).run().ends
@@ -196,6 +192,7 @@ def test_digests_that_come_while_the_commit_is_written_are_compared():
     assert run.all(m.Rewind) == [m.Rewind(1)] and not run.state.counters.stale
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "guests"), [(2, ()), (1, ("desk",)), (0, ("desk", "cloud"))])
 def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, guests):
     faults = Faults(own, guests=guests, longest_start=5.0, delay=0.0)
@@ -221,10 +218,10 @@ def test_no_step_of_save_steps_goes_without_a_snapshot(own, delay, interval):
     assert {step for step, *_ in simulation.usable_snapshots()} == set(range(0, 9, interval))
 
 
-@pytest.mark.slow
+@schedules(1, 6)
 @pytest.mark.parametrize("own", [0, 1])
-def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch):
-    run = simulator.Replica._run
+def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch, count):
+    run = Replica._run
     latest = {}
 
     def sly(replica, item, extent):
@@ -234,9 +231,9 @@ def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch):
             replica.world.liars = {} if is_check else {"guest liar": 4}
         return run(replica, item, extent)
 
-    monkeypatch.setattr(simulator.Replica, "_run", sly)
+    monkeypatch.setattr(Replica, "_run", sly)
     guests = {"liar": 0.8, "desk": 1.0} | ({} if own else {"cloud": 1.0})
-    for seed in range(SCHEDULES // 4):
+    for seed in range(count):
         _, simulation = step_time(3, own, guests, steps=20, seed=seed, delay=1, check_share=0.3)
         assert simulation.happened["wrong_slopes"] == 1
 

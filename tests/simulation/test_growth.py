@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from actors import coordinator
 from actors.coordinator import read_end
-from tests.support.simulation import simulator
+from tests.support.simulation import replica
+from tests.support.simulation.clock import NEVER
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import MACHINES, GrowingSimulation, growing, with_any_faults, with_wrong_weights
-from tests.support.simulation.loop import InvariantError
-from tests.support.simulation.simulator import NEVER, Faults
+from tests.support.simulation.requirements import InvariantError
+from tests.support.simulation.scenarios import schedules
 from zoray._core.protocol import state_machine
 from zoray._core.protocol.growth import Workforce
-from zoray._core.protocol.membership import ScaleRequested
 from zoray._core.protocol.messages import replica_name
 
-SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100")) // 5
 KINDS = [None, "replicas", "noise"]
 rewound = state_machine._rewound
 
@@ -31,14 +31,16 @@ def test_a_schedule_ends_in_the_ledger_of_its_sizes(grow):
     assert played.happened["growths"] and len(played.sizes) < problem.settings.max_steps
 
 
-@pytest.mark.slow
+@schedules(2, 20)
 @pytest.mark.parametrize("grow", KINDS)
-def test_many_schedules_end_in_the_ledger_of_their_sizes(grow):
-    happened = sum((with_any_faults(seed, grow).run().happened for seed in range(SCHEDULES)), Counter())
-    happened += sum((with_wrong_weights(seed, grow).run().happened for seed in range(SCHEDULES // 2)), Counter())
+def test_many_schedules_end_in_the_ledger_of_their_sizes(grow, count):
+    happened = sum((with_any_faults(seed, grow).run().happened for seed in range(count)), Counter())
+    happened += sum((with_wrong_weights(seed, grow).run().happened for seed in range(count // 2)), Counter())
     expected = {"growths", "crashes", "takeovers", "power cuts", "finished: stopped", "rewinds", "stale", "snapshots"}
-    assert expected <= set(happened), expected - set(happened)
-    assert happened["shrinkings"] or grow == "noise"
+    assert happened["growths"]
+    if count >= 20:
+        assert expected <= set(+happened), expected - set(+happened)
+        assert happened["shrinkings"] or grow == "noise"
 
 
 def equally_fast(simulation):
@@ -57,10 +59,10 @@ def with_steady_replicas(seed):
     return equally_fast(GrowingSimulation(seed, problem, replace(faults, power_cut=0.005))).run()
 
 
-@pytest.mark.slow
-def test_takeovers_and_resumes_change_no_size():
+@schedules(4, 10)
+def test_takeovers_and_resumes_change_no_size(count):
     happened = Counter()
-    for seed in range(SCHEDULES // 2):
+    for seed in range(count):
         played = with_steady_replicas(seed)
         assert set(played.sizes[1:]) == {6}, f"seed {seed}"
         happened += played.happened
@@ -71,9 +73,9 @@ def test_the_batch_goes_up_and_down_with_the_user_and_snapshots_go_by_progress()
     simulation = GrowingSimulation(0, growing(max_steps=100, grow="replicas"), Faults(replicas=2))
     simulation.speeds = {f"r{number}": 1.0 for number in range(8)}
     steps = []
-    simulation.at(100.0, lambda: simulation.coordinator.rebalance(ScaleRequested(8)))
+    simulation.at(100.0, lambda: simulation.coordinator.scale(8))
     simulation.at(300.0, lambda: steps.append(simulation.coordinator.state.step))
-    simulation.at(300.0, lambda: simulation.coordinator.rebalance(ScaleRequested(1)))
+    simulation.at(300.0, lambda: simulation.coordinator.scale(1))
     sizes = simulation.run().sizes
     (down,) = steps
     assert sizes[0] == 2 and sizes[down] == 8 and sizes[: down + 1] == sorted(sizes[: down + 1])
@@ -85,8 +87,8 @@ def test_the_batch_goes_up_and_down_with_the_user_and_snapshots_go_by_progress()
 @pytest.mark.parametrize(
     ("place", "name", "bug"),
     [
-        (simulator, "read_end", lambda ledger: read_end(ledger)._replace(pace=None)),
-        (simulator, "extent_of", lambda request: None),
+        (coordinator, "read_end", lambda ledger: read_end(ledger)._replace(pace=None)),
+        (replica, "extent_of", lambda request: None),
         (state_machine, "_rewound", lambda state, event, now: rewound(state, replace(event, pace=state.pace), now)),
     ],
 )

@@ -10,35 +10,36 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.simulation import simulator
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem
-from tests.support.simulation.scenarios import settings, step_time
-from tests.support.simulation.simulator import Faults, Simulation, with_guests
+from tests.support.simulation.replica import Replica
+from tests.support.simulation.scenarios import schedules, settings, step_time
+from tests.support.simulation.simulator import Simulation, with_guests
 from zoray._core.protocol import messages as m
 from zoray._core.protocol import shares
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 100), marks=pytest.mark.slow)])
-def test_every_schedule_with_guests_ends_in_the_same_ledger(seeds):
-    happened = sum((with_guests(seed).run().happened for seed in seeds), Counter())
+@schedules(12, 100)
+def test_every_schedule_with_guests_ends_in_the_same_ledger(count):
+    happened = sum((with_guests(seed).run().happened for seed in range(count)), Counter())
     assert {"takeovers", "adopted", "checks", "late", "crashes"} <= set(+happened)
-    assert happened["shares of several rounds"] or len(seeds) < 20
+    assert happened["shares of several rounds"] or count < 20
 
 
-@pytest.mark.slow
+@schedules(1, 12)
 @pytest.mark.parametrize("grow", [None, "replicas", "noise"])
-def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_their_sizes(grow):
-    for seed in range(12):
+def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_their_sizes(grow, count):
+    for seed in range(count):
         simulation = with_any_faults(seed, grow)
         simulation.faults = replace(simulation.faults, guests=("desk", "cloud", "spot"), replicas=seed % 3)
         simulation.run()
 
 
 def test_the_batch_follows_guests_and_their_crashes():
-    faults = Faults(replicas=1, guests=("desk", "cloud", "cloud"), crash_every=60.0, longest_start=5.0)
+    faults = Faults(replicas=1, guests=("desk", "cloud", "cloud"), crash_every=30.0, longest_start=20.0)
     simulation = GrowingSimulation(0, growing(max_steps=60, grow="replicas"), faults)
     simulation.speeds = dict.fromkeys(faults.guests, 1.0)
     sizes = simulation.run().sizes
@@ -140,13 +141,14 @@ def test_wrong_slopes_of_a_guest_are_found_and_it_is_avoided():
 
 @pytest.mark.parametrize("fault", ["fatal", "failed", "not finite", "digest"])
 def test_nothing_that_a_guest_replies_ends_the_run(fault, monkeypatch):
-    run = simulator.Replica._run
+    run = Replica._run
 
     def hostile(replica, item, extent):
         outcome = run(replica, item, extent)
         if not replica.guest or not isinstance(outcome, m.Reply) or not replica.world.stormy:
             return outcome
         replica.world.wrong = True
+        replica.world.fault("hostile replies")
         if fault in ("fatal", "failed"):
             return m.Failed(replica.name, item, "no", fatal=fault == "fatal")
         if fault == "digest":
@@ -155,7 +157,7 @@ def test_nothing_that_a_guest_replies_ends_the_run(fault, monkeypatch):
             return replace(outcome, payload=replace(outcome.payload, slopes=(-128,), loss=math.nan))
         return outcome
 
-    monkeypatch.setattr(simulator.Replica, "_run", hostile)
+    monkeypatch.setattr(Replica, "_run", hostile)
     guests = ("bad",) * (1 if fault == "digest" else 3)
     simulation = Simulation(0, Problem(settings(1, 24)), Faults(1, guests=guests, round_trip=0.1, longest_start=5.0))
     simulation.speeds = {"bad": 0.1}

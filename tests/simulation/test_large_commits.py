@@ -6,8 +6,11 @@ from collections import Counter
 
 import pytest
 
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem, spsa
-from tests.support.simulation.simulator import Faults, Process, Simulation, with_guests
+from tests.support.simulation.process import Process
+from tests.support.simulation.scenarios import schedules
+from tests.support.simulation.simulator import Simulation, with_guests
 from zoray._core.protocol import assign
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings
@@ -28,7 +31,7 @@ def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced
 
     def watch(process: Process, action: m.Action) -> None:
         if isinstance(action, m.Assign) and action.replica == "r1" and action.items[0].step >= 8:
-            replica = process.replicas["r1"]
+            replica = process.world.replicas["r1"]
             if not replica.frozen_until:
                 replica.freeze(seconds)
             if world.now < replica.frozen_until:
@@ -44,15 +47,15 @@ def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced
     assert any(action.items[0].kind is m.Kind.PASS for action in afterwards) != is_replaced
 
 
-@pytest.mark.slow
-def test_every_schedule_ends_in_the_same_ledger_with_two_commits_in_a_request() -> None:
+@schedules(4, 20)
+def test_every_schedule_ends_in_the_same_ledger_with_two_commits_in_a_request(count):
     sizes: Counter[int] = Counter()
 
     def watch(process: Process, action: m.Action) -> None:
         if isinstance(action, m.Assign):
             sizes[action.items[0].step - action.commits_from] += 1
 
-    for seed in range(20):
+    for seed in range(count):
         for world in (Simulation(seed), with_guests(seed)):
             world.before_action = watch
             world.run()

@@ -5,12 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from actors import coordinator
+from actors._internal.cluster.fleet import Fleet
+from actors._internal.cluster.handshake import Handshake
+from actors._internal.cluster.heartbeats import Heartbeats
+from actors._internal.cluster.ray_transport import RayTransport
 from actors.coordinator import Coordinator, read_end
-from tests.support.simulation import simulator
-from tests.support.simulation.simulator import InvariantError, Simulation, with_a_liar
+from tests.support.simulation.clock import NEVER
+from tests.support.simulation.faults import Faults
+from tests.support.simulation.model import apply
+from tests.support.simulation.replica import Replica
+from tests.support.simulation.requirements import InvariantError
+from tests.support.simulation.scenarios import steady
+from tests.support.simulation.simulator import Simulation, with_a_liar
 from zoray._core.protocol import assign, checks, decide, state_machine
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import AppendCommit, CommitDurable
@@ -20,11 +31,12 @@ from zoray._core.store.folder_lock import FolderTerm
 
 ENOUGH = 300
 accept = state_machine._accept
-apply_commits = simulator.Replica._apply
+apply_commits = Replica._apply
 members_of = Handover.members
 continued = Handover.continued
 carry_out = Coordinator._carry_out
 convict = checks._convict
+assign_once = Fleet.assign
 
 
 def accept_results_of_other_steps(state: Any, event: Any, now: float) -> None:
@@ -49,10 +61,10 @@ async def append_without_checking_the_term(coordinator, action):
         await carry_out(coordinator, action)
 
 
-def apply_twice(replica: simulator.Replica, commits: Any) -> None:
+def apply_twice(replica: Replica, commits: Any) -> None:
     for commit in commits:
         apply_commits(replica, [commit])
-        replica.weight = simulator.apply(replica.weight, commit)
+        replica.weight = apply(replica.weight, commit)
 
 
 def use_names_again(handover, shards, now):
@@ -76,10 +88,10 @@ def blame_the_majority(state, item, wrong, right, actions):
         (state_machine, "_defect", lambda state, reply: None),
         (state_machine, "_tick", lambda *_: None),
         (assign, "remove", lambda state, name: state.members.pop(name, None)),
-        (simulator, "read_end", forget_the_method_on_resume),
+        (coordinator, "read_end", forget_the_method_on_resume),
         (Coordinator, "_carry_out", append_without_checking_the_term),
-        (simulator.Replica, "_apply", apply_twice),
-        (simulator.Simulation, "fsync_works", False),
+        (Replica, "_apply", apply_twice),
+        (Simulation, "fsync_works", False),
         (FolderTerm, "holds", lambda term: True),
         (Handover, "members", use_names_again),
         (Tolerance, "agree", lambda *_: False),
@@ -87,7 +99,7 @@ def blame_the_majority(state, item, wrong, right, actions):
 )
 def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(place, name, bug)
-    check_found(Simulation)
+    check_found(Simulation, monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -103,14 +115,47 @@ def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeyp
 @pytest.mark.slow
 def test_bug_that_only_a_liar_shows_is_found(place, name, bug, monkeypatch):
     monkeypatch.setattr(place, name, bug)
-    check_found(with_a_liar)
+    check_found(with_a_liar, monkeypatch)
 
 
-def check_found(schedule):
+def assign_twice(fleet, *arguments):
+    assign_once(fleet, *arguments)
+    assign_once(fleet, *arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "name", "bug", "symptom"),
+    [
+        (Fleet, "assign", assign_twice, "are repeated"),
+        (Fleet, "_adopt", lambda *_: None, "no progress"),
+        (RayTransport, "request", lambda *_: None, "no progress"),
+        (Heartbeats, "check", lambda self, *_: dict.fromkeys(self.addresses, False), "no progress"),
+        (Handshake, "_replay", AsyncMock(side_effect=lambda _, ledger, step: ledger.next_step), "without a cause"),
+    ],
+)
+def test_bug_around_the_loop_is_found(place, name, bug, symptom, monkeypatch):
+    def play():
+        world = steady(4, 12, Faults(1, machines="a", max_machines=1), pass_seconds=lambda step: 10.0, save_steps=99)
+        world.tick = 10.0
+        world.at(100.0, lambda: world.take_over(NEVER))
+        world.at(200.0, lambda: world.silence("a"))
+        world.run()
+
+    play()
+    monkeypatch.setattr(place, name, bug)
+    with pytest.raises(InvariantError) as caught:
+        play()
+    assert symptom in str(caught.value)
+
+
+def check_found(schedule, monkeypatch):
     for seed in range(ENOUGH):
         try:
             schedule(seed).run()
         except InvariantError as error:
-            assert f"ZORAY_SEED={seed} " in str(error) and "TypeError" not in str(error)
+            assert f"seed {seed}," in str(error) and "TypeError" not in str(error)
+            monkeypatch.undo()
+            schedule(seed).run()  # so it is the bug that has failed it
             return
     pytest.fail(f"{ENOUGH} schedules have not found the bug")

@@ -1,32 +1,37 @@
-"""Thousands of schedules of crashes, delays and losses: each ends in the same ledger as if nothing had gone wrong.
-
-ZORAY_SCHEDULES=20000 plays more of them, ZORAY_SEED=7 that one alone.
-"""
+"""Schedules with all kinds of faults, from fixed seeds. `make simulate` plays new ones."""
 
 from __future__ import annotations
 
 import os
 import random
+import subprocess
+import sys
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from tests.support.paths import ROOT
+from tests.support.simulation.__main__ import main
+from tests.support.simulation.clock import NEVER
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem, spsa
-from tests.support.simulation.scenarios import SIX_STEPS
-from tests.support.simulation.simulator import NEVER, Faults, Simulation, with_a_liar
-
-SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100"))
-SEEDS = [int(os.environ["ZORAY_SEED"])] if "ZORAY_SEED" in os.environ else range(SCHEDULES)
+from tests.support.simulation.replica import DEFECTS, PHASES
+from tests.support.simulation.scenarios import SIX_STEPS, after_step, any_schedule, schedules, steady
+from tests.support.simulation.simulator import Simulation, with_a_liar
 
 
-def test_every_schedule_ends_in_the_same_ledger_and_every_fault_happens() -> None:
-    happened: Counter[str] = Counter()
-    for seed in SEEDS:
-        happened += Simulation(seed).run().happened
+@pytest.mark.parametrize("seed", range(8))
+def test_a_schedule_meets_the_requirements(seed):
+    assert any_schedule(seed).run().ends
+
+
+@pytest.mark.slow
+def test_many_schedules_do_and_every_fault_happens():
+    happened = sum((any_schedule(seed).run().happened for seed in range(8, 100)), Counter())
     expected = {
         "power cuts",
-        "messages lost",
+        "connections reset",
         "crashes",
         "finished: done",
         "finished: stopped",
@@ -48,24 +53,53 @@ def test_every_schedule_ends_in_the_same_ledger_and_every_fault_happens() -> Non
         "ReplicaLost while computing",
         "ReplicaReady while computing",
         "takeovers while computing",
+        *("silences", "cuts, inbound", "cuts, outbound", "cuts, peers", "drains", "machines dropped"),
+        *("slowdowns", "NaN", "flipped weights", "liars", "snapshots without room", "machines ordered"),
+        *(f"defect: {defect}" for defect in DEFECTS),
     }
-    assert len(SEEDS) < 100 or expected <= set(+happened), expected - set(+happened)
+    assert expected <= set(+happened), expected - set(+happened)
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1200)
-def test_many_more_schedules_end_in_the_same_ledger() -> None:
-    for seed in range(SCHEDULES, 1200):
-        Simulation(seed).run()
+@pytest.mark.parametrize("first", range(100, 1200, 100))
+def test_many_more_schedules_do(first):
+    for seed in range(first, first + 100):
+        any_schedule(seed).run()
 
 
-def test_seed_repeats_a_schedule() -> None:
-    first = Simulation(3).run()
-    second = Simulation(3).run()
-    assert (first.now, first.happened) == (second.now, second.happened)
-    other = Simulation(4).run()
-    assert first.now != other.now
-    assert first.happened != other.happened
+@pytest.mark.slow
+@pytest.mark.parametrize("phase", PHASES)
+def test_a_replica_may_hang_in_any_phase(phase):
+    world = Simulation(1, Problem(replace(SIX_STEPS, eval_steps=1, save_steps=5)), Faults(1, speeds=(0.2,)))
+    victim = "r1" if phase == "catch_up" else "r0"
+    after_step(world, 3, 0.0, lambda: victim == "r1" and world.replicas["r0"].crash())
+    world.hangs[victim] = phase
+    assert world.run().happened[f"hangs in {phase}"] == 1
+
+
+def test_without_a_fault_no_pass_is_repeated_also_with_exact_timers():
+    world = steady(7, 4, Faults(3))
+    world.tick = 0.0
+    assert world.run().work.computed == 7 * 4 and not world.warnings
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_its_story_in_another_process():
+    seeds = range(2, 8)
+    script = f"from tests.support.simulation.__main__ import main\nfor seed in {seeds}: main(['--seed', str(seed)])"
+    environment = {**os.environ, "PYTHONHASHSEED": "1"}
+    printed = subprocess.check_output([sys.executable, "-c", script], env=environment, cwd=ROOT, text=True)
+    stories = {any_schedule(seed).run().told() for seed in reversed(seeds)}
+    assert len(stories) == len(seeds) and all(story in printed for story in stories)
+
+
+def test_the_search_prints_a_failing_seed_with_its_story(monkeypatch, capsys):
+    monkeypatch.setattr(Simulation, "fsync_works", False)
+    monkeypatch.setattr("secrets.randbelow", lambda _: 0)
+    assert main(["--minutes", "1"]) == 1
+    printed = capsys.readouterr().out
+    assert "step 0 is committed" in printed
+    assert main(["--seed", printed.rpartition("SEED=")[2]]) == 1 and capsys.readouterr().out == printed
 
 
 @pytest.mark.slow
@@ -78,21 +112,21 @@ def test_any_system_call_of_the_ledger_may_fail(fault: str) -> None:
 
 
 @pytest.mark.slow
-def test_power_may_fail_before_any_action() -> None:
-    for action in range(1, 1000):
+@pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.release)])
+def test_power_may_fail_before_any_action(stride) -> None:
+    for action in range(1, 1000, stride):
         if not Simulation(action, Problem(SIX_STEPS), Faults(), power_cut=action).run().happened["power cuts"]:
             break
-    assert 6 * 7 < action < 999
+    assert 6 * 7 < action < 990
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("block", range(4))
-def test_replica_with_wrong_weights_is_found_and_its_steps_are_computed_again(block: int) -> None:
+@schedules(15, 120)
+def test_replica_with_wrong_weights_is_found_and_its_steps_are_computed_again(count):
     rewinds = 0
-    for seed in range(block * 30, block * 30 + 30):
+    for seed in range(count):
         rng = random.Random(seed)
         settings = replace(SIX_STEPS, save_steps=rng.choice([None, 2]))
-        faults = Faults(rng.choice([2, 3, 5]), message_doubled=rng.choice([0.0, 0.3]), delay=rng.choice([0.01, 5.0]))
+        faults = Faults(rng.choice([2, 3, 5]), delay=rng.choice([0.01, 5.0]))
         faults = replace(faults, takeover_every=rng.choice([NEVER, 40.0]), killed_in_action=rng.choice([0.0, 0.02]))
         corrupt = {rng.choice(["r0", "r1"]): rng.randint(1, 6)}
         played = Simulation(seed, Problem(settings), faults, corrupt=corrupt).run()
@@ -101,10 +135,9 @@ def test_replica_with_wrong_weights_is_found_and_its_steps_are_computed_again(bl
     assert rewinds
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(20), range(20, 200)])
-def test_wrong_slopes_are_found_and_their_steps_are_computed_again(seeds):
-    happened = sum((with_a_liar(seed).run().happened for seed in seeds), Counter())
+@schedules(10, 200)
+def test_wrong_slopes_are_found_and_their_steps_are_computed_again(count):
+    happened = sum((with_a_liar(seed).run().happened for seed in range(count)), Counter())
     assert happened["wrong_slopes"] and happened["rewinds"] and happened["takeovers"]
 
 
@@ -116,18 +149,18 @@ def test_two_replicas_that_disagree_cannot_be_told_apart_and_the_run_says_so():
     assert simulation.happened["undecided"] and not simulation.happened["wrong_slopes"]
 
 
-@pytest.mark.slow
-def test_run_whose_every_item_fails_ends_with_the_reason() -> None:
-    for seed in range(20):
+@schedules(5, 20)
+def test_run_whose_every_item_fails_ends_with_the_reason(count):
+    for seed in range(count):
         played = Simulation(seed, Problem(SIX_STEPS), Faults(replicas=1 + seed % 5, item_fails=1.0)).run()
         assert (played.ends[0].reason, "it broke" in played.ends[0].text) == ("failed", True)
 
 
-@pytest.mark.slow
-def test_slow_machine_costs_no_more_than_its_share() -> None:
+@schedules(2, 10)
+def test_slow_machine_costs_no_more_than_its_share(count):
     """Sixteen passes for three replicas and one that is five times slower take as long as for 3.2 replicas."""
     settings = replace(SIX_STEPS, committer=spsa(16, method="curvature"), eval_batches=0, max_steps=20)
-    for seed in range(10):
+    for seed in range(count):
         simulation = Simulation(seed, Problem(settings), Faults())
         simulation.speeds = {"r0": 5.0, "r1": 1.0, "r2": 1.0, "r3": 1.0}
         assert simulation.run().now / 20 < (16 / 3.2 + 3.0 + 1.5) * 10

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 from dataclasses import replace
@@ -12,15 +11,15 @@ from statistics import mean
 import pytest
 
 from tests.support.simulation import growth
+from tests.support.simulation.cluster import RAY_TIMEOUT
+from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.model import Problem
-from tests.support.simulation.scenarios import SIX_STEPS
-from tests.support.simulation.simulator import RAY_TIMEOUT, Faults, Simulation, draw, with_guests
+from tests.support.simulation.scenarios import SIX_STEPS, schedules
+from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.membership import LONG_SILENCE
 from zoray._core.protocol.shares import uneven_share
-
-SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100")) // 5
 
 
 def present(machines):
@@ -63,12 +62,13 @@ def test_the_others_are_checked_while_a_lost_pass_is_repeated():
     assert played.step_seconds(27.0) <= 2 * PASS_SECONDS + 3
 
 
+@pytest.mark.slow
 def test_checks_that_were_brought_forward_delay_later_ones_but_not_beyond_the_longest_gap():
     share = 0.1
 
     def gaps(losses):
         trace = [*present("abcdefghijkl"), *(Change(27.0 + 30 * n, False, "abcdefgh"[n]) for n in range(losses))]
-        simulation = TraceSimulation(trace, 2000.0, check_share=share)
+        simulation = TraceSimulation(trace, 2000.0, check_share=share, tick=PASS_SECONDS)
         checked = set()
 
         def note(process, action):
@@ -102,7 +102,7 @@ def test_surviving_shards_are_freed_before_ray_s_report_if_they_make_a_new_repli
 
 def test_a_silent_joiner_gets_no_pass_and_holds_up_no_start():
     played = TraceSimulation([*present("abcde"), Change(1.0, False, "a")], 45.0, join_seconds=20.0).play()
-    assert played.sizes == [4, 4] and played.happened["abandoned"] == 1
+    assert played.sizes == [4, 4] and played.happened["replicas lost"] == 1
 
 
 def test_uneven_shares_cost_what_is_reported_and_a_delay_recovers_most_of_it():
@@ -114,23 +114,23 @@ def test_uneven_shares_cost_what_is_reported_and_a_delay_recovers_most_of_it():
     assert idle(1) < 0.05
 
 
-@pytest.mark.slow
-def test_schedules_with_silences_end_in_the_same_ledger():
+@schedules(3, 20)
+def test_schedules_with_silences_end_in_the_same_ledger(count):
     happened = Counter()
-    for seed in range(SCHEDULES):
+    for seed in range(count):
         problem, faults = draw(random.Random(seed))
         delayed = replace(problem, settings=replace(problem.settings, delay=1, keeps_batches=False))
         others = [Simulation(seed, delayed, faults), with_guests(seed), growth.with_any_faults(seed, "replicas")]
         for simulation in (Simulation(seed), others[seed % 3]):
             simulation.faults = replace(simulation.faults, silence_every=40.0)
             happened += simulation.run().happened
-    assert {"silences", "abandoned", "takeovers", "checks"} <= set(happened)
+    assert {"silences", "machines dropped", "takeovers", "checks"} <= set(happened)
 
 
-@pytest.mark.slow
-def test_a_short_silence_hides_no_wrong_weights():
+@schedules(4, 20)
+def test_a_short_silence_hides_no_wrong_weights(count):
     rewinds = 0
-    for seed in range(SCHEDULES):
+    for seed in range(count):
         simulation = Simulation(seed, Problem(SIX_STEPS), Faults(3, longest_start=5.0), corrupt={"r0": 1 + seed % 6})
         simulation.tick = 1.0
         for at in range(10, 600, 12):

@@ -107,6 +107,6 @@ class Heartbeats:
     def _connect(self) -> None:
         for node in self._raylets.keys() - self.addresses.keys():
             self._raylets.pop(node).channel.close()
-        for node in self.addresses.keys() - self._raylets.keys():
+        for node in sorted(self.addresses.keys() - self._raylets.keys()):  # the order of the reports
             if (channel := channel_to(self.addresses[node], _CHANNEL_OPTIONS)) is not None:
                 self._raylets[node] = _Raylet(channel)

@@ -9,6 +9,7 @@ import random
 import tempfile
 from pathlib import Path
 
+from tests.support.simulation.identity import HEADER
 from zoray._core.ledger.log import Files, Ledger
 
 FOLDER = Path("simulated-run")
@@ -23,7 +24,7 @@ class PowerCutError(BaseException):
 @functools.cache
 def empty_ledger() -> bytes:
     """The file of a ledger without commits."""
-    with tempfile.TemporaryDirectory() as folder, Ledger.create(folder, {"run": "simulated"}) as ledger:
+    with tempfile.TemporaryDirectory() as folder, Ledger.create(folder, HEADER) as ledger:
         return ledger.path.read_bytes()
 
 

@@ -6,10 +6,12 @@ import itertools
 import random
 from dataclasses import dataclass, replace
 
+from tests.support.simulation.clock import NEVER
 from tests.support.simulation.disk import empty_ledger
-from tests.support.simulation.loop import InvariantError
+from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.model import Problem, Undisturbed, apply, spsa
-from tests.support.simulation.simulator import NEVER, Faults, Simulation, draw
+from tests.support.simulation.requirements import InvariantError
+from tests.support.simulation.simulator import Simulation
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
@@ -17,7 +19,7 @@ from zoray._core.methods.base import Method
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.protocol.attendance import Sites, follow_sites
-from zoray._core.protocol.messages import GrowthRequested, Item, Kind, Payload
+from zoray._core.protocol.messages import Item, Kind, Payload
 from zoray._core.protocol.state import Settings
 from zoray._core.records import PassResult, Step
 from zoray._core.schema.rules import Grow
@@ -145,7 +147,7 @@ class GrowingSimulation(Simulation):
         self.sizes: list[int] = []
         self.follows_replicas = problem.pacing.grow == "replicas"
         super().__init__(seed, problem, faults, **more)
-        self._every(switch_every, lambda process: process.feed(GrowthRequested(self.rng.choice([None, "replicas"]))))
+        self.every(switch_every, lambda process: process.scale(grow=self.rng.random() < 0.5), self.coordinators)
 
     def expect(self) -> Paced:
         if self.follows_replicas:
@@ -160,7 +162,9 @@ class GrowingSimulation(Simulation):
 
     def run(self) -> GrowingSimulation:
         super().run()
-        if early := {step for step, *_ in self.snapshots} - {0, *self.expected.saves}:
+        is_right = self.disk.durable == self.expected.ledger
+        snapshots = self.usable_snapshots() if self.wrong else self.snapshots  # others may be of removed commits
+        if is_right and (early := {step for step, *_ in snapshots} - {0, *self.expected.saves}):
             raise InvariantError(f"seed {self.seed}: no snapshot is due at the steps {early}")
         self.happened["snapshots"] += len(self.snapshots) - 1
         self.happened["growths"] += sum(size < later for size, later in itertools.pairwise(self.sizes))
@@ -188,12 +192,11 @@ def draw_problem(rng: random.Random, grow: Grow | None) -> GrowingProblem:
 
 
 def with_any_faults(seed: int, grow: Grow | None) -> GrowingSimulation:
-    """A schedule of crashes, takeovers, stops, joins and leaves."""
+    """A schedule with random faults, joins and leaves."""
     rng = random.Random(seed)
     _, faults = draw(rng)
-    faults = replace(
-        faults, machines=MACHINES, shards=min(2, faults.shards), scale_every=rng.choice([NEVER, 80.0, 80.0])
-    )
+    faults = replace(faults, machines=MACHINES, slots=4, max_machines=16, shards=min(2, faults.shards))
+    faults = replace(faults, scale_every=rng.choice([NEVER, 80.0, 80.0]))
     switch_every = rng.choice([NEVER, 150.0]) if grow == "replicas" else NEVER
     return GrowingSimulation(seed, draw_problem(rng, grow), faults, switch_every)
 

@@ -1,9 +1,17 @@
-"""Settings of simulated runs, and the time that their steps take."""
+"""Schedules that several tests use."""
 
 from __future__ import annotations
 
+import random
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from tests.support.simulation.faults import Faults
+from tests.support.simulation.growth import with_any_faults
 from tests.support.simulation.model import Problem, spsa
-from tests.support.simulation.simulator import Faults, Simulation
+from tests.support.simulation.simulator import Simulation, with_guests
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings
 
@@ -26,9 +34,49 @@ def step_time(passes, own, guests, *, spread=0.02, round_trip=0.8, steps=40, see
     simulation.speeds = {f"r{number}": 1.0 for number in range(own)} | guests
     simulation.tick = 0.5
     simulation.spread = spread
-    times = {}
-    simulation.before_action = lambda _, action: (
-        isinstance(action, m.AppendCommit) and times.setdefault(action.commit.step, simulation.now)
-    )
-    simulation.run()
+    times = simulation.run().times
     return (times[steps - 1] - times[5]) / (steps - 6), simulation
+
+
+def steady(passes, steps, faults, pass_seconds=lambda step: 1.0, **more):
+    """Return a schedule of equal replicas that start in 5 s, and in which no time varies."""
+    world = Simulation(1, Problem(settings(passes, steps, **more)), replace(faults, speeds=(1.0,), longest_start=5.0))
+    world.spread = 0.0
+    world.tick = 0.5
+    world.item_seconds = lambda item: 0.01 if item.kind is m.Kind.DIGEST else pass_seconds(item.step)
+    return world
+
+
+def after_step(world, step, seconds, fault):
+    """Call a function some seconds after a step is committed for the first time."""
+
+    def watch(process, action):
+        if isinstance(action, m.AppendCommit) and action.commit.step == step:
+            world.before_action = lambda *_: None
+            world.after(seconds, fault)
+
+    world.before_action = watch
+
+
+def with_delay(world, delay):
+    problem = world.problem
+    world.problem = replace(problem, settings=replace(problem.settings, delay=delay, keeps_batches=False))
+    world.expected = world.expect()
+    return world
+
+
+def any_schedule(seed):
+    """Return random faults of all kinds, in a run that may have guests, sites, a growing batch, a delay or a floor."""
+    pick = random.Random(f"features {seed}").choice
+    grow = pick([None, "replicas", "replicas", "noise"])
+    world = pick([Simulation] * 5 + [with_guests] * 2 + [partial(with_any_faults, grow=grow)])(seed)
+    world.compacts = pick([False, False, True])
+    world.tick = pick([10.0] * 9 + [1.0])
+    delay = pick([0, 0, 0, 1, 2])
+    return with_delay(world, delay) if delay else world
+
+
+def schedules(slow, release):
+    """Give a test its number of schedules, as `count`: in `make test-slow`, and in `make test-release`."""
+    many = pytest.param(release, marks=[pytest.mark.release, pytest.mark.timeout(1800)])
+    return pytest.mark.parametrize("count", [pytest.param(slow, marks=pytest.mark.slow), many])

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from tests.support.simulation.cluster import Machine
 from tests.support.simulation.disk import empty_ledger
+from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import GrowingProblem, growing
-from tests.support.simulation.loop import InvariantError
 from tests.support.simulation.model import Undisturbed, apply
-from tests.support.simulation.simulator import Faults, Simulation
+from tests.support.simulation.simulator import PASS_SECONDS as PASS_SECONDS
+from tests.support.simulation.simulator import Simulation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
-from zoray._core.protocol.membership import SILENCE_TIMEOUT
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.records import Step
 
-PASS_SECONDS = 10.0
-
 _FIRST_PASSES = 4
 _DEFAULT_CHECK_SHARE = 0.03
-_LOOK_INTERVAL = 0.5
 _ENDLESS = 10**9
 
 
@@ -40,10 +37,9 @@ class TraceSimulation(Simulation):
 
     Args:
         passes: Those of a fixed batch, or None for `grow: replicas`.
-        tick: Seconds between two ticks. However long that is, the coordinator looks at the machines after each change.
 
     Attributes:
-        sizes, times: The number of passes in each committed step, and the time of its commit.
+        sizes: The number of passes in each committed step.
     """
 
     problem: GrowingProblem
@@ -61,27 +57,19 @@ class TraceSimulation(Simulation):
     ) -> None:
         problem = growing(passes or _FIRST_PASSES, max_steps=_ENDLESS, grow=None if passes else "replicas")
         settings = replace(problem.settings, eval_batches=0, save_steps=_ENDLESS, check_share=check_share, delay=delay)
-        faults = Faults(len(trace), machines="", longest_start=join_seconds, shards=shards)
+        faults = Faults(len(trace), machines="", longest_start=join_seconds, shards=shards, speeds=(1.0,))
         super().__init__(1, replace(problem, settings=settings), faults)
         self.sizes: list[int] = []
-        self.times: list[float] = []
-        self.rooms = {"head": 0}
-        self.speeds = {f"r{number}": 1.0 for number in range(2 * len(trace))}
         self.spread = 0.0
         self.tick = tick
         self.shortest_start = join_seconds
         self._end = end
         self._last: Commit | None = None
-        for at, is_added, machine in trace:
-            self.at(at, partial(self.rooms.update, {machine: 1}) if is_added else partial(self.silence, machine))
-            self.at(at + _LOOK_INTERVAL + (0.0 if is_added else SILENCE_TIMEOUT), lambda: self.coordinator.look())
+        for at, is_added, name in trace:
+            self.at(at, partial(self.cluster.add, Machine(name, 1)) if is_added else partial(self.silence, name))
 
     def play(self) -> TraceSimulation:
-        self.at(0.0, self.start_coordinator)
-        while self._events[0][0] <= self._end:
-            self.now, _, call = heapq.heappop(self._events)
-            call()
-        return self
+        return self.run(until=self._end)
 
     def step_seconds(self, at: float) -> float:
         """Return how long the step took that was in progress at some time."""
@@ -95,10 +83,9 @@ class TraceSimulation(Simulation):
     def before_append(self, commit: Commit) -> None:
         size = commit.pace.size if commit.pace else self.problem.pacing.first.size
         if commit.hash != self._scheduled(commit.step, size).hash:
-            raise InvariantError(f"step {commit.step} differs from that of the run with its sizes as a schedule")
+            self.fail(f"step {commit.step} differs from that of the run with its sizes as a schedule")
         self._last = commit
         self.sizes.append(size)
-        self.times.append(self.now)
         self.expected.weights.append(apply(self.expected.weights[-1], commit))
         self.expected.ends.append(self.expected.ends[-1] + commit.record_size)
 

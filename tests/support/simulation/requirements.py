@@ -1,0 +1,214 @@
+"""What every schedule must show: a right ledger or a warning, progress, and no more repeated work than faults explain.
+
+Zoray does not meet them in the cases of `Known`. Those are counted, and fail only a schedule that is `strict`.
+`tests/simulation/test_known_faults.py` has an expected failure for each.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from tests.support.simulation.clock import NEVER
+from tests.support.simulation.model import digest
+from zoray._core.pacing.pace import Extent
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.state import State
+from zoray._core.transport.base import Link
+
+if TYPE_CHECKING:
+    from tests.support.simulation.replica import Replica
+    from tests.support.simulation.simulator import Simulation
+
+RECOVERY = 300.0
+"""Seconds for Ray to drop a machine, for the autoscaler to bring another, and for a user to resume."""
+
+_WARNS_OF_RESULT = re.compile(r"no two agree|cannot be computed again")
+_HANDSHAKE_MESSAGES = 24
+_MOST_CHECKS = 5
+
+
+class InvariantError(AssertionError):
+    """The schedule has shown a bug."""
+
+
+class Known(Enum):
+    """The faults of Zoray that schedules find, and that are not fixed."""
+
+    RESENT = "slow work is sent again to the replica that has it"
+    STUCK = "a stuck replica holds the run up until all of its timeouts are over"
+    BAD_MACHINE = "a machine that always fails ends the run, or is never replaced"
+    MISSED_CHECK = "a faulty replica misses the last check, and nothing says so"
+
+
+class RightResult:
+    """The ledger and the weights are those of the undisturbed run, or the run has warned that they may not be.
+
+    Checks are samples, and need a witness. Wrong numbers that docs/faults.md calls beyond their reach are counted as
+    "undetectable": checks are off, no honest replica on another machine is there, or the faulty one has ended.
+    """
+
+    def __init__(self, world: Simulation) -> None:
+        self.world = world
+        self._culprits: dict[int, list[Replica]] = {}
+        self._at_last_commit: list[Replica] = []
+        self._at_end: list[Replica] = []
+        self._unverified: set[str] = set()
+
+    def note_commit(self, state: State) -> None:
+        authors = ((item, self.world.named[result.replica]) for item, result in state.results.items())
+        self._culprits[state.step] = [replica for item, replica in authors if item in replica.spoiled]
+        self._at_last_commit = self._alive(state)
+
+    def note_end(self, state: State) -> None:
+        self._at_end = self._alive(state)
+        self._unverified = state.unchecked.keys() | state.suspects.keys()
+
+    def check(self, finish: m.Finish) -> None:
+        world = self.world
+        has_right_ledger = world.disk.durable == world.expected.ledger
+        if has_right_ledger and (finish.reason != "done" or finish.digest == digest(world.expected.weights[-1])):
+            return
+        difference = f"the {'digest' if has_right_ledger else 'ledger'} differs from that of the undisturbed run"
+        culprits = [(step, replica) for step in range(finish.step) for replica in self._culprits[step]]
+        culprits += [(finish.step, replica) for replica in self._at_end if replica.is_corrupt]
+        if world.is_exact or not culprits:
+            world.fail(difference)
+        for step, replica in culprits:
+            what = f"{difference}: {replica.name} has spoiled step {step}, and no warning says so"
+            if self._has_warned(step, replica):
+                world.happened["wrong results with a warning"] += 1
+            elif not self._is_detectable(replica, finish):
+                world.happened["undetectable wrong results"] += 1
+            elif replica.name in self._unverified:
+                world.known(Known.MISSED_CHECK, what)
+            else:
+                world.fail(what)
+
+    def _alive(self, state: State) -> list[Replica]:
+        return [self.world.named[name] for name in state.live]
+
+    def _has_warned(self, step: int, replica: Replica) -> bool:
+        of_nan = (f"step {step} leaves out", f"step {step} is skipped") if replica.gives_nan else ()
+        return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)
+
+    def _is_detectable(self, replica: Replica, finish: m.Finish) -> bool:
+        if finish.reason != "done":
+            return False
+        if replica.is_corrupt:
+            return replica in self._at_end and not all(other.is_corrupt for other in self._at_end)
+        witnesses = [
+            other
+            for other in self._at_last_commit
+            if m.replica_owner(other.name) == m.replica_owner(replica.name)
+            and set(other.nodes).isdisjoint(replica.nodes)
+            and not other.spoiled
+        ]
+        return bool(self.world.problem.settings.check_share and witnesses) and replica in self._at_end
+
+
+class Progress:
+    """After the last commit and the end of the last fault, the next commit or the run's end comes within `bound`.
+
+    A machine's defect is a fault only when it begins. It stays, and the run has to get past it.
+    """
+
+    def __init__(self, world: Simulation) -> None:
+        self.world = world
+        self.since = 0.0
+        self.longest_item = 0.0
+        self._excused: set[Replica] = set()
+
+    def bound(self) -> float:
+        """Return `RECOVERY`, plus twice the time in which the slowest replica starts and makes a step on its own."""
+        world = self.world
+        faults = world.faults
+        message = faults.delay + faults.storing + faults.round_trip * bool(faults.guests)
+        start = faults.longest_start + _HANDSHAKE_MESSAGES * message
+        items = world.work.step_size + world.problem.settings.eval_batches + 1
+        items += _MOST_CHECKS * bool(world.problem.settings.check_share)
+        return RECOVERY + 2 * (start + items * (self.longest_item + 2 * message) + _MOST_CHECKS * faults.computing)
+
+    def restart(self, lasting: float = 0.0) -> None:
+        self.since = max(self.since, self.world.now + lasting)
+
+    def watch(self) -> None:
+        world = self.world
+        if world.now >= self.since + self.bound():
+            self._explain(f"no progress: step {world.acknowledged} is not committed within {self.bound():.0f} s")
+        world.at(self.since + self.bound(), self.watch)
+
+    def _explain(self, what: str) -> None:
+        world = self.world
+        if not (world.cluster.workers or world.faults.max_machines or world.faults.guests):
+            self.restart()  # there is no machine to be had
+        elif stuck := [replica for replica in world.alive() if replica.is_hung and replica not in self._excused]:
+            world.known(Known.STUCK, what)
+            self._excused.add(stuck[0])
+            # Five first timeouts of 30 minutes, or five that double from six times the longest request.
+            self.restart(max(9000.0, 186 * self.longest_item * world.work.step_size))
+        elif not self.remove_bad_machines(what):
+            world.fail(what)
+
+    def remove_bad_machines(self, what: str) -> bool:
+        """Do what a user must do when the run does not get past such a machine. Return whether there was one."""
+        world = self.world
+        bad = [one for one in world.cluster.workers if one.defect or world.liars.get(one.name, NEVER) < NEVER]
+        for machine in bad:
+            world.known(Known.BAD_MACHINE, what)
+            world.cluster.drop(machine)
+        return bool(bad)
+
+
+class Work:
+    """Replicas compute the passes of the commits and of the checks, and beyond those at most:
+
+    - for each fault, the passes of the steps that can be in progress
+    - for each request that takes over 1.5 times as long for a pass as the fastest has, its passes twice more
+
+    Attributes:
+        step_size: Number of passes in the largest step so far.
+    """
+
+    def __init__(self, world: Simulation) -> None:
+        self.world = world
+        self.computed = 0
+        self.needed = 0
+        self.faults = 0
+        self.step_size = len(world.problem.settings.committer.passes)
+        self._requests: list[tuple[float, int]] = []  # seconds a round, and passes
+        self._open: Counter[tuple[Link, m.Item, Extent | None]] = Counter()
+
+    def computes(self, items: set[m.Item]) -> None:
+        self.computed += sum(item.kind is m.Kind.PASS for item in items)
+
+    @contextmanager
+    def request(self, link: Link, items: Sequence[m.Item], extent: Extent | None) -> Iterator[None]:
+        """Time a request from the coordinator's side."""
+        passes = [(link, item, extent) for item in items if item.kind is m.Kind.PASS]
+        if any(self._open[key] for key in passes):
+            self.world.known(Known.RESENT, f"{link.name} is asked for the {items[0]}, which it still has")
+        self.step_size = max([self.step_size, *(item.part + 1 for _, item, _ in passes)])
+        self._open.update(passes)
+        began = self.world.now
+        seconds = NEVER
+        try:
+            yield
+            seconds = (self.world.now - began) / len(link.deal(items)[0])
+        finally:
+            self._open.subtract(passes)
+            if passes:
+                self._requests.append((seconds, len(passes)))
+
+    def check(self) -> None:
+        settings = self.world.problem.settings
+        fastest, _ = min(self._requests, default=(0.0, 0))
+        slow = sum(passes for seconds, passes in self._requests if seconds > 1.5 * fastest)
+        allowed = self.faults * self.step_size * (1 + settings.delay) + 2 * slow
+        repeated = self.computed - self.needed
+        if repeated > allowed:
+            self.world.fail(f"{repeated} passes are repeated, and the faults explain {allowed}")
