@@ -1,8 +1,10 @@
 """What the releases stored and offered still works.
 
 Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, bdb4d72 came later with
-the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, 0.5.0 is commit 881d8c06, and 0.6.0 is commit
-ca7c5d12.
+the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, 0.5.0 is commit 881d8c06, 0.6.0 is commit
+ca7c5d12, and 0.7.0 is commit bc0b71d1.
+
+The adapter that v7-kept continues is gone on purpose, and its base had a chat template that tests/model lacks.
 """
 
 import hashlib
@@ -37,8 +39,7 @@ from zoray.models.source import load_tokenizer
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0"]
-CURRENT = "0.7.0"  # its names and its interface are recorded; its runs are those of all other tests
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
 
 
 def recorded(release, name):
@@ -60,7 +61,7 @@ def runs(tmp_path, monkeypatch):
     copy = tmp_path / "runs"
     for release in RELEASES:  # all read the data of the first
         shutil.copytree(HERE / release, copy, dirs_exist_ok=True)
-    for config in copy.glob("*/config.yaml"):
+    for config in copy.glob("*/config*.yaml"):
         config.write_text(config.read_text().replace('"@MODEL@"', json.dumps(str(MODEL))))
     key = copy / "key" / "key.json"
     key.write_text(key.read_text().replace('"@KEY@"', json.dumps(str(key.parent))))
@@ -87,9 +88,11 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     assert RUNS[name]["digest"] in capsys.readouterr().out
     export(name, str(tmp_path / "export"), None, "--adapter" in RUNS[name]["export"], str(runs))
     assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
+    for file, digest in RUNS[name].get("files", {}).items():
+        assert hashlib.sha256((tmp_path / "export" / file).read_bytes()).hexdigest() == digest
 
 
-ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head")
+ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head", "v7-calibrated")
 
 
 @pytest.mark.parametrize(
@@ -158,6 +161,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
         "v5-calibrated",
         "v6-found-rate",
         "v6-head",
+        "v7-class-weights",
     ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
@@ -183,6 +187,9 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     "name",
     [
         *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python", "v5-compacted", "v6-continued"]),
+        "v7-kept",
+        pytest.param("v7-calibrated", marks=pytest.mark.release),
+        pytest.param("v7-class-weights", marks=pytest.mark.release),
         pytest.param("v6-found-rate", marks=pytest.mark.release),
         pytest.param("v6-head", marks=pytest.mark.release),
         pytest.param("v5-calibrated", marks=pytest.mark.release),
@@ -193,7 +200,8 @@ def test_a_stored_run_resumes(runs, name, shared_ray, capsys):
     """The new steps depend on the CPU, so they are verified, and not compared with recorded ones."""
     stored = RUNS[name]
     end = stored["steps"] + 2
-    command = [*ZORAY, "resume", runs / name, f"max_steps={end}"]
+    max_steps = stored.get("resume_max_steps", end)  # a step with a grown batch counts as more than one
+    command = [*ZORAY, "resume", runs / name, f"max_steps={max_steps}"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     verify(name, str(runs))
@@ -214,7 +222,7 @@ def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, shared_ray,
     assert ledger.read_bytes() == whole
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_every_name_is_there_and_takes_its_arguments(release):
     assert list(broken(recorded(release, "names"))) == []
 
@@ -250,7 +258,7 @@ def test_a_broken_name_is_noticed(module, entry):
     assert len(list(broken({module: [entry]}))) == 1
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_nothing_of_the_interface_is_gone(release):
     assert list(gone(recorded(release, "api"), interface())) == []
 
