@@ -40,6 +40,14 @@ Relative paths of the model and the data are looked up beside the file first, th
 paths on the command line it is the other way round. `output_dir` starts in the working directory, and `snapshot_dir`
 in it.
 
+Paths may have environment variables, as in `output_dir: ${SCRATCH}/runs` or `$SCRATCH/runs`. Inside YAML's `{...}` or
+`[...]`, put such a path in quotes.
+
+- Variables are expanded once, on the machine where you type the command. That holds for `submit` and `render` too.
+- A variable that is unset or empty is an error.
+- A local file or folder that exists with a `$` in its name keeps that name.
+- A run's `config.yaml` is never expanded. Neither is a copy: any file with both `data_rules` and `model_rules`.
+
 A key that is "for `spsa`" or "for `backprop`" is refused in a run of the other estimator.
 """
 

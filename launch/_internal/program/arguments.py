@@ -15,6 +15,7 @@ from launch._internal.program.models import is_model_object, write_model
 from launch._internal.program.pickling import own_folder
 from launch._internal.program.rows import write_rows
 from launch._internal.program.trainer_objects import as_our_keys
+from zoray._core.config.path_variables import expand_path, is_of_a_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import GRPO_TASK_KEYS
@@ -136,6 +137,9 @@ def _named_modules(
     """Return the user's modules that the keys name as texts, each with the folder that has it."""
     folders = [folder for folder in (beside, Path.cwd()) if folder]
     if isinstance(chosen := _functions_dir(given, base), str):
+        is_own = "task.functions_dir" in given or (beside is not None and not is_of_a_run(base, beside))
+        if is_own:
+            chosen = expand_path(chosen, "task.functions_dir", "the call or its run file", folders)
         try:
             chosen = os.path.expanduser(local_copy(chosen))
         except StoreError as error:

@@ -16,6 +16,7 @@ from pydantic_core import ErrorDetails
 
 from zoray._core.config.adapter import follow_adapter
 from zoray._core.config.other_trainers.table import follow
+from zoray._core.config.path_variables import expand_paths, is_of_a_run
 from zoray._core.config.recipe_choice import advice_on_implied, implied_method
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
 from zoray._core.config.uploads import INPUTS, follow_upload
@@ -109,6 +110,7 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
 
     Relative paths of the model and the data are looked up beside the file, then in the working directory. For overrides
     it is the other way round. A path that exists in neither place stays as written: it may be a name on the hub.
+    `$NAME` and `${NAME}` in paths are expanded, unless the file is the configuration of a run.
 
     Args:
         path: A YAML file.
@@ -155,7 +157,7 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
     """
     steps = document.data.get("max_steps")
     epochs = document.data.get("num_train_epochs")
-    folders = _apply(document, folder, overrides)
+    folders = _apply(document, folder, overrides, is_new_run=not complete)
     _refuse_wrong_keys(document, folders)
     if not complete:
         follow_adapter(document, folders)
@@ -243,8 +245,9 @@ def _recognize(document: Document, folders: Sequence[Path]) -> None:
     recognize(document.data, folders, document.where)
 
 
-def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[Path]:
+def _apply(document: Document, folder: Path, overrides: Sequence[str], is_new_run: bool = True) -> list[Path]:
     """Write the overrides and absolute paths into the document, and return the folders that paths are relative to."""
+    is_own_file = not is_of_a_run(document.data, folder)
     for name in [name for name in document.data if "." in name and name.split(".")[0] in RunConfig.model_fields]:
         _nest(document, name)
     for text in overrides:
@@ -258,9 +261,9 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[P
         if keys in _PATHS or keys[:-1] in _PATHS:
             _respell_number(document, keys)
     folders = [folder, Path.cwd()]
+    expand_paths(document, _PATHS, folders, is_new_run=is_new_run, is_own_file=is_own_file)
     for keys in _PATHS:
-        overridden = any(keys[: len(given)] == given for given in document.overrides)
-        _resolve(document.data, keys, folders[::-1] if overridden else folders)
+        _resolve(document.data, keys, folders[::-1] if document.is_overridden(keys) else folders)
     _read_chat_template(document)
     return folders
 

@@ -137,6 +137,10 @@ class Document:
         """Return whether the file or the command line spells out a key."""
         return keys in self.lines or keys in self.overrides
 
+    def is_overridden(self, keys: Keys) -> bool:
+        """Return whether the command line gives a key, or a section that has it."""
+        return any(keys[: len(given)] == given for given in self.overrides)
+
     def forget(self, keys: Keys) -> None:
         """Drop the spellings of a key and of all keys below it."""
         self.spellings = {known: text for known, text in self.spellings.items() if known[: len(keys)] != keys}
