@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import Any, ClassVar, Self
 
+from zoray._core.system.masking import mask_addresses
+
 
 class ZorayError(Exception):
     """Base class of the errors that a user can act on. Its subclasses, such as `ConfigError`, are in `zoray.errors`.
@@ -43,7 +45,7 @@ class ZorayError(Exception):
             lines.append(f"  where: {self.where}")
         if self.advice:
             lines.append(f"  to do: {_as_sentence(self.advice)}")
-        return "\n".join(lines)
+        return mask_addresses("\n".join(lines))  # any part may quote what the user has typed
 
     def free_of_data(self) -> Self:
         """Vouch that the error tells nothing of the data, so that it may leave a replica that hides them."""

@@ -38,6 +38,7 @@ from actors._internal.reporting.gpu_metrics import read_gpus
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.page.data import encode, live_commands, run_data
 from actors._internal.reporting.page.site import Site
+from actors._internal.reporting.public import public_status
 from actors._internal.reporting.record import RecordReader
 from actors._internal.reporting.scrapes import Scrapes
 from actors._internal.reporting.status import RunStatus
@@ -299,7 +300,7 @@ class Server:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _status(self, request: web.Request) -> web.Response:
-        return web.json_response(asdict(self._coordinator.status(), dict_factory=with_rewards_flag))
+        return web.json_response(asdict(public_status(self._coordinator.status()), dict_factory=with_rewards_flag))
 
     async def _scale(self, request: web.Request) -> web.Response:
         self._require_token(request)

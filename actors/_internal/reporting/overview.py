@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
+from actors._internal.reporting.public import public_keys
 from actors._internal.reporting.status import Progress
 from zoray._core.config.uploads import as_submitted, with_texts
 from zoray._core.run.folder import RunFolder
@@ -23,11 +24,15 @@ def overview(folder: RunFolder, progress: Progress, config: Mapping[str, Any]) -
     }
 
 
-def flatten(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield the dotted keys of a configuration that are set, with their values as texts."""
+def flatten(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the dotted keys of a configuration that are set, with their values as a page may show them."""
+    return _flatten(public_keys(config), "")
+
+
+def _flatten(section: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
     for key, stored in section.items():
         if isinstance(stored, Mapping) and stored:
-            yield from flatten(stored, f"{prefix}{key}.")
+            yield from _flatten(stored, f"{prefix}{key}.")
         elif stored is not None:
             value = with_texts(stored, _as_given)
             is_plain = isinstance(value, str) and value.isprintable()

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from actors._internal.reporting.public import public_text
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.lock import Term
 
@@ -137,5 +138,5 @@ class Timeline:
         lane = self._living.pop(name)
         lane.ended = self._latest
         lane.end = end
-        lane.reason = reason[:_REASON_LENGTH].encode(errors="backslashreplace").decode()
+        lane.reason = public_text(reason)[:_REASON_LENGTH].encode(errors="backslashreplace").decode()
         self._ended.append(lane)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -16,7 +15,8 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
-from zoray._core.config.load import dump
+from actors._internal.reporting.public import public_keys
+from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.evaluation import Evaluation
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.messages import Counters
@@ -24,6 +24,7 @@ from zoray._core.rollouts.statistics import is_of_completions
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.keys import TrackerName
+from zoray._core.system.masking import mask_secrets
 from zoray.errors import ConfigError, reason
 
 _EVERY = 10
@@ -168,8 +169,7 @@ class Trackers:
                 tracker.finish()
             self._upload_events(name, 0.0)
         except BaseException as error:  # some libraries raise SystemExit
-            without_password = re.sub(r"://[^/\s@]+@", "://", reason(error))
-            self._faults[name] = f"{type(error).__name__}: {without_password}"
+            self._faults[name] = f"{type(error).__name__}: {mask_secrets(reason(error))}"
 
     def _upload_events(self, name: TrackerName, interval: float) -> None:
         """Copy TensorBoard's events to the run's store, unless that was done less than `interval` seconds ago."""
@@ -202,10 +202,11 @@ class Trackers:
         project = "tensorboard" if name == "tensorboard" else os.environ.get("WANDB_PROJECT", "zoray")
         tracker = LOGGER_TYPE_TO_CLASS[name](project, **options.get(name, {}))
         tracker.start()
+        keys = public_keys(self._config.model_dump(mode="json"))
         if name == "tensorboard":
-            tracker.log({"configuration": f"```\n{dump(self._config)}```"}, step=step)
+            tracker.log({"configuration": f"```\n{dump_yaml(keys | self._config.scheduled_keys)}```"}, step=step)
         elif run_id is None:
-            tracker.store_init_configuration(self._config.model_dump(mode="json"))
+            tracker.store_init_configuration(keys)
             if name in ("wandb", "mlflow"):
                 new_id = tracker.run.id if name == "wandb" else tracker.active_run.info.run_id
                 self._folder.store.write(id_file, new_id.encode())

@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
+from zoray._core.system.masking import mask_secrets
 from zoray.errors import ZorayError, reason
-
-_SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
-"""Pattern of the names of environment variables whose values are secrets."""
-
-_SHORTEST_SECRET = 6
-"""Length of the shortest secret. Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
-
-_SECRET_TEXTS = (
-    r"(?<=://)[^/\s]+(?=@)",  # the user and the password of a URL
-    r"(?<=\w\?)\w[\w.-]*=[^\s'\"]*",  # the query of a URL, which may be its signature
-    r"(?<=Bearer )\S+",
-    r"\bhf_[A-Za-z0-9]{20,}",
-)
 
 
 class Status(StrEnum):
@@ -99,13 +85,7 @@ class Report:
 
 def without_secrets(text: str) -> str:
     """Remove the environment's secrets, credentials in URLs, tokens, and the home folder from a text."""
-    values = [value for name, value in os.environ.items() if _SECRET_NAME.search(name)]
-    for value in sorted(values, key=len, reverse=True):
-        if len(value) >= _SHORTEST_SECRET:
-            text = text.replace(value, "***")
-    for pattern in _SECRET_TEXTS:
-        text = re.sub(pattern, "***", text)
-    return text.replace(f"{Path.home()}/", "~/")
+    return mask_secrets(text).replace(f"{Path.home()}/", "~/")
 
 
 def shareable(error: Exception) -> ZorayError:

@@ -17,6 +17,7 @@ from urllib.error import HTTPError
 from urllib.parse import urlsplit
 from urllib.request import Request, proxy_bypass, urlopen
 
+from zoray._core.system.masking import has_login, mask_secrets
 from zoray.errors import ConfigError, ResourceError
 
 _T = TypeVar("_T")
@@ -57,6 +58,10 @@ class Dashboard:
     """
 
     def __init__(self, address: str) -> None:
+        if has_login(address) or "?" in address:
+            what = "The dashboard's address has a login or a query, which logs and the run's page would show."
+            advice = """leave it out. For a login, set RAY_JOB_HEADERS='{"Authorization": "Basic BASE64"}'"""
+            raise ConfigError(what, where="--address, ZORAY_ADDRESS or RAY_ADDRESS", advice=advice)
         self.address = (address if "://" in address else f"http://{address}").rstrip("/")
         _bypass_proxy(urlsplit(self.address).hostname or "")
         self.headers = _headers()
@@ -115,7 +120,7 @@ class Dashboard:
 
     def _failure(self, error: Exception) -> ResourceError:
         status = error.code if isinstance(error, HTTPError) else 0
-        reason = str(error if status else getattr(error, "reason", error))
+        reason = mask_secrets(str(error if status else getattr(error, "reason", error)))
         if status in (401, 403):
             what = f"The cluster refuses {'this token or login' if self.headers else 'requests without a token'}."
             advice = f"set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head. {_HEADERS_ADVICE}"

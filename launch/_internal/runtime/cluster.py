@@ -34,6 +34,7 @@ from actors._internal.cluster.ray_private import (
 from actors._internal.worker.fork_server import server_for_children
 from launch._internal.runtime.watchdog import Overdue, time_limit
 from zoray._core.system.devices import free_host_bytes
+from zoray._core.system.masking import has_login
 from zoray.errors import ModelError, ResourceError, reason
 
 if TYPE_CHECKING:
@@ -93,6 +94,8 @@ def connect(config: RunConfig | None = None) -> bool:
     import ray
 
     address = os.environ.get("RAY_ADDRESS")
+    if address and has_login(address):  # Ray would print it
+        raise ResourceError("The address has a login, which Ray does not take.", where="RAY_ADDRESS", advice="omit it")
     if address and address.startswith(("http://", "https://")):
         raise ResourceError(
             "RAY_ADDRESS names Ray's job server, but this command joins the cluster itself.",

@@ -29,6 +29,7 @@ from zoray._core.engines.vllm_command import server_arguments, server_program
 from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
+from zoray._core.system.masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
 
 if TYPE_CHECKING:
@@ -95,6 +96,7 @@ class VllmServer:
         }
         self._names = count()
         self._log = self.folder / "vllm.log"
+        self._engine_args = task.engine_args
         program = server_program()
         with suppress(ModelError):  # vLLM also reads formats that transformers does not
             weight_files(config)  # download them now, or that would count toward the startup timeout
@@ -199,7 +201,7 @@ class VllmServer:
                 return
             time.sleep(0.5)
         if self._process.poll() is None:
-            last_line = self._log.read_text().strip().rpartition("\n")[2]
+            last_line = self._log_text().strip().rpartition("\n")[2]
             why = f"it was not ready after {_START_SECONDS:g} s; the last line of its log: {last_line[:200]}"
         else:
             why = self._first_error()
@@ -208,8 +210,12 @@ class VllmServer:
 
     def _first_error(self) -> str:
         """Return the first error in vLLM's log. Later ones only say that another of its processes has ended."""
-        match = _LOGGED_ERROR.search(self._log.read_text())
+        match = _LOGGED_ERROR.search(self._log_text())
         return " ".join(match[1].split())[:300] if match else "its log has no error"
+
+    def _log_text(self) -> str:
+        """Return vLLM's log without secrets. Its errors quote its arguments."""
+        return mask_secrets(mask_values(self._log.read_text(), map(argument_value, self._engine_args)))
 
     def _call(self, path: str, body: Mapping[str, Any]) -> bytes:
         with self.send(path, body) as response:

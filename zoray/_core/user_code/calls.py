@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from zoray._core.system.masking import mask_secrets
 from zoray.errors import reason
 
 _log = logging.getLogger(__name__)
@@ -122,16 +123,21 @@ async def _wait(result: Awaitable[Any] | object, seconds: float | None) -> Any:
 
 
 def describe(error: BaseException) -> str:
-    """Return why a call has failed, in one line."""
-    return str(error) if isinstance(error, _CallTimeoutError) else f"{type(error).__name__}: {reason(error)}"
+    """Return why a call has failed, in one line. It is masked here, since only this machine knows its own secrets."""
+    name = type(error).__name__
+    text = mask_secrets(str(error)).strip() or name  # before it is shortened, which could cut a secret in two
+    return text if isinstance(error, _CallTimeoutError) else f"{name}: {reason(Exception(text))}"
 
 
 def log_traceback(name: str, error: BaseException) -> None:
-    """Log where the function `name` has raised an exception, unless that is known. It takes one line of a run's log."""
+    """Log where the function `name` has raised an exception, unless that is known.
+
+    It takes one line of a run's log, and quotes no source, which may have a key in it.
+    """
     if len(_traced) >= _MOST_TRACEBACKS:
         return
     frames = [
-        f"{Path(*Path(frame.filename).parts[-2:])}:{frame.lineno} in {frame.name}: {frame.line}".removesuffix(": ")
+        f"{Path(*Path(frame.filename).parts[-2:])}:{frame.lineno} in {frame.name}"
         for frame in traceback.extract_tb(error.__traceback__)
         if Path(frame.filename).parent != Path(__file__).parent
     ]

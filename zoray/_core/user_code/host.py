@@ -23,6 +23,7 @@ from multiprocessing.reduction import send_handle
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
+from zoray._core.system.masking import mask_secrets
 from zoray.errors import ConfigError, RunError, ZorayError
 
 _log = logging.getLogger(__name__)
@@ -231,7 +232,7 @@ class ServiceHost:
         start = max(0, os.fstat(descriptor).st_size - _QUOTED_BYTES)
         text = os.pread(descriptor, _QUOTED_BYTES, start).decode(errors="replace")
         empty_output(descriptor)
-        words = "".join(character if character.isprintable() else " " for character in text).split()
+        words = "".join(character if character.isprintable() else " " for character in mask_secrets(text)).split()
         return f"; its output ends: {' '.join(words)}" if words else ""
 
 

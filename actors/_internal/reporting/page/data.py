@@ -11,11 +11,13 @@ import pydantic_core
 
 from actors._internal.reporting.class_tables import classes_on_page
 from actors._internal.reporting.overview import flatten, overview
+from actors._internal.reporting.public import public_status, public_text
 from actors._internal.reporting.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
 from actors._internal.reporting.status import RunStatus, after_row, position
 from zoray._core.evaluation import Metric
 from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
+from zoray._core.system.masking import mask_secrets
 
 _OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered")
 _OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score", "macro_f1")
@@ -35,7 +37,7 @@ def run_data(
     if record is not None and record.steps and status.state == "starting" and not status.progress.step:
         # A resumed run reports its step only when a replica has the model.
         status = replace(status, progress=after_row(status.progress, record.steps[-1]))
-    progress = status.progress
+    progress = public_status(status).progress
     samples = zip(_RANKS, progress.answers, strict=False)
     data = summary(status) | {
         "private": private,
@@ -65,7 +67,7 @@ def summary(status: RunStatus) -> Row:
         "name": _text(status.run),
         "state": status.state,
         "live": status.text is None,
-        "text": _text(status.text or progress.activity),
+        "text": _text(public_text(status.text or progress.activity)),
         "position": position(progress.step, progress.done, progress.max_steps)
         if progress.step or progress.max_steps
         else "",
@@ -114,10 +116,10 @@ def _history(record: RunRecord) -> Row:
         "all_lanes": timeline.replicas,
         "marks": list(timeline.marks),
         "seconds": record.seconds,
-        "warnings": [_text(warning) for warning in record.warnings],
+        "warnings": [_text(public_text(warning)) for warning in record.warnings],
     }
     if not progress.answers and "best_completion" in record.samples:
-        texts = {rank: record.samples[f"{rank}_completion"] for rank in _RANKS}
+        texts = {rank: mask_secrets(record.samples[f"{rank}_completion"]) for rank in _RANKS}
         history["completions"] = [{"rank": rank, "text": _text(text)} for rank, text in texts.items()]
     return history
 
