@@ -5,7 +5,7 @@
 It needs root, an idle machine with 12 GiB, and for that peer `pip install torchft==0.2.0`. TRACE is as for
 benchmarks.elasticity.simulated_trace. Every fourth of its machines is played, each as a raylet on this machine.
 A pass runs the tiny model on one row, makes its message, and sleeps for the rest of 3 s. A step has one pass for each
-process.
+process, for which Zoray has `grow: replicas`. A machine that joins downloads no image and no model.
 
 The figure is the time of committed passes, over the time in which machines were there. A machine counts from when Ray
 has it until it falls silent. The clock starts when the trace's first machines all work. Ray Train restarts all
@@ -19,12 +19,13 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 
 | TRAINER | is | Ray's health checks |
 |---|---|---|
-| `zoray` | AdamW at its defaults, which spend up to 3 % on checks of slopes | at their defaults |
+| `zoray` | AdamW with the default checks of slopes, which take up to 3 % | at their defaults |
 | `zoray-unchecked` | the same with `check_share: 0`, since the peers check nothing | short |
 | `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
 | `ray-train`, `torchft` | see benchmarks/support/spot_peers.py | short |
 
-Afterwards the committed steps are taken again by one process without faults, and the results are compared.
+Afterwards the committed steps are taken again by one process without faults, with the same batch sizes, and the
+results are compared.
 The case `hour` also draws docs/spot.svg, from the recorded figures of all trainers.
 """
 
@@ -42,15 +43,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.elasticity.simulated_trace import read_trace
+from benchmarks.elasticity.simulated_trace import HOUR, read_trace, thinned
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SHORT_HEALTH_CHECKS, Machine, SpotCluster, isolate
 from benchmarks.support.spot_picture import INTERVAL, draw
 from benchmarks.support.spot_trainers import RayTrain, Step, Torchft, Trainer, Zoray
 from benchmarks.support.spot_work import PASS_SECONDS, write_data
 from tests.support.simulation.trace import Change
-
-EVERY = 4
 
 
 class Case(NamedTuple):
@@ -62,7 +61,7 @@ class Case(NamedTuple):
     notice: float = 0.0
 
 
-CASES = {"hour": Case(398, 458), "notice": Case(397, 411, notice=30.0), "fast": Case(395, 540, speed=20.0)}
+CASES = {"hour": Case(*HOUR), "notice": Case(397, 411, notice=30.0), "fast": Case(395, 540, speed=20.0)}
 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "zoray": lambda folder, keys: Zoray(folder, False, keys),
@@ -72,12 +71,6 @@ TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "torchft": lambda folder, _: Torchft(folder),
 }
 AT_RAYS_DEFAULTS = ("zoray", "zoray-shards")
-
-
-def thinned(trace: list[Change]) -> list[Change]:
-    """Return the changes of every fourth machine, in the order of their arrival."""
-    kept = list(dict.fromkeys(change.machine for change in trace))[EVERY - 1 :: EVERY]
-    return [change for change in trace if change.machine in kept]
 
 
 def play(cluster: SpotCluster, trainer: Trainer, trace: list[Change], case: Case) -> tuple[float, float]:
