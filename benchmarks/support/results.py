@@ -4,12 +4,14 @@
 
 CHAPTER/chapter.md is Markdown in which `{SCRIPT/KEY/NAME:FORMAT}` stands for a value of a figure. Each table gets a
 last column with the machines and commits of its rows. A paragraph gets those of its figures that no table has.
+support/versions.json has Zoray's version at each of those commits, so that the page can be checked without git.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,8 @@ CHAPTERS = ("spsa", "learning", "speed", "elasticity", "size")
 Figures = dict[str, dict[str, Any]]
 """Stored figures by SCRIPT/KEY."""
 
+_VERSIONS = "support/versions.json"
+
 _QUOTE = re.compile(r"\{(?P<figure>\w+/[^/{}]+)/(?P<name>\w+)(?::(?P<format>[^{}]+))?\}")
 
 
@@ -28,9 +32,11 @@ class MissingValue(LookupError):
 
 
 def stored_figures() -> Figures:
-    """Return all figures, each with the path of its script."""
+    """Return all figures, each with the path of its script, and Zoray's version if that is known."""
+    versions = json.loads((FOLDER / _VERSIONS).read_text("utf-8"))
     return {
-        f"{path.stem}/{key}": figure | {"script": f"{path.parents[1].name}/{path.stem}.py"}
+        f"{path.stem}/{key}": figure
+        | {"script": f"{path.parents[1].name}/{path.stem}.py", "zoray": versions.get(figure["commit"])}
         for path in sorted(FOLDER.glob("*/figures/*.json"))
         for key, figure in json.loads(path.read_text("utf-8")).items()
     }
@@ -75,8 +81,17 @@ def page() -> str:
 
 
 def write() -> None:
-    """Write RESULTS.md."""
+    """Look up the versions of new commits, and write RESULTS.md."""
+    known = {figure["commit"]: figure["zoray"] for figure in stored_figures().values()}
+    versions = {commit: known[commit] or _version_at(commit) for commit in sorted(known)}
+    (FOLDER / _VERSIONS).write_text(json.dumps(versions, indent=1) + "\n", "utf-8")
     (FOLDER / "RESULTS.md").write_text(page(), "utf-8")
+
+
+def _version_at(commit: str) -> str | None:
+    project = subprocess.run(["git", "show", f"{commit}:pyproject.toml"], capture_output=True, text=True, cwd=FOLDER)
+    version = re.search(r'^version = "(.+)"', project.stdout, re.MULTILINE)
+    return version[1] if version else None
 
 
 def _table(text: str, figures: Figures) -> str:
@@ -93,7 +108,10 @@ def _paragraph(text: str, figures: Figures, in_tables: set[str]) -> str:
 
 def _origins(names: Iterable[str], figures: Figures) -> str:
     quoted = (figures[name] for name in names)
-    links = (f"[{_machine_name(figure)}@{figure['commit']}]({figure['script']})" for figure in quoted)
+    links = (
+        f"[{_machine_name(figure)}@{figure['commit']}]({figure['script']}) v{figure['zoray'] or '?'}"
+        for figure in quoted
+    )
     return ", ".join(dict.fromkeys(links))
 
 

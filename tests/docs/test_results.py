@@ -56,6 +56,7 @@ def test_every_figure_is_on_the_page_with_a_script_and_a_clean_commit() -> None:
     assert set(results.quoted_figures("\n".join(results.chapter_texts()))) == set(STORED)
     for name, figure in STORED.items():
         assert figure["script"] in SCRIPTS and re.fullmatch("[0-9a-f]{7,}", figure["commit"]), name
+        assert figure["zoray"], name
 
 
 def test_the_index_has_every_script_under_a_name_of_its_own() -> None:
