@@ -32,6 +32,10 @@ def figures(cell: str) -> list[str]:
     return re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell)
 
 
+def minor_version(figure: dict[str, Any]) -> str:
+    return ".".join(figure["zoray"].split(".")[:2])
+
+
 @pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
 def test_a_generated_page_is_current(page: Path) -> None:
     assert page.read_text("utf-8") == generate.PAGES[page](), "run `make docs`"
@@ -66,8 +70,16 @@ def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() 
     trainers = ("zoray", "zoray-shards", "torchft", "ray-train")
     sources = [f"{{spot/hour-{name}/used:.0%}}" for name in trainers]
     sources += ["{spot/hour-ray-train/without_restarts:.0%}", "{spot/hour-zoray-unchecked/used:.0%}"]
-    sources += ["{faults/soak/faults}"]
-    assert figures(lead.replace("EC2", "")) == [results.filled(source, results.stored_figures()) for source in sources]
+    sources.insert(2, "{simulated_trace/hour-default/used:.0%}")
+    stored = results.stored_figures()
+    sources += [minor_version(stored["faults/soak"]), "{faults/soak/faults}", "{faults/soak/steps}"]
+    assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in sources]
+
+
+def test_the_readme_names_the_versions_of_its_headline_figures() -> None:
+    stored = results.stored_figures()
+    versions = [minor_version(stored[name]) for name in results.quoted_figures(" ".join(HEADLINES)) if name in stored]
+    assert figures(sections(README)["Measured"].partition("|")[0])[-2:] == [min(versions), max(versions)]
 
 
 def test_the_source_files_that_pages_name_exist() -> None:
