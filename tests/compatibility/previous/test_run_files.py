@@ -27,7 +27,9 @@ def test_the_record_is_that_of_the_previous_release():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TASKS)
+@pytest.mark.parametrize(  # each run file with a reward starts a process
+    "name", [pytest.param(name, marks=pytest.mark.release) if name == "rewards" else name for name in TASKS]
+)
 def test_a_run_file_keeps_its_meaning(name, tmp_path):
     before = recorded(name)
     assert changes(before, resolve(name, tmp_path, list(before))) == {}
