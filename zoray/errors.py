@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any, ClassVar, Self
 
-from zoray._core.system.masking import mask_addresses
+from zoray._masking import mask_addresses
 
 
 class ZorayError(Exception):

@@ -9,7 +9,7 @@ from typing import Any
 
 from actors._internal.reporting.status import RunStatus
 from zoray._core.config.uploads import with_texts
-from zoray._core.system.masking import MASK, mask_addresses, mask_argument, mask_secrets
+from zoray._masking import MASK, mask_addresses, mask_argument, mask_secrets
 
 _OUTPUT = re.compile(r"; its output ends: .*")
 """What a user's code has printed. Python's warnings and tracebacks quote their lines of source there."""

@@ -24,7 +24,7 @@ from zoray._core.rollouts.statistics import is_of_completions
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.keys import TrackerName
-from zoray._core.system.masking import mask_secrets
+from zoray._masking import MASK, mask_secrets
 from zoray.errors import ConfigError, reason
 
 _EVERY = 10
@@ -169,7 +169,8 @@ class Trackers:
                 tracker.finish()
             self._upload_events(name, 0.0)
         except BaseException as error:  # some libraries raise SystemExit
-            self._faults[name] = f"{type(error).__name__}: {mask_secrets(reason(error))}"
+            masked = mask_secrets(reason(error)).replace(f"://{MASK}@", "://")
+            self._faults[name] = f"{type(error).__name__}: {masked}"
 
     def _upload_events(self, name: TrackerName, interval: float) -> None:
         """Copy TensorBoard's events to the run's store, unless that was done less than `interval` seconds ago."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from zoray._core.system.masking import mask_secrets
+from zoray._masking import mask_secrets
 from zoray.errors import ZorayError, reason
 
 

@@ -17,7 +17,7 @@ from urllib.error import HTTPError
 from urllib.parse import urlsplit
 from urllib.request import Request, proxy_bypass, urlopen
 
-from zoray._core.system.masking import has_login, mask_secrets
+from zoray._masking import has_login, mask_secrets
 from zoray.errors import ConfigError, ResourceError
 
 _T = TypeVar("_T")

@@ -34,7 +34,7 @@ from actors._internal.cluster.ray_private import (
 from actors._internal.worker.fork_server import server_for_children
 from launch._internal.runtime.watchdog import Overdue, time_limit
 from zoray._core.system.devices import free_host_bytes
-from zoray._core.system.masking import has_login
+from zoray._masking import has_login
 from zoray.errors import ModelError, ResourceError, reason
 
 if TYPE_CHECKING:

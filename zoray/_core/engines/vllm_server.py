@@ -29,7 +29,7 @@ from zoray._core.engines.vllm_command import server_arguments, server_program
 from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
-from zoray._core.system.masking import argument_value, mask_secrets, mask_values
+from zoray._masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
 
 if TYPE_CHECKING:

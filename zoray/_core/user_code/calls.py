@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from zoray._core.system.masking import mask_secrets
+from zoray._masking import mask_secrets
 from zoray.errors import reason
 
 _log = logging.getLogger(__name__)

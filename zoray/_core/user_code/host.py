@@ -23,7 +23,7 @@ from multiprocessing.reduction import send_handle
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
-from zoray._core.system.masking import mask_secrets
+from zoray._masking import mask_secrets
 from zoray.errors import ConfigError, RunError, ZorayError
 
 _log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from actors._internal.reporting.status import RunStatus, after_row, position
 from zoray._core.evaluation import Metric
 from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
-from zoray._core.system.masking import mask_secrets
+from zoray._masking import mask_secrets
 
 _OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered")
 _OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score", "macro_f1")
