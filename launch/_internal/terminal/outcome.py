@@ -16,8 +16,9 @@ from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.run.folder import RunFolder, table_name
-from zoray._core.run.retention import best_of, best_step, eval_losses
+from zoray._core.run.retention import best_of, best_step, eval_losses, left_out_steps
 from zoray._core.schema import RunConfig
+from zoray.errors import shorten
 
 
 @old_arguments(rewards="metric")
@@ -50,13 +51,20 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     elif len(evaluations) > 2 and last.loss <= first.loss and not _weights_classes(rows[-1]):
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     lines += _setback(folder, metric, comparable_rows(rows)[0], rows[-1])
-    if others := [row["step"] for row in rows if row["step"] not in evaluations]:
-        again = f"`zoray eval {folder.reference} --step {others[0]}` evaluates that step anew"
-        cause = "sites that took part, or their data," if "sites" in rows[-1] else "held-out data or their scoring"
-        lines.append(f"earlier evaluations are left out, because the {cause} changed: {again}")
+    if others := {row["step"] for row in rows if row["step"] not in evaluations} | set(left_out_steps(folder, step)):
+        lines.append(_left_out(folder, sorted(others)))
     if max(evaluations) < step:
         lines.append(f"not evaluated after {in_steps(step)}: `zoray eval {folder.reference}` does it")
     return lines
+
+
+def _left_out(folder: RunFolder, steps: list[int]) -> str:
+    """Name the steps whose evaluations are not compared with the last one."""
+    has_sites = "sites" in (folder.last("evaluations") or {})
+    cause = "sites that took part, or their data," if has_sites else "held-out data or their scoring"
+    named = f"{'step' if len(steps) == 1 else 'steps'} {shorten([str(step) for step in steps])}"
+    again = f"`zoray eval {folder.reference} --step {steps[0]}` evaluates that step anew"
+    return f"earlier evaluations are left out, because the {cause} changed ({named}): {again}"
 
 
 def _weights_classes(row: dict[str, Any]) -> bool:
@@ -170,6 +178,8 @@ def step_to_load(
     if fault:
         taken = f"the last step, {end}," if best is None else "the best step that is known"
         plain_console(stderr=True).print(f"warning: {table_name('evaluations')} {fault}: {taken} is taken")
+    if others := left_out_steps(folder, end):
+        plain_console(stderr=True).print(f"warning: {_left_out(folder, others)}")
     if best is not None:
         plain_console(stderr=True).print(f"load_best_model_at_end: step {best} of {end} has the best evaluation")
     return best

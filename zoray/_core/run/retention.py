@@ -122,6 +122,13 @@ def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
     return _comparable_losses(folder.rows("evaluations"), end)
 
 
+def left_out_steps(folder: RunFolder, end: int) -> list[int]:
+    """Return the trained steps up to `end` that were evaluated, but are not among `eval_losses`."""
+    rows = [row for row in folder.rows("evaluations") if _has_loss(row)]
+    losses = _comparable_losses(rows, end)
+    return [int(row["step"]) for row in rows if 0 < row["step"] <= end and row["step"] not in losses]
+
+
 def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | None, str]:
     """Return the step with the best evaluation, and what is wrong with their table, if anything is.
 
@@ -142,8 +149,13 @@ def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | N
     recorded = [(series, step, loss) for step, entry in kept for series, loss in entry.best.items()]
     if floor is None or not recorded:
         return best, fault
-    latest = _series_of(rows[-1]) if rows else recorded[-1][0]
-    of_floor = {step: loss for series, step, loss in recorded if series == latest}
+    latest = _data_of(_series_of(rows[-1]) if rows else recorded[-1][0])
+    without_digest = {row["step"] for row in rows if not row.get("data")}
+    of_floor = {
+        step: loss
+        for series, step, loss in recorded
+        if (step in losses if step in without_digest else _data_of(series) == latest)
+    }
     if not of_floor:
         return best, fault or f"ends with other held-out data than those on which step {recorded[-1][1]} was the best"
     chosen = best_of({step: loss for step, loss in losses.items() if step >= floor.step} | of_floor)
@@ -155,11 +167,17 @@ def _has_loss(row: dict[str, Any]) -> bool:
 
 
 def _series_of(row: dict[str, Any]) -> str:
-    return f"{row.get('data', '')}/{len(row['part_losses'])}"
+    """Return a name of what an evaluation measures: its digest, or in rows without one, the number of examples."""
+    return str(row.get("data") or f"/{row['count']}")
+
+
+def _data_of(series: str) -> str:
+    """Return the digest in the name of a series. In floors up to release 0.7.0, the number of batches follows it."""
+    return series.partition("/")[0]
 
 
 def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
-    """Return the losses of each series of evaluations. A resume with other held-out data or batches begins one."""
+    """Return the losses of each series of evaluations. A resume with other held-out data or scoring begins one."""
     rows = [row for row in folder.scan("evaluations") if _has_loss(row) and row["step"] <= end]
     stops = {_series_of(row): stop for stop, row in enumerate(rows, 1)}
     return {series: _comparable_losses(rows[:stop], end) for series, stop in stops.items()}
@@ -167,7 +185,7 @@ def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
 
 def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
     rows = [row for row in comparable_rows(filter(_has_loss, evaluations)) if 0 < row["step"] <= end]
-    comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
+    comparable = [row for row in rows if rows[-1].get("data") or row["count"] == rows[-1]["count"]]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
 
 
