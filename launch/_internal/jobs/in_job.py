@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import os
 import shutil
@@ -14,6 +15,7 @@ from typing import Any
 import psutil
 
 from launch._internal.inputs import inputs_of, with_inputs_at
+from launch._internal.jobs.replaced_code import keep_code_in_bucket, keep_overwritten
 from launch._internal.jobs.run_code import CODE_KEY, code_of, names_code, report_changes
 from zoray._core.config.uploads import KEPT, UPLOAD, with_texts, within_upload
 from zoray._core.run.folder import RunFolder, storage_error
@@ -99,17 +101,34 @@ def _package_among(python_path: Sequence[str]) -> str:
 
 
 def keep_uploads(config: RunConfig, folder: RunFolder) -> None:
-    """Copy what a run reads from uploads into its folder. A bucket has it already, and hidden data are never copied."""
-    for source in inputs_of(config):
-        if within_upload(source.written) is None or _is_kept(source.written, folder):
-            continue
-        try:
-            for file in source.files:
-                target = folder.path / KEPT / str(within_upload(str(file)))
-                with new_files(str(target.parent)) as staging:
-                    shutil.copyfile(file, staging / target.name)
-        except OSError as error:
-            raise storage_error(error, folder.path) from error
+    """Copy what a run reads from uploads into its folder, and keep what that replaces.
+
+    A bucket has the uploads already, and hidden data are never copied.
+    """
+    if folder.store.is_remote:
+        keep_code_in_bucket(folder, config)
+        return
+    try:
+        uploads = {
+            folder.path / KEPT / str(within_upload(str(file))): file
+            for source in inputs_of(config)
+            if within_upload(source.written) is not None and not _is_kept(source.written, folder)
+            for file in source.files
+        }
+        missing = [target for target in uploads if not target.exists()]
+        changed = [target for target, file in uploads.items() if target.exists() and _differ(target, file)]
+        if changed:
+            keep_overwritten(folder, changed)
+        for target in (*missing, *changed):
+            with new_files(str(target.parent)) as staging:
+                shutil.copyfile(uploads[target], staging / target.name)
+    except OSError as error:
+        raise storage_error(error, folder.path) from error
+
+
+def _differ(one: Path, other: Path) -> bool:
+    filecmp.clear_cache()  # it goes by size and time
+    return not filecmp.cmp(one, other, shallow=False)
 
 
 def _is_kept(path: str, folder: RunFolder) -> bool:
