@@ -18,6 +18,7 @@ from actors._internal.joining.terms import Accepted, Offer, on_machines
 from actors._internal.reporting.status import Log, RunStatus, in_steps
 from actors._internal.storage.scaling import scaled
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.own_files import RUN, Listing
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.store.lock import Lock
@@ -67,9 +68,10 @@ class Screen(Log, Protocol):
 def _remove_leftovers(address: str) -> None:
     """Delete what a lead has written to a bucket after its run was deleted. It would keep the name taken."""
     store = RunFolder(address).store
-    with suppress(StorageError):
+    with suppress(OSError, StorageError):
         if store.is_remote and not store.has_ledger() and not store.has(CONFIG):
-            store.delete()
+            listing = Listing(address, RUN)
+            listing.remove(list(listing.own))
 
 
 class Guest:

@@ -16,8 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from zoray._core.run.own_files import SNAPSHOTS, is_own, remove_snapshot
 from zoray._core.run.retention import has_room, is_complete, remove_incomplete
-from zoray._core.system.files import flush_to_disk, free_bytes
+from zoray._core.system.files import flush_to_disk, free_bytes, remove
 
 _TRANSFER = ".transfer-"
 _FILE = re.compile(r"snapshots/step-(?P<step>\d+)/(?:part-\d+-of-(?P<shards>\d+)|moments|snapshot)\.\w+")
@@ -59,10 +60,13 @@ class Depot:
         return sizes
 
     def remove(self, path: str) -> None:
-        """Delete a snapshot."""
-        if not re.fullmatch(r"snapshots/step-\d+", path):
+        """Delete a snapshot, or one of its files."""
+        if re.fullmatch(r"snapshots/step-\d+", path):
+            remove_snapshot(str(self._local(path)))
+        elif re.fullmatch(r"snapshots/step-\d+/[\w.-]+", path) and is_own(path.partition("/")[2], SNAPSHOTS):
+            remove(str(self._local(path)))
+        else:
             raise OSError(f"{path} is no snapshot that a replica may delete")
-        shutil.rmtree(self._local(path))
 
     def write(self, transfer: int, path: str, size: int, offset: int, piece: Piece) -> bool:
         """Store a piece of a file of `size` bytes, and return whether it is intact. The last completes the file."""
@@ -150,7 +154,8 @@ class Depot:
         if not has_room(folder, needed):
             free = free_bytes(folder)
             if not is_complete(folder, step):
-                shutil.rmtree(f"{folder}/step-{step}", ignore_errors=True)
+                with suppress(OSError):
+                    remove_snapshot(f"{folder}/step-{step}")
             raise OSError(
                 f"the head has no room for {whole / 1e6:,.1f} MB beside the commits: {folder} has {free / 1e6:,.0f} MB "
                 "free. Make room there, lower save_total_limit, or set snapshot_dir to a bucket or a larger disk"

@@ -10,7 +10,14 @@ from typing import Annotated
 import typer
 
 from zoray._core import __version__
-from zoray.errors import ConfigError
+from zoray.errors import ConfigError, RunError
+
+
+def _apart_from_default(context: typer.Context, output_dir: str) -> str:
+    """Spell a typed `--output-dir runs` otherwise than the default, with which a run may also be elsewhere."""
+    source = context.get_parameter_source("output_dir")
+    return "./runs" if output_dir == "runs" and source and source.name == "COMMANDLINE" else output_dir
+
 
 Config = Annotated[str, typer.Argument(help="The run's YAML file.")]
 Overrides = Annotated[
@@ -23,6 +30,9 @@ Places = Annotated[
 ]
 Run = Annotated[str, typer.Argument(help="Name of a run, the path of its folder, or its address in a bucket.")]
 Runs = Annotated[str, typer.Option("--output-dir", help="Folder or bucket of the runs.")]
+RunsToChange = Annotated[
+    str, typer.Option("--output-dir", help="Folder or bucket of the runs.", callback=_apart_from_default)
+]
 Trust = Annotated[
     bool,
     typer.Option(
@@ -69,6 +79,28 @@ def job_server(address: str | None) -> str | None:
     """Return `address`, or else RAY_ADDRESS if that names a job server."""
     default = os.environ.get("RAY_ADDRESS", "")
     return address or (default if default.startswith(("http://", "https://")) else None)
+
+
+def require_one_run(run: str, output_dir: str, address: str | None, follows_ray_address: bool = False) -> None:
+    """Before a command destroys something, raise a `RunError` if a name could also mean another run on a cluster.
+
+    With RAY_ADDRESS alone, a name is the cluster's run for `status` and `stop`, and this machine's for `export`.
+
+    Args:
+        follows_ray_address: Whether the command is one of the first kind.
+    """
+    from zoray._core.run.folder import RunFolder
+
+    server = job_server(address)
+    if server and not address and not os.path.dirname(run) and "://" not in output_dir:
+        local = RunFolder.meant_by(run, output_dir)
+        if local.store.exists():
+            what = f"{run} could mean two runs: {local.address}, and {run} on the cluster that RAY_ADDRESS names."
+            raise RunError(what, advice='unset RAY_ADDRESS for the first, or add --address "$RAY_ADDRESS"')
+    if server and (address or follows_ray_address):
+        from launch._internal.jobs.job_client import JobServer
+
+        JobServer(server).require_one_run(run, output_dir)
 
 
 def on_cluster(address: str | None, output_dir: str, command: str, run: str, *words: str) -> bool:

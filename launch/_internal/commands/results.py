@@ -20,14 +20,15 @@ from launch._internal.commands.options import (
     PullSecret,
     Run,
     Runs,
+    RunsToChange,
     ServiceAccount,
     Step,
     Trust,
     as_words,
-    job_server,
     read_on_cluster,
     refuse_without_address,
     refuse_without_kubernetes,
+    require_one_run,
 )
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
@@ -147,7 +148,7 @@ def compact(
     run: Run,
     before: Annotated[int | None, typer.Option(help="Step of a kept snapshot; by default the last one.")] = None,
     yes: Yes = False,
-    output_dir: Runs = "runs",
+    output_dir: RunsToChange = "runs",
     overrides: Places = None,
     trust: Trust = False,
     address: Address = None,
@@ -155,6 +156,8 @@ def compact(
 ) -> None:
     """Free disk space: drop the commits before a snapshot. It first says which steps will be out of reach."""
     words = as_words(overrides, before=before, yes=yes, trust=trust)
+    if address:
+        require_one_run(run, output_dir, address)
     if read_on_cluster(address, output_dir, "compact", [run], words, env=env):
         return
     from launch._internal.results import compact
@@ -179,13 +182,16 @@ def copy(
     copy_run(run, to, output_dir, overrides or [])
 
 
-def delete(run: Run, yes: Yes = False, output_dir: Runs = "runs", address: Address = None, env: Env = None) -> None:
+def delete(
+    run: Run, yes: Yes = False, output_dir: RunsToChange = "runs", address: Address = None, env: Env = None
+) -> None:
     """Delete a run that has ended, with its snapshots and its copies of inputs. It first says what goes, and asks."""
-    if server := job_server(address):
+    require_one_run(run, output_dir, address)
+    if address:
         from launch._internal.jobs import environment
         from launch._internal.results import delete_on_cluster
 
-        delete_on_cluster.delete(run, yes, output_dir, server, environment.given(env or ()))
+        delete_on_cluster.delete(run, yes, output_dir, address, environment.given(env or ()))
         return
     refuse_without_address({"--env": env})
     from launch._internal.results.delete import delete as delete_run

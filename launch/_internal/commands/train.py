@@ -20,6 +20,7 @@ from launch._internal.commands.options import (
     job_server,
     on_cluster,
     refuse_without_address,
+    require_one_run,
 )
 
 
@@ -95,6 +96,8 @@ def resume(
     runtime_env: RuntimeEnv = None,
 ) -> None:
     """Continue a run after its last committed step."""
+    if repair:
+        require_one_run(run, output_dir, address, follows_ray_address=True)
     if server := job_server(address):
         from launch._internal.jobs import environment, submit
 

@@ -37,6 +37,7 @@ from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica, base_digest
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
+from zoray._core.run.snapshot_owner import take_for_new_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import named
 from zoray._core.schema.trainables import BIAS_AND_NORM
@@ -85,6 +86,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
     config, task = _with_old_classes(config, old)
     folder = RunFolder.create(config, target.name)
     try:
+        take_for_new_run(folder, config)
         try:
             outcome = _carry_ledger(old, config, task, folder)
         except _NotReproduced as why:

@@ -225,6 +225,19 @@ class JobServer:
         runs = self.runs() if output_dir == "runs" else {}
         return str(runs[run]["metadata"][FOLDER_KEY]) if run in runs else os.path.join(output_dir, run)
 
+    def require_one_run(self, run: str, output_dir: str) -> None:
+        """Raise a `RunError` if `folder` would have to choose between runs of one name."""
+        if os.path.dirname(run) or output_dir != "runs":
+            return
+        folders: dict[str, str] = {}  # the absolute path, by the one that was submitted
+        for name, job in self.history():
+            if name == run:
+                given = str(job["metadata"][FOLDER_KEY])
+                folders[given] = os.fsdecode(self.published(job, FOLDER) or folders.get(given, given))
+        if len(set(map(PurePath, folders.values()))) > 1:
+            what = f"{run} could mean several runs: {' and '.join(sorted(set(folders.values())))}."
+            raise RunError(what, where=self.address, advice="give the whole path of the one that you mean")
+
     def run_status(self, job: Job) -> RunStatus | None:
         """Return the latest status of a job's run, or None if it has published none."""
         if job["status"] == "RUNNING" and (content := self.published(job, STATUS)):

@@ -19,6 +19,7 @@ from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.keeping import Stock, kept_steps, lacking_steps
 from zoray._core.run.only_copy import SnapshotError, is_whole, restore_floor
 from zoray._core.run.retention import Shelf, snapshot_steps
+from zoray._core.run.snapshot_owner import take_for_stored_run
 from zoray._core.schema import RunConfig
 from zoray.errors import NumericsError, RunError, shorten
 
@@ -29,11 +30,11 @@ def compact(
     """Say what will be out of reach, ask, and drop the commits. `zoray compact --help` describes the arguments.
 
     Raises:
-        RunError: The run is in progress, has no such snapshot, or the user has not agreed.
+        RunError: The run is in progress, lacks the snapshot or does not own it, or the user has not agreed.
         NumericsError: Replay gives other weights than the replicas had.
         LedgerError: The run is damaged, or the store fails. No step is lost.
     """
-    folder = RunFolder.find(run, output_dir)
+    folder = RunFolder.find(run, output_dir, to_change=True)
     if folder.store.in_progress():
         advice = f"stop it first: `zoray stop {folder.reference}`. Resumed with compact=true, it compacts as it goes"
         raise RunError(f"{folder.name} is in progress.", advice=advice)
@@ -41,6 +42,7 @@ def compact(
         _, config, ledger = open_run(run, output_dir, overrides=overrides)
         try:
             with ledger:
+                take_for_stored_run(folder, config, ledger)
                 outcome = _compact(folder, Shelf(folder, config), ledger, before, yes, lock.term.check)
                 add_adapter_copy(folder, folder, config, ledger)
         except OSError as error:

@@ -10,7 +10,7 @@ from actors._internal.reporting.status import counted
 from launch._internal.jobs import environment
 from launch._internal.jobs.advice import for_remote_user
 from launch._internal.jobs.job_client import ENDED, WRONG_USAGE, JobServer
-from launch._internal.results.delete import Deletion, confirm
+from launch._internal.results.delete import Deletion, confirm, left_probes
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import CONFIG
 from zoray.errors import RunError
@@ -57,11 +57,15 @@ def delete_on_head(run: str, yes: bool, missing_ok: bool) -> None:
     Args:
         missing_ok: Whether the run may have no folder, as after a job that has failed to start.
     """
-    if missing_ok and not RunFolder.at(run).store.has(CONFIG) and not RunFolder.at(run).store.has_ledger():
+    folder = RunFolder.at(run)
+    probes = left_probes(folder)
+    if (missing_ok or probes) and not folder.store.has(CONFIG) and not folder.store.has_ledger():
         if not yes:
             print(f"the head has no run in {run}")
+        for name in probes if yes else ():
+            folder.store.remove(name)
         return
-    deletion = Deletion(RunFolder.find(run))
+    deletion = Deletion(RunFolder.find(run, to_change=True))
     if yes:
         deletion.carry_out()
     else:

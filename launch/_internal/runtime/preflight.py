@@ -17,7 +17,7 @@ from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
 from zoray._core.models.heads import default_names
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import snapshot_steps
+from zoray._core.run.snapshot_owner import take_for_new_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns
 from zoray._core.schema.section import listed
@@ -29,7 +29,7 @@ from zoray._core.user_code.functions import import_function, is_model
 from zoray._core.user_code.judges import JudgeProcess
 from zoray._core.user_code.rewards import RewardProcess
 from zoray._core.user_code.tools import ToolProcesses
-from zoray.errors import ConfigError, ModelError, ResourceError, RunError
+from zoray.errors import ConfigError, ModelError, ResourceError
 
 
 def check_inputs(config: RunConfig) -> None:
@@ -107,19 +107,8 @@ def check_prompt(prompt: str, needs_columns: bool) -> None:
 
 
 def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
-    """Raise RunError if `snapshot_dir` cannot be written, or contains snapshots of another run."""
-    if config.snapshot_dir is None:
-        return
-    where = folder.snapshots_of(config)
-    try:
-        taken = snapshot_steps(where)
-        stores.check_writable(where)
-    except stores.StoreError as error:
-        what = f"Snapshots cannot be kept there: {error}."
-        raise RunError(what, where="snapshot_dir", advice=error.advice) from error
-    if taken:
-        advice = "choose another run_name or snapshot_dir, or delete them"
-        raise RunError(f"There are snapshots of another run called {folder.name}.", where=where, advice=advice)
+    """Reserve the run's folder in `snapshot_dir`, or raise RunError if that cannot be written or is another run's."""
+    take_for_new_run(folder, config)
 
 
 def check_machine(config: RunConfig) -> None:

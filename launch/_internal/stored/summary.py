@@ -174,7 +174,7 @@ def explaining_absence(run: str, output_dir: str) -> Iterator[None]:
     except StorageError:
         raise
     except RunError:
-        folder = RunFolder.at(run) if "/" in run else RunFolder.at(output_dir, run)
+        folder = RunFolder.meant_by(run, output_dir)
         is_whole_bucket = folder.output_dir.endswith(":")
         if not is_whole_bucket and (error := read_start_error(folder)):
             raise RunError(error) from None

@@ -23,7 +23,7 @@ from launch._internal.watching.status import show_end
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG, StorageError
-from zoray._core.system.files import StoreError, is_uri, list_files
+from zoray._core.system.files import StoreError, list_files
 from zoray._core.transport.records import printable
 from zoray.errors import RunError
 
@@ -56,8 +56,7 @@ def join(run: str, output_dir: str, offer: Offer) -> None:
         ZorayError: This machine cannot or may not work for the run, or the run has failed.
         SystemExit: The guest has left on a signal.
     """
-    is_name = not is_uri(run) and not os.path.dirname(run) and not os.path.exists(os.path.join(run, CONFIG))
-    address = RunFolder.at(output_dir, run).address if is_name else RunFolder.at(run).address
+    address = RunFolder.meant_by(run, output_dir).address
     console = plain_console()
     while True:
         folder, is_finished = _wait_for_run(address)

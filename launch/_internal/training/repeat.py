@@ -18,11 +18,14 @@ from launch._internal.training.guest_lead import other_job
 from launch._internal.training.train import Stopped, continue_run, is_being_prepared, length_advice, train
 from zoray._core.config.load import RunFile
 from zoray._core.config.uploads import INPUTS, UPLOAD
-from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
+from zoray._core.ledger.floor import FOLDER
+from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.kept_inputs import COPY_NAME
+from zoray._core.run.own_files import RUN, Listing
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, with_rules_of
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS
+from zoray._core.system.files import resolved
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0
@@ -184,10 +187,13 @@ def _delete(folder: RunFolder) -> None:
 
 def _is_abandoned(folder: RunFolder) -> bool:
     """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
-    names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
-    if INPUTS in names and all(name == UPLOAD or COPY_NAME.fullmatch(name) for name in folder.store.names(INPUTS)):
-        names.remove(INPUTS)
-    return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE, "tokens"}
+    try:
+        listing = Listing(resolved(folder.address), RUN)
+    except OSError:
+        return False
+    has_weights = any(path.startswith(("snapshots/step-", f"{FOLDER}/")) for path in listing.own)  # it lost its ledger
+    has_objects = any(name != UPLOAD and not COPY_NAME.fullmatch(name) for name in folder.store.names(INPUTS))
+    return folder.store.exists() and not (listing.others or has_weights or has_objects)
 
 
 def _wait_for_other(folder: RunFolder) -> None:

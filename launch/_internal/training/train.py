@@ -43,6 +43,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray._core.run.only_copy import restore_floor
 from zoray._core.run.retention import Shelf
+from zoray._core.run.snapshot_owner import take_for_stored_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.batch_schedule import LARGEST_SIZES
 from zoray._core.schema.fixed import changed
@@ -166,6 +167,7 @@ def resume(
         ZorayError: The run cannot continue; the error names the key if an override would change what it computes.
         Stopped: The run was stopped again.
     """
+    RunFolder.meant_by(run, output_dir, to_change=True)  # it refuses a name that two runs have
     folder = in_job.find_run(run, output_dir)
     config = folder.config(overrides)
     stored = folder.config()
@@ -205,6 +207,10 @@ def continue_run(
                 plain_console(stderr=True).print(f"warning: {text}")
             step = ledger.next_step
             pace = pace_before(ledger)
+            try:
+                take_for_stored_run(folder, config, ledger)
+            except OSError as error:  # a run goes on without its snapshots
+                plain_console(stderr=True).print(f"warning: the owner of the snapshots cannot be checked: {error}")
             for fault in restore_floor(ledger, Shelf(folder, config), lock.term.check, reads_all=repair):
                 plain_console(stderr=True).print(f"warning: {fault}")
         check_length(config, step, pace)

@@ -31,9 +31,10 @@ from zoray._core.config.yaml12 import in_yaml, read_document
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.source import pin_revision
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.own_files import remove_snapshot
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
-from zoray._core.system.files import local_or, remove
+from zoray._core.system.files import local_or
 from zoray.errors import ConfigError, RunError, ZorayError
 
 _FACTORS = (0.03, 0.1, 0.3, 1.0, 3.0, 10.0)
@@ -263,7 +264,8 @@ class Search:
 
     def _train(self, name: str, steps: int, keys: dict[str, Any]) -> RunFolder:
         """Train a trial up to a step, unless that was done before."""
-        fixed = {"output_dir": str(self._study), "run_name": name, "report_to": "none"}
+        # The trials of all searches have the same names, and would meet in a snapshot_dir.
+        fixed = {"output_dir": str(self._study), "snapshot_dir": None, "run_name": name, "report_to": "none"}
         schedule = {"max_steps": steps, "lr_scheduler_type": "constant", "eval_steps": None, "save_steps": None}
         config = RunConfig.model_validate(
             {**self._config.model_dump(exclude=_NOT_IN_TRIALS), **fixed, **schedule, **keys}
@@ -294,7 +296,7 @@ class Search:
             advice = "the same command continues the search"
             raise RunError(ended.text or ended.state, where=str(folder.path), advice=advice)
         with suppress(OSError):  # every run ends with a snapshot, which may be a whole model, and there are many trials
-            remove(f"{folder.snapshots_of(config)}/step-{steps}")
+            remove_snapshot(f"{folder.snapshots_of(config)}/step-{steps}")
         return folder
 
     def _require_same_run(self, before: RunConfig, config: RunConfig) -> None:

@@ -4,12 +4,20 @@ import errno
 import io
 import os
 import shutil
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from actors._internal.joining.life import _remove_leftovers
+from tests.support.paths import ROOT
 from zoray._core.privacy.key import make_key
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.own_files import RUN, Listing
+from zoray._core.run.snapshot_owner import take_for_new_run
+from zoray._core.store import open_store
 from zoray._core.store.folder_lock import FolderLock
+from zoray._core.store.objects import Objects
 
 
 def contents(folder):
@@ -36,10 +44,16 @@ def test_it_says_what_goes_and_asks(zoray, copied, monkeypatch):
 def test_other_files_keys_and_the_targets_of_links_stay(zoray, copied, tmp_path):
     elsewhere = tmp_path / "elsewhere"
     copied.write_config(copied.config([f"snapshot_dir={elsewhere}"]))
-    snapshot = write(elsewhere / copied.name / "step-1/part")
+    take_for_new_run(copied, copied.config())
+    snapshot = write(elsewhere / copied.name / "step-1/snapshot.json")
+    write(copied.path / "inputs/replaced-code/step-2/rewards.py")
     staying = [write(elsewhere / name) for name in ("other/step-1/part", f"{copied.name}/notes")]
     staying.append(write(copied.path / "export/model"))
-    for link in (copied.path / "tensorboard", copied.path / "metrics/link", snapshot.parent.with_name("step-2")):
+    for link in (
+        copied.path / "tensorboard",
+        copied.path / "metrics/events.jsonl",
+        snapshot.parent.with_name("step-2"),
+    ):
         link.symlink_to(elsewhere / "other")
     make_key(str(copied.path / "key"))
     key = contents(copied.path / "key")
@@ -63,7 +77,7 @@ def test_a_live_run_a_link_a_project_and_a_key_are_refused(zoray, copied, tmp_pa
     data = write(tmp_path / "project/inputs/data")
     shutil.copy(copied.config_path, tmp_path / "project")
     assert "ledger" in refusal(tmp_path / "project")
-    make_key(str(copied.path / "inputs/key"))
+    make_key(str(copied.path / "inputs/zoray-upload/key"))
     assert "privacy key" in refusal(copied.path)
     (copied.path / "lock").unlink()
     (copied.path / "lock").symlink_to(data)
@@ -71,16 +85,16 @@ def test_a_live_run_a_link_a_project_and_a_key_are_refused(zoray, copied, tmp_pa
 
 
 def test_a_deletion_that_failed_is_repeated_also_on_a_full_disk(zoray, copied, monkeypatch):
-    rmtree = shutil.rmtree
+    unlink = Path.unlink
 
-    def only_the_ledger(path):
-        if path.name != "ledger":
+    def only_the_ledger(path, **options):
+        if path.name != "commits.bin":
             raise PermissionError(errno.EACCES, "denied")
-        rmtree(path)
+        unlink(path, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(shutil, "rmtree", only_the_ledger)
-        assert zoray("delete", copied.address, "--yes").status == 5 and not copied.ledger.exists()
+        patch.setattr(Path, "unlink", only_the_ledger)
+        assert zoray("delete", copied.address, "--yes").status == 5 and not copied.store.has_ledger()
     monkeypatch.setattr(FolderLock, "_write_claim", Mock(side_effect=OSError(errno.ENOSPC, "full")))
     assert zoray("delete", copied.address, "--yes").status == 0 and not copied.path.exists()
 
@@ -92,3 +106,29 @@ def test_a_run_in_a_bucket_is_deleted_and_its_neighbor_is_not(zoray, built, s3):
     s3.write(b"mine", "runs", "ab", "config.yaml")
     assert zoray("delete", "a", "--output-dir", s3.uri("runs"), "--yes").status == 0
     assert s3.names("runs/a") == ["runs/a/ledger.txt", "runs/ab/config.yaml"]
+    s3.write(b"late", "runs", "a", "orders", "current")
+    _remove_leftovers(s3.uri("runs", "a"))  # as a guest does that finds its run deleted
+    assert s3.names("runs/a/") == ["runs/a/ledger.txt"]
+
+
+@pytest.mark.slow
+def test_the_probes_of_an_interrupted_start_take_no_name_and_are_deleted(zoray, s3, monkeypatch):
+    alone, with_run = (open_store(s3.uri("runs", name)) for name in "ab")
+    with monkeypatch.context() as patch:
+        patch.setattr(Objects, "remove", Mock())
+        alone.check_conditions()
+        with_run.check_conditions()
+    assert s3.names("runs/a") and not alone.exists()
+    assert with_run.make(f"snapshot_dir: {s3.uri('shelf')}\n".encode())
+    with_run.create_ledger({}).close()
+    take_for_new_run(RunFolder(with_run.address), Mock(snapshot_dir=s3.uri("shelf")))
+    s3.write(b"{}", "shelf", "b", "step-1", "snapshot.json")
+    for store in (alone, with_run):
+        assert zoray("delete", store.address, "--yes").status == 0
+    assert not s3.names("runs") and not s3.names("shelf")
+
+
+def test_all_files_in_the_runs_of_each_release_are_known():
+    runs = [path.parents[1] for path in ROOT.glob("tests/compatibility/**/ledger/commits.bin")]
+    runs = [run for run in runs if not open_store(run).has_old_ledger()]
+    assert runs and not [f"{run}/{path}" for run in runs for path in Listing(str(run), RUN).others]

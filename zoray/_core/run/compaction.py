@@ -15,6 +15,7 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.history import recorded_sizes
 from zoray._core.run.keeping import Reason, Stock, kept_steps
 from zoray._core.run.only_copy import SnapshotError, secure, write_spares
+from zoray._core.run.own_files import remove_snapshot
 from zoray._core.run.retention import Shelf, snapshot_names
 from zoray._core.system import files as stores
 
@@ -80,10 +81,10 @@ def sweep(ledger: Ledger, shelf: Shelf, confirm: Callable[[], None]) -> None:
     confirm()  # after the listings, which then have nothing of a successor
     for name, (step, digest) in in_floor.items():
         if step <= floor.step and not (floor.holds(step) and digest in ("", floor.digests[step])):
-            stores.remove(f"{ledger.floor_folder}/{name}")
+            remove_snapshot(f"{ledger.floor_folder}/{name}")
     for name, (step, digest) in on_shelf.items():
         if digest and step <= floor.step and (floor.holds(step) or digest != floor.digests.get(step)):
-            stores.remove(f"{shelf.place}/{name}")
+            remove_snapshot(f"{shelf.place}/{name}")
     write_spares(ledger, shelf)  # last, when a full disk has room again
 
 

@@ -35,7 +35,7 @@ from zoray._core.store.base import CONFIG, LOG, STATE, TOKEN
 from zoray._core.store.base import StorageError as StorageError
 from zoray._core.store.base import storage_error as storage_error
 from zoray._core.store.folder import FolderStore
-from zoray._core.system.files import absolute, is_uri
+from zoray._core.system.files import absolute, is_uri, resolved
 from zoray.errors import ConfigError, LedgerError, RunError
 
 if TYPE_CHECKING:
@@ -92,7 +92,14 @@ class RunFolder:
     @property
     def reference(self) -> str:
         """Return what to call the run in a command: its name if the command would find it, otherwise its address."""
-        return self.name if self.output_dir == os.path.abspath("runs") else self.address
+        is_found = self.output_dir == os.path.abspath("runs") and not os.path.exists(os.path.join(self.name, CONFIG))
+        return self.name if is_found else self.address
+
+    def is_at(self, address: str) -> bool:
+        """Return whether a path or URI leads to this run, also through links or another mount of its disk."""
+        with suppress(OSError):
+            return address == self.address or os.path.samefile(address, self.address)
+        return False
 
     @staticmethod
     def at(place: str, name: str = "") -> RunFolder:
@@ -120,8 +127,42 @@ class RunFolder:
         raise RunError(f"The run {folder.name} exists already.", where=folder.address, advice=advice)
 
     @staticmethod
-    def find(run: str, output_dir: str = "runs", salvages: bool = False) -> RunFolder:
-        """Find the folder of a run, given by its path, its URI, or its name under `output_dir`.
+    def meant_by(run: str, output_dir: str = "runs", to_change: bool = False) -> RunFolder:
+        """Return the run that a command's argument means, whether or not it exists.
+
+        A URI, and a path that begins with `/`, `~`, `./` or `../`, mean only that place. Anything else may be below
+        `output_dir` or below the working directory. An `output_dir` other than the default decides.
+
+        Args:
+            to_change: Whether the command deletes or overwrites, and so must not choose between two runs.
+
+        Raises:
+            RunError: It would have to.
+        """
+        here = RunFolder.at(os.path.realpath(run) if Path(run).name == ".." and not is_uri(run) else run)
+        is_name = "/" not in run.rstrip("/")
+        if is_uri(run) or re.match(r"~|\.{0,2}(/|$)", run) or (is_uri(output_dir) and not is_name):
+            return here
+        below = RunFolder.at(output_dir, run.rstrip("/"))
+        if not here._is_run():
+            return below if is_name or below._is_run() else here
+        if here.is_at(below.address):
+            return here
+        is_given = output_dir != "runs"
+        if not below._is_run():
+            is_outside = not Path(resolved(here.address)).is_relative_to(resolved(output_dir))
+            return below if is_given and (is_name or (to_change and is_outside)) else here
+        if to_change:
+            what = f"{run} could mean two runs: {resolved(here.address)} and {resolved(below.address)}."
+            raise RunError(what, advice="give the whole path of the one that you mean")
+        return below if is_given else here
+
+    def _is_run(self) -> bool:
+        return self.store.has(CONFIG) or self.store.has(SPARE_CONFIG) or self.store.has_ledger()
+
+    @staticmethod
+    def find(run: str, output_dir: str = "runs", salvages: bool = False, to_change: bool = False) -> RunFolder:
+        """Open the run that is `meant_by` its path, its URI, or its name under `output_dir`.
 
         Args:
             salvages: Whether a compacted run's spare stands in for a config.yaml that is unreadable or lacks keys,
@@ -130,23 +171,20 @@ class RunFolder:
         Raises:
             RunError: There is no such run, its configuration is missing, or it is from before release 0.2.0.
         """
-        places = [RunFolder.at(run)]
+        folder = RunFolder.meant_by(run, output_dir, to_change)
+        folder._salvages = salvages
+        if salvages and folder.store.has(SPARE_CONFIG) and folder._needs_spare():
+            folder.config_name = SPARE_CONFIG
+        if folder.store.has(folder.config_name):
+            folder.require_current()
+            return folder
+        if "ledger" in folder.store.names():
+            advice = "copy the configuration it was started with to that place"
+            if folder.store.has(SPARE_CONFIG):
+                advice = f"copy its {SPARE_CONFIG} to that name"
+            raise RunError(f"The run {run} has no config.yaml.", where=folder.address, advice=advice)
         if is_uri(run):
-            output_dir = run if places[0].output_dir.endswith(":") else places[0].output_dir
-        elif not (is_uri(output_dir) and os.path.dirname(run)):
-            places.append(RunFolder.at(output_dir, run))
-        for folder in places:
-            folder._salvages = salvages
-            if salvages and folder.store.has(SPARE_CONFIG) and folder._needs_spare():
-                folder.config_name = SPARE_CONFIG
-            if folder.store.has(folder.config_name):
-                folder.require_current()
-                return folder
-            if "ledger" in folder.store.names():
-                advice = "copy the configuration it was started with to that place"
-                if folder.store.has(SPARE_CONFIG):
-                    advice = f"copy its {SPARE_CONFIG} to that name"
-                raise RunError(f"The run {run} has no config.yaml.", where=folder.address, advice=advice)
+            output_dir = run if folder.output_dir.endswith(":") else folder.output_dir
         known = ", ".join(folder.name for folder in RunFolder.all(output_dir))
         advice = f"give one of: {known}" if known else "start one with `zoray train CONFIG`"
         if not is_uri(output_dir) and "ZORAY_ADDRESS" not in os.environ:  # a job on the head has it
@@ -170,10 +208,14 @@ class RunFolder:
 
     def snapshots_of(self, config: RunConfig) -> str:
         """Return the path or URI of the run's snapshots."""
-        if config.snapshot_dir is None:
+        return self.snapshots_in(config.snapshot_dir)
+
+    def snapshots_in(self, snapshot_dir: str | None) -> str:
+        """Return the path or URI that the run's snapshots have with this value of the key."""
+        if snapshot_dir is None:
             return self.store.locate("snapshots")
         # A relative path starts at the folder of the runs, so that every process finds the same one.
-        return f"{absolute(config.snapshot_dir, start=self.output_dir).rstrip('/')}/{self.name}"
+        return f"{absolute(snapshot_dir, start=self.output_dir).rstrip('/')}/{self.name}"
 
     def agreed_digests(self, ledger: Ledger, to_join: bool = False) -> dict[int, tuple[str, bytes]]:
         """Return by step the digest (hex) that replicas agreed on, and the hash of the commit before it.

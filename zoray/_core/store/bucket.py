@@ -23,7 +23,7 @@ from zoray._core.store.ledger import HEADER, BucketLedger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, BucketMailboxes, Mailboxes
 from zoray._core.store.manifest import CHUNKS, VERSIONS, Manifest, Manifests
-from zoray._core.store.objects import Objects
+from zoray._core.store.objects import PROBE, Objects
 from zoray._core.system.files import cache_root
 from zoray.errors import LedgerError, ZorayError
 
@@ -66,9 +66,11 @@ class BucketStore(RunStore):
         self.objects.check_conditions()
 
     def make(self, config: bytes) -> bool:
+        if self.has(CONFIG):
+            return False
         # Not `names`: some stores go on listing a folder whose objects are deleted.
         # A guest may have written to a run that was deleted a moment before.
-        if self.has(CONFIG) or any(not name.startswith(f"{GUESTS}/") for name in self.objects.sizes()):
+        if not all(name.startswith(f"{GUESTS}/") or PROBE.fullmatch(name) for name in self.objects.sizes()):
             return False
         self.check_conditions()
         return self.create(CONFIG, config + f"# {secrets.token_hex(8)}\n".encode())
@@ -94,7 +96,7 @@ class BucketStore(RunStore):
         return self.objects.create(name, content)
 
     def names(self, folder: str = "") -> list[str]:
-        return self.objects.names(folder)
+        return [name for name in self.objects.names(folder) if not PROBE.fullmatch(name)]
 
     def remove(self, name: str) -> None:
         self.objects.remove([name])

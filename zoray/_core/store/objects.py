@@ -26,6 +26,9 @@ COMMAND_TIMEOUT = 8.0
 RUN_TIMEOUT = 300.0
 """Seconds for which a run in progress retries a request."""
 
+PROBE = re.compile(r"\.check-[0-9a-f]{16}")
+"""Name of an object with which `check_conditions` tests the store. A process that is killed meanwhile leaves some."""
+
 _PARALLEL = 16
 
 _RACES = 16

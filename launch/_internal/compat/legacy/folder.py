@@ -73,9 +73,9 @@ class OldRun:
 
     def __init__(self, run: str, output_dir: str) -> None:
         # `RunFolder.find` may refuse an old run.
-        places = (Path(run).expanduser(), Path(output_dir).expanduser() / run)
-        path = next((place for place in places if (place / "config.yaml").is_file()), None)
-        self.folder = RunFolder(path.resolve()) if path else RunFolder.find(run, output_dir)
+        meant = RunFolder.meant_by(run, output_dir)
+        is_there = meant.config_path.is_file()
+        self.folder = RunFolder(meant.path.resolve()) if is_there else RunFolder.find(run, output_dir)
         self.folder.require_ledger()
         self.damage: list[str] = []
         self.commits: list[OldCommit] = []
