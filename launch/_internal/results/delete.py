@@ -99,7 +99,7 @@ class Deletion:
             _require_no_key(self._snapshots)
         elif snapshot_names(place):
             why = f"their owner is a run that was last at {owner.run}" if owner else "they record no owner"
-            self._note = f"the snapshots in {place} stay: {why}. If no run needs them, remove that folder"
+            self._note = f"the snapshots in {place} stay: {why}"
 
     def announce(self) -> None:
         """Print what goes, with its size, and what stays."""
