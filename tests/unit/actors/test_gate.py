@@ -360,7 +360,7 @@ def test_a_guest_that_leads_a_deleted_run_stops_it_and_frees_its_name(keeps_ledg
             self.stopped.set()
 
         def run(self):
-            self.folder.store.create("ledger/late", b"a commit")
+            self.folder.store.create(f"ledger/slots/{0:012d}/{9:012d}", b"a commit")
             assert self.stopped.wait(30)
             return SimpleNamespace(reason="stopped")
 
