@@ -57,6 +57,7 @@ from zoray._core.protocol.state_machine import transition
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.run.identity import check_header
+from zoray._core.run.skipped_steps import take_back_skipped
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
@@ -441,11 +442,13 @@ class Coordinator:
         self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
+        # Skipped steps that a resume cannot take back must not end the run before its first pass.
+        skipped = 0 if config.privacy and handover is None else min(end.skipped, ledger.next_step - ledger.floor_step)
         state = initial_state(
             replace(of_run, offloads=True),
             ledger.next_step,
             ledger.head,
-            skipped=end.skipped,
+            skipped=skipped,
             method_state=end.method_state,
             now=time.monotonic(),
             secret=secrets.token_hex(16),
@@ -565,6 +568,5 @@ def continue_ledger(
         ZorayError: The first replica has another model, data or configuration than the ledger.
     """
     check_header(ledger.header, first.identity, config, folder.store.locate("config.yaml"))
-    # A user who resumes may have fixed a function such as the reward, so the last skipped steps are computed again.
-    if config.task.functions and not takeover:
-        ledger.cut(max(ledger.floor_step, ledger.next_step - read_end(ledger).skipped))
+    if not takeover:
+        take_back_skipped(ledger, folder, config)

@@ -25,9 +25,10 @@ from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan
-from zoray._core.records import EncodedGradient, Gradient, PassResult, Work
+from zoray._core.records import NO_SLOPE, EncodedGradient, Gradient, PassResult, Work
 from zoray._core.rollouts.source import Samples, Source
 from zoray._core.schema import RunConfig
+from zoray.errors import NumericsError
 
 if TYPE_CHECKING:
     import torch
@@ -300,7 +301,7 @@ class PrivateCodec(WrappingCodec[PrivateSum[Measured] | None, Combined, Codec[Me
         budget, parts, value = measured
         is_first = False
         if not isinstance(value, bytes):
-            content = _as_bytes(self.inner.encode(replica, step, value))
+            content = _as_bytes(_require_finite(self.inner.encode(replica, step, value)))
             is_first = budget.released(parts.name) is None  # else the parts of the next step may be there already
             value = budget.release(parts.name, content)
         parts.delete(everything=is_first)
@@ -322,6 +323,14 @@ class PrivateCodec(WrappingCodec[PrivateSum[Measured] | None, Combined, Codec[Me
     def signal_share(self, combined: Combined) -> float:
         """Return NaN. Replicas plan the sizes of all steps on that, and a noised sum would measure its own noise."""
         return math.nan
+
+
+def _require_finite(result: PassResult) -> PassResult:
+    """Return the message of a noised sum, which is finite for any data. The key would repeat a faulty one forever."""
+    if NO_SLOPE in result.slopes or (result.sketches is not None and not result.sketches.targets):
+        advice = "replace this machine, which computes wrongly unless privacy.clip is too large for float32"
+        raise NumericsError("The noised sum is not finite.", advice=advice).free_of_data()
+    return result
 
 
 def _as_bytes(result: PassResult) -> bytes:

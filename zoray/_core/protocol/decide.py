@@ -196,6 +196,8 @@ def give_up(state: State, actions: list[Action]) -> None:
         advice = "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows"
         if step - skipped > state.floor:
             advice += f"; `zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
+    if metric == LOSS:
+        advice = f"resume on other machines if one may be faulty. If that ends the same way, {advice}"
     state.end(Finish("numerics", step, text, advice, lacks_rewards=metric != LOSS), actions)
 
 

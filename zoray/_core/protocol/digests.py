@@ -39,7 +39,12 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
             text = f"replicas disagree on the weights at step {state.step}, without a majority, so all are replaced"
             actions.append(Warn(f"{text}. Their checksums are {values}"))
             others = "those of another replica, and neither has a majority"
-            _release_wrong(state, state.step, list(state.digests), others, state.step, actions)
+            first = state.step
+            if state.disagreements >= _MAX_DISAGREEMENTS and all(map(may_end_run, state.digests)):
+                # The run ends, so no successor breaks the tie. Only what one replica has done alone stays trusted.
+                first = sorted(state.unproven.get(name, state.step) for name in state.digests)[1]
+                request_rewind(state, first, "wrong weights", actions)
+            _release_wrong(state, state.step, list(state.digests), others, first, actions)
         return False
     is_only_one = len(awaited(state.members)) == 1 and not state.expected and not expected_back(state, now)
     is_alone = is_only_one and has_trusted_digest(state.members, state.digests)
