@@ -6,7 +6,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.support.ray_nodes import TIMEOUT, free_port, until
+from tests.support.ray_nodes import ENDLESS, TIMEOUT, free_port, until
 from tests.support.ray_nodes import cluster as cluster
 from tests.support.ray_nodes import model as model
 from zoray._core.run.folder import RunFolder
@@ -25,7 +25,7 @@ def complete(port):
 def test_a_submitted_run_is_scaled_watched_served_and_stopped_through_its_bucket(cluster, runs):
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
     del cluster.env["RAY_ADDRESS"]
-    cluster.slow.touch()
+    cluster.hold(ENDLESS)
     address = f"{runs}/far"
     keys = (f"output_dir={runs}", "run_name=far", "max_steps=100000")
     cluster.run("submit", "run.yaml", *keys, "--address", cluster.http)

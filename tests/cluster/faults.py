@@ -18,11 +18,12 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from tests.support.hold import HOOK
+
 if TYPE_CHECKING:
     from tests.support.ray_nodes import Cluster
 
 _FOLDER = "ZORAY_TEST_FAULTS"
-_HOOK = "__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR"
 
 KEYS = {
     "task": {"kind": "causal_lm", "train": "train.jsonl", "max_length": 16},
@@ -60,7 +61,7 @@ class Runs:
         model = json.dumps(str(cluster.model))
         lines = [f"model: {model}", *(f"{key}: {json.dumps(value)}" for key, value in (KEYS | keys).items())]
         (cluster.folder / "large.yaml").write_text("\n".join(lines))
-        cluster.env |= {_FOLDER: str(self._folder), _HOOK: f"{__name__}.install"}
+        cluster.env |= {_FOLDER: str(self._folder), HOOK: f"{__name__}.install"}
         cluster.start_head(**{"num-cpus": "0"})
         for _ in range(replicas):
             cluster.add()

@@ -33,7 +33,7 @@ while not is_idle_with_server():
 def test_a_jobs_fork_servers_start_its_replicas_keep_no_machine_busy_and_end_with_it(cluster: Cluster) -> None:
     cluster.env.pop(ADDRESS_VARIABLE, None)
     cluster.start_head(**{"num-cpus": "1"})
-    cluster.slow.touch()
+    cluster.hold()
     cache = cluster.folder / "cache-of-the-job"
     # As Ray's job server hands a runtime environment to a driver.
     job = {"runtime_env": {"env_vars": {"ZORAY_CACHE": str(cache)}}}

@@ -23,17 +23,6 @@ REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SETUP = ("python3 -m venv", "pip install", "export ", "ray get-auth-token")
 """What the cluster's environment has already."""
 
-SLOW_COMMITS = """
-import os, time
-
-def fsync(descriptor, fsync=os.fsync):
-    if os.readlink(f"/proc/self/fd/{descriptor}").endswith("commits.bin"):
-        time.sleep(3.0 if os.path.exists(os.environ["ZORAY_TEST_SLOW"]) else 0)
-    fsync(descriptor)
-
-os.fsync = fsync
-"""
-
 
 class Reader:
     """Types the commands of a guide, in their order, and compares what they print with what the guide shows."""
@@ -91,23 +80,20 @@ def general(text: str) -> str:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Apart]:
-    """Machines on which a commit takes seconds while `slow` exists, so that a run lasts until the reader acts."""
+    """Machines whose run is held, so that it lasts until the reader acts."""
     with machines_apart(tmp_path) as cluster:
         shutil.copytree(cluster.model, cluster.laptop / REAL_MODEL)
-        (tmp_path / "sitecustomize.py").write_text(SLOW_COMMITS)
-        cluster.env["PYTHONPATH"] += f":{tmp_path}"
-        cluster.slow.touch()
+        cluster.hold(2)
         yield cluster
 
 
 def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     reader = Reader(cluster, "submit.md")
-    reader.replacements["run_name=first"] = "run_name=first max_steps=60"  # on a busy machine, r1 joins at about 30
     reader.type_through("zoray submit")
     cluster.pass_step("first", 1)
     reader.type_through("zoray scale")
     reader.wait_for("first", "replica r1 joins.*2 of 4 replicas active")
-    cluster.slow.unlink()
+    cluster.release()
     reader.type_through("zoray delete")
     adapter = load_file(cluster.laptop / "adapter" / "adapter_model.safetensors")
     assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
@@ -118,14 +104,20 @@ def test_a_run_that_loses_a_machine_ends_as_an_undisturbed_one(cluster: Apart) -
     reader = Reader(cluster, "spot.md")
     reader.replacements["run_name=spot"] = "run_name=spot save_steps=5"  # or the tiny model gets no snapshot
     reader.type_through("zoray submit")
+    reader.wait_for("spot", " joins .* joins ")
+    cluster.allow(5)
+    cluster.pass_step("spot", 4)
     reader.wait_for("spot", "the batch grows")
     reader.type_through("kill")
     reader.wait_for("spot", "is lost.*1 of 2 replicas")
+    cluster.allow(8)
+    cluster.pass_step("spot", 7)
     reader.wait_for("spot", "the batch shrinks")
-    cluster.pass_step("spot", max(6, cluster.pass_step("spot", 0)))
     reader.type_through("ray start")
+    reader.wait_for("spot", "the batch shrinks.* joins ")
+    cluster.allow(11)
     reader.wait_for("spot", "the batch shrinks.*the batch grows")
-    cluster.slow.unlink()
+    cluster.release()
     schedule = re.findall(r"^batch_size: (.*)", reader.type_through("zoray ledger"), re.MULTILINE)
     shown = re.findall(r"'batch_size=(.*)'", (DOCS / "spot.md").read_text("utf-8"))
     reader.replacements.update(zip(shown, schedule, strict=True))

@@ -26,7 +26,7 @@ def test_changed_files_are_named_and_not_compared(cluster: Cluster) -> None:
     held_out = shutil.copy(train, cluster.folder / "held-out.jsonl")
     rows = train.read_text()
     others = json.dumps({"text": "the a " * 40}) + "\n" + rows
-    cluster.slow.touch()
+    cluster.hold()
     keys = ("run_name=a", "task.eval=held-out.jsonl", "max_eval_samples=2", "lr_scheduler_type=constant")
     run = cluster.start("train", "run.yaml", *keys)
     cluster.reach("a", 1, run)
@@ -39,7 +39,7 @@ def test_changed_files_are_named_and_not_compared(cluster: Cluster) -> None:
     run.terminate()
     assert run.wait(TIMEOUT) == 130
 
-    cluster.slow.unlink()
+    cluster.release()
     train.write_text(others)
     assert "train.jsonl" in cluster.run("resume", "a", code=5)
     train.write_text(rows)

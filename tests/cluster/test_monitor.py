@@ -12,14 +12,14 @@ from tests.support import prometheus
 from tests.support.commands import TOKEN
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
-from tests.support.ray_nodes import until
+from tests.support.ray_nodes import ENDLESS, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
 def test_pages_and_metrics_come_through_the_dashboard(cluster, request):
     port, page_port, metrics_port = free_ports(3)
-    cluster.slow.touch()
+    cluster.hold(ENDLESS)
     cluster.start_head(jobs=True, **{"num-cpus": "1"})
     cluster.env["PATH"] += f":{prometheus.find()}"
     address = f"--address={cluster.http}"

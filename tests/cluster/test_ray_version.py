@@ -87,7 +87,7 @@ def start_head(cluster: Cluster, **options: str) -> None:
 def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster, undisturbed) -> None:
     start_head(cluster, **{"num-cpus": "2"})
     address = cluster.env.pop("RAY_ADDRESS")
-    cluster.slow.touch()
+    cluster.hold()
     there = ("--address", cluster.http)
     jobs = JobServer(cluster.http)
     cluster.run("submit", "run.yaml", "run_name=far", *there)
@@ -101,7 +101,7 @@ def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster
     environment = cluster.env | {"RAY_ADDRESS": address}
     refusal = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
     assert "0 of 2 CPU" in refusal and "2 CPU by run far" in refusal
-    cluster.slow.unlink()
+    cluster.release()
     until(lambda: jobs.run("far")["end_time"], "the end of the run")
     log = cluster.run("logs", "far", *there)
     assert jobs.run("far")["status"] == "SUCCEEDED" and "Ray lacks" not in log and "fork server" not in log, log

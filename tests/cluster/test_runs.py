@@ -15,7 +15,7 @@ from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch.control import Run
 from tests.support.bad_link import BadLink
 from tests.support.processes import ended
-from tests.support.ray_nodes import TIMEOUT, Cluster, free_port, until
+from tests.support.ray_nodes import ENDLESS, TIMEOUT, Cluster, free_port, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -29,7 +29,7 @@ def runs_node(process, node):
 
 def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, undisturbed: Ledger) -> None:
     head = cluster.start_head(**{"num-cpus": "0"})
-    cluster.slow.touch()
+    cluster.hold()
     own = cluster.add(**{"num-cpus": "0"})
     run = cluster.start("train", "run.yaml", "run_name=a", "coordinator_node=worker")
     until(lambda: "pid" in cluster.state("a"), "a coordinator")
@@ -48,7 +48,7 @@ def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, und
     until(lambda: cluster.state("a")["node"] != replica.node, "a second takeover")
     cluster.add()
     until(lambda: {other.node for other in cluster.active("a")} - {replica.node}, "another replica")
-    cluster.reach("a", cluster.steps("a") + 1, run)
+    cluster.reach("a", cluster.steps("a") + 2, run)
 
     head.terminate()
     assert run.wait(TIMEOUT) == 130, cluster.output("train")
@@ -61,14 +61,14 @@ def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, und
 def test_a_run_goes_on_before_ray_reports_a_dead_machine(cluster, undisturbed):
     cluster.env["RAY_health_check_failure_threshold"] = "10000"
     cluster.start_head(**{"num-cpus": "0"})
-    cluster.slow.touch()
+    cluster.hold()
     first = cluster.add(**{"num-cpus": "4"})
     run = cluster.start("train", "run.yaml", "run_name=a")
     cluster.reach("a", 1, run)
     cluster.add()
     cluster.kill(first)
     until(lambda: [replica.name for replica in cluster.status("a").replicas] == ["r0", "r1"], "a successor")
-    cluster.slow.unlink()
+    cluster.release()
     assert run.wait(TIMEOUT) == 0, cluster.output("train")
     assert cluster.ledger("a") == undisturbed
 
@@ -78,7 +78,7 @@ def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_silent_mach
 ) -> None:
     cluster.env["RAY_health_check_failure_threshold"] = "10000"  # only the run itself can notice a silent machine
     cluster.start_head(**{"num-cpus": "0"})
-    cluster.slow.touch()
+    cluster.hold()
     cluster.add()
     second = cluster.add()
     run = cluster.start("train", "run.yaml", "run_name=a", "memory={kind: zero3, shards: 2}")
@@ -115,7 +115,6 @@ def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_silent_mach
 @pytest.fixture
 def link(cluster: Cluster):
     """A bad link with a login, which is the commands' only way to the cluster's head."""
-    cluster.env["ZORAY_TEST_SLOW_SECONDS"] = "1"  # on a busy machine, the run must outlast minutes of commands
     cluster.start_head(jobs=True, **{"num-cpus": "2"})
     del cluster.env["RAY_ADDRESS"]
     cluster.env["RAY_JOB_HEADERS"] = '{"Cookie": "user=me"}'
@@ -124,7 +123,7 @@ def link(cluster: Cluster):
 
 
 def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, link: BadLink, undisturbed: Ledger) -> None:
-    cluster.slow.touch()
+    cluster.hold(2)
     there = ("--address", link.address)
     assert "run far" in cluster.run("submit", "run.yaml", "run_name=far", *there)
     until(lambda: cluster.steps("far") >= 2, "step 2")
@@ -145,10 +144,11 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, link
     submissions = len(link.submissions)
     assert link.address in cluster.run("stop", "far", *there) and len(link.submissions) == submissions
     cluster.run("logs", "far", "--follow", *there, code=130)
+    assert cluster.steps("far") == 2
     assert cluster.state("far")["state"] == "stopped" and "goes_on" not in cluster.state("far")
     rows = {row["name"]: row["state"] for row in json.loads(cluster.run("list", "--json", *there))}
     assert rows == {"far": "stopped", "bad": "failed"}
-    cluster.slow.unlink()
+    cluster.release()
     cluster.run("resume", "far", "--follow", *there)
     assert cluster.ledger("far") == undisturbed
     assert [job["status"] for _, job in jobs.history()] == ["STOPPED", "FAILED", "SUCCEEDED"]
@@ -177,7 +177,7 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
     spec = objects["RayJob"]["spec"]
     nodes = spec["rayClusterSpec"]
     command = spec["entrypoint"].replace("/etc/zoray/run.yaml", "config.yaml")
-    cluster.slow.touch()
+    cluster.hold()
     for attempt in range(2):
         head = cluster.start_head(jobs=True, **start_options(nodes["headGroupSpec"]))
         worker = cluster.add(**start_options(nodes["workerGroupSpecs"][0]))
@@ -188,7 +188,7 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
             until(lambda: cluster.steps("pods") >= 2, "step 2")
             cluster.kill(head)
             cluster.kill(worker)
-            cluster.slow.unlink()
+            cluster.release()
     assert "error" not in "".join(jobs.follow(submitted)) and jobs.run("pods")["status"] == "SUCCEEDED"
     assert cluster.ledger("pods") == undisturbed
 
@@ -228,7 +228,7 @@ def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbe
     assert "waiting" in cluster.run("train", "run.yaml", "run_name=a", "replicas=2")
     assert cluster.ledger("a") == undisturbed
 
-    cluster.slow.touch()
+    cluster.hold(ENDLESS)
     run = cluster.start("train", "run.yaml", "run_name=b", "replicas=2", "max_steps=100000")
     cluster.reach("b", 1, run)
     assert cluster.passes("b") == 2

@@ -31,7 +31,7 @@ if os.path.exists("rows.jsonl"):
     print(open("rows.jsonl").read(), flush=True)
 
 def length(completions, **_):
-    time.sleep(0.5 if os.path.exists(os.environ["ZORAY_TEST_SLOW"]) else 0)
+    time.sleep(0.5 if os.path.exists(os.environ["ZORAY_TEST_HOLD"]) else 0)
     return [float(len(completion)) for completion in completions]
 
 def quote(prompts, completions, **_):
@@ -78,10 +78,11 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
     assert "state='done'" in wiretap(cluster, "calm"), cluster.output("calm")
 
     # Without a timeout, the loss of a site and of the coordinator changes nothing.
-    cluster.slow.touch()
+    cluster.hold(1)
     run = cluster.start("train", "run.yaml", "run_name=a")
     cluster.reach("a", 1, run)
     cluster.kill(nodes["west"])
+    cluster.allow(4)
     until(lambda: cluster.status("a").progress.activity == "waiting for site west", "the wait")
     with urlopen(cluster.state("a")["metrics_url"]) as response:
         metrics = response.read().decode()
@@ -89,7 +90,7 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
     assert "at north" in cluster.run("status", "a")
     os.kill(cluster.state("a")["pid"], signal.SIGKILL)
     nodes["west"] = add_site(cluster, "west")
-    cluster.slow.unlink()
+    cluster.release()
     assert run.wait(TIMEOUT) == 0, cluster.output("train")
     assert cluster.ledger("a") == cluster.ledger("calm")
     assert all(f"at site {site}" in cluster.output("train") for site in SITES)
@@ -99,7 +100,7 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
     good = rows.read_text()
     rows.write_text(good + json.dumps({"prompt": {SECRET: SECRET}}) + "\n")
     assert "site=west" in wiretap(cluster, "broken"), cluster.output("broken")
-    cluster.slow.touch()
+    cluster.hold()
     run = cluster.start("resume", "a", "max_steps=1000", "site_timeout=1")
     cluster.reach("a", 14, run)
     until(lambda: "west" in (cluster.folder / "resume.txt").read_text(), "a warning")

@@ -26,7 +26,7 @@ def test_snapshots_outlast_a_takeover_and_serve_a_resume_and_an_export(cluster: 
     start_ray = cluster._start_ray
     monkeypatch.setattr(cluster, "_start_ray", lambda command: start_ray([*hiding(run.parent), *command]))
     cluster.add(**{"num-cpus": "2"})
-    cluster.slow.touch()
+    cluster.hold(1)
     keys = ["run_name=a", "memory={kind: zero3, shards: 2}", "threads_per_replica=1", "lr_scheduler_type=constant"]
     train = cluster.start("train", "run.yaml", *keys, "save_steps=4", "max_steps=12", "compact=true")
     cluster.reach("a", 1, train)
@@ -38,7 +38,7 @@ def test_snapshots_outlast_a_takeover_and_serve_a_resume_and_an_export(cluster: 
     cluster.reach("a", 7, train)
     assert not is_complete(str(run / "snapshots"), 4)
     depot.resume()
-    cluster.slow.unlink()
+    cluster.release()
     assert train.wait(TIMEOUT) == 0, cluster.output("train")
     assert snapshot_steps(str(run / "ledger/floor")) == [4, 8, 12]
     until(lambda: not depot.is_running(), "the end of the depot")

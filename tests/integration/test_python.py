@@ -11,6 +11,7 @@ import sys
 import pytest
 
 import zoray
+from tests.support import hold
 from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 
@@ -21,10 +22,7 @@ ROWS = [{"prompt": f"Return the {word}"} for word in ("list", "value", "number",
 KEYS = {"model": MODEL, "optimizer": "adamw", "max_steps": 6, "replicas": 1, "batch_size": 2}
 
 REWARDS = """
-import os, time
-
 def vowels(completions):
-    time.sleep(float(os.environ.get("PAUSE", 0)))
     return [float(sum(map(text.count, "aeiou"))) for text in completions]
 """
 
@@ -69,8 +67,10 @@ def test_an_interrupted_call_is_resumed_without_its_script_to_the_ledger_of_the_
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
+    (tmp_path / "hold").write_text("1")
+    held = hold.environment(tmp_path / "hold") | {"PYTHONPATH": str(ROOT)}
     # No fork: the script looks at what the call has imported.
-    printed = python("project/launch.py", json.dumps([KEYS, ROWS]), python_command=[sys.executable], PAUSE="2")
+    printed = python("project/launch.py", json.dumps([KEYS, ROWS]), python_command=[sys.executable], **held)
     assert "interrupted: stopped" in printed
     python("-m", "zoray", "train", "project/run.yaml", "run_name=command")
     project.rename(tmp_path / "gone")

@@ -20,6 +20,7 @@ import yaml
 from actors._internal.reporting.status import ReplicaStatus, RunStatus
 from launch._internal.jobs.job_client import JobServer
 from launch.control import Run
+from tests.support import hold
 from tests.support.commands import TOKEN, ZORAY
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
@@ -29,6 +30,9 @@ from zoray._core.run.folder import RunFolder
 TIMEOUT = 240.0
 """Seconds in which anything a test waits for must happen, however busy the machine is."""
 
+ENDLESS = 100_000
+"""Steps of a run that only its test ends."""
+
 _NODE_STARTS = 3
 """A raylet aborts if its agents take long to start, as they may on a busy machine."""
 
@@ -36,9 +40,8 @@ SLOW = """
 import os, time
 
 def likelihood(outputs, batch):
-    "Mean log-likelihood of the most likely tokens; takes a while as long as a file exists."
-    seconds = float(os.environ.get("ZORAY_TEST_SLOW_SECONDS", 0.5))
-    time.sleep(seconds if os.path.exists(os.environ["ZORAY_TEST_SLOW"]) else 0)
+    "Mean log-likelihood of the most likely tokens; in a run that is held, it lasts so that faults strike in it."
+    time.sleep(0.5 if os.path.exists(os.environ["ZORAY_TEST_HOLD"]) else 0)
     return outputs.log_softmax(-1).amax(-1).mean(1)
 """
 
@@ -74,14 +77,13 @@ class Cluster:
 
     Attributes:
         http: address of its job server.
-        slow: while this file exists, each pass of a run takes at least 0.5 s.
         whole_nodes: whether nodes start with all of Ray's processes, such as the monitor of logs.
     """
 
     def __init__(self, folder: Path, model: Path) -> None:
         self.folder = folder
         self.model = model
-        self.slow = folder / "slow"
+        self._hold = folder / "hold"
         self.whole_nodes = False
         (folder / "slow_objective.py").write_text(SLOW)
         (folder / "train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in SENTENCES * 9))
@@ -109,7 +111,7 @@ class Cluster:
             "RAY_worker_niceness": "0",
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": TOKEN,
-            "ZORAY_TEST_SLOW": str(self.slow),
+            **hold.environment(self._hold),
         }
         self._processes: list[subprocess.Popen[bytes]] = []
 
@@ -205,8 +207,22 @@ class Cluster:
         last = RunFolder(str(self.folder / "runs" / run)).last("steps") if self.steps(run) else None
         return last["passes"] if last else 0
 
+    def hold(self, steps: int = 30) -> None:
+        """Let runs commit this many steps, or more if `allow` or `reach` ask for them, and never their last."""
+        self._hold.write_text(str(steps))
+
+    def allow(self, steps: int) -> None:
+        """Let a run that is held commit at least this many steps."""
+        if self._hold.exists():
+            self.hold(max(steps, int(self._hold.read_text())))
+
+    def release(self) -> None:
+        """Let runs go on to their end."""
+        self._hold.unlink()
+
     def reach(self, run: str, step: int, process: subprocess.Popen[bytes]) -> None:
         """Wait until `process`, which is `zoray train` or `resume`, has committed so many steps."""
+        self.allow(step)
         until(lambda: process.poll() is not None or self.steps(run) >= step, f"step {step} of {run}")
         if process.poll() is not None:
             pytest.fail("\n".join(path.read_text() for path in self.folder.glob("*.txt")))

@@ -139,7 +139,8 @@ class CheckedLedger:
     def cut(self, step: int) -> None:
         if step < self.next_step:
             self.process.assert_current()
-        if not self.world.wrong and any(commit.applied for commit in self._ledger.commits(step)):
+        applied = [commit.applied for commit in self._ledger.commits(step)]
+        if applied and applied[-1] and not self.world.wrong:  # a resume takes back the steps around skipped ones
             self.world.fail("steps are computed again though no replica has wrong weights")
         if step < self.world.floor:
             self.world.fail(f"the ledger is cut at step {step}, below its floor")
