@@ -43,6 +43,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray._core.run.only_copy import restore_floor
 from zoray._core.run.retention import Shelf
+from zoray._core.run.skipped_steps import step_to_resume
 from zoray._core.run.snapshot_owner import take_for_stored_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.batch_schedule import LARGEST_SIZES
@@ -207,6 +208,7 @@ def continue_run(
                 plain_console(stderr=True).print(f"warning: {text}")
             step = ledger.next_step
             pace = pace_before(ledger)
+            goes_back = step_to_resume(ledger, folder, config) < step
             try:
                 take_for_stored_run(folder, config, ledger)
             except OSError as error:  # a run goes on without its snapshots
@@ -214,7 +216,8 @@ def continue_run(
             for fault in restore_floor(ledger, Shelf(folder, config), lock.term.check, reads_all=repair):
                 plain_console(stderr=True).print(f"warning: {fault}")
         check_length(config, step, pace)
-        if progress_at(step, pace) >= config.max_steps and (status := stored_status(folder)).state == "done":
+        is_complete = progress_at(step, pace) >= config.max_steps and not goes_back
+        if is_complete and (status := stored_status(folder)).state == "done":
             remove_start_error(folder)
             show_end(folder, status, f"{folder.name} is finished: {status.text}")
             return

@@ -171,6 +171,12 @@ def test_a_resume_on_the_faulty_machine_ends_at_the_same_step(undisturbed, tmp_p
     assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
 
 
+def test_a_run_that_has_reached_its_end_by_skipping_steps(undisturbed, tmp_path):
+    with faulty(frozen_nan, step=STEPS - 2):
+        assert start(tmp_path, "spsa").read_state()["state"] == "done"
+    assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
+
+
 def test_two_replicas_disagree_on_the_weights(undisturbed, tmp_path):
     def drift(actor, item, compute):
         if item.kind is Kind.PASS:
