@@ -17,7 +17,7 @@ from tests.support.run_builder import write_config
 from tests.support.without_ray import without_ray
 from zoray._core.run.compaction import sweep
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import Shelf
+from zoray._core.run.retention import Shelf, prune_unclaimed, remove_incomplete
 from zoray._core.run.snapshot_owner import OWNER, take_for_new_run, take_for_stored_run
 from zoray.errors import RunError
 
@@ -233,3 +233,14 @@ def test_a_trial_and_a_copy_leave_the_only_copies_of_a_run(zoray, tmp_path, has_
     assert zoray("export", "real/tiny", "--step=2", "--to=out").status == 0
     assert zoray("delete", "real/tiny", "--yes").status == 0
     assert not shelf.exists() and not os.listdir("real")
+
+
+def test_rotation_leaves_an_export_in_the_folder_of_a_snapshot(tmp_path):
+    folder, config = new_run(str(tmp_path))
+    shelf = Shelf(folder, config)
+    exports = [write(folder.snapshots / f"step-{step}/model.safetensors") for step in range(1, 6)]
+    manifests = [write(export.with_name("snapshot.json")) for export in exports[1:]]
+    remove_incomplete(shelf.place, 5)
+    prune_unclaimed(shelf.place, 5, keep=3)
+    shelf.prune(shelf.look(5, None))
+    assert contents(folder.snapshots).keys() == {*exports, *manifests[-2:]}

@@ -20,6 +20,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.keeping import Stock, unneeded_steps
 from zoray._core.run.keeping import best_of as best_of
 from zoray._core.run.keeping import kept_by_replica as kept_by_replica
+from zoray._core.run.own_files import remove_snapshot
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores
 
@@ -88,7 +89,7 @@ class Shelf:
         deleted = {step for step in unneeded_steps(stock, self.config) if step not in spared}
         for step in sorted(deleted):
             self._complete.discard(step)
-            stores.remove(f"{self.place}/step-{step}")
+            remove_snapshot(f"{self.place}/step-{step}")
         usable = {step: digest for step, digest in stock.usable.items() if step not in deleted}
         recorded = stock.floor.digests if stock.floor else {}
         return replace(stock, complete=stock.complete - deleted, usable=usable | recorded)
@@ -102,14 +103,14 @@ def prune_unclaimed(folder: str, step: int, keep: int) -> None:
         steps = [other for other in steps if other > claims[-1]]
         keep = max(keep, _BEYOND_CLAIM)
     for old in steps[:-keep]:
-        stores.remove(f"{folder}/step-{old}")
+        remove_snapshot(f"{folder}/step-{old}")
 
 
 def remove_incomplete(folder: str, before: int) -> None:
     """Delete what killed replicas have left of the last snapshots: it may fill the disk."""
     for step in [step for step in snapshot_steps(folder) if step < before][-_RECENT:]:
         if not is_complete(folder, step):
-            stores.remove(f"{folder}/step-{step}")
+            remove_snapshot(f"{folder}/step-{step}")
 
 
 def has_room(folder: str, size: int) -> bool:
