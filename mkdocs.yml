@@ -74,4 +74,5 @@ nav:
       - Design: docs/design.md
       - Extending: docs/extending.md
       - Adding to Zoray: docs/internals.md
+      - The simulation: docs/simulation.md
       - Contributing: CONTRIBUTING.md

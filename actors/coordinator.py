@@ -150,7 +150,7 @@ class Coordinator:
             await self._close()
 
     async def _loop(self, clock: Callable[[], float]) -> Finish:
-        """Run the training loop. For a run in a folder it awaits only `events`, so `tests/simulation` can drive it."""
+        """Run the training loop: take an event, decide, and carry the decisions out."""
         assert self.state is not None
         try:
             while self.finish is None:

@@ -86,7 +86,7 @@ def test_a_pass_that_ran_with_a_wrong_guess_of_its_size_would_change_the_ledger(
 @schedules(8, 24)
 def test_nothing_stays_of_a_liar_or_of_wrong_weights(count):
     assert played(map(with_a_liar, range(count)))["rewinds"]
-    spoiled = (with_wrong_weights(seed, grow) for seed in range(count // 8) for grow in (None, "replicas"))
+    spoiled = (with_wrong_weights(seed, grow) for seed in range(count // 4) for grow in (None, "replicas"))
     assert played(spoiled)["diverged"]
 
 

@@ -59,4 +59,4 @@ def test_every_schedule_ends_in_the_same_ledger_with_two_commits_in_a_request(co
         for world in (Simulation(seed), with_guests(seed)):
             world.before_action = watch
             world.run()
-    assert max(sizes) == 2
+    assert max(sizes) <= 2 and (sizes[2] or count < 20)

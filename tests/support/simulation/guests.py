@@ -69,6 +69,7 @@ class Reception:
             world.guests[number] = GuestReplica(world, name, [Machine(guest_machine(guest), width)] * width)
         replica = world.named[name] = world.guests[number]
         replica.name = name
+        world.symptom("guests seated")
         self._links[number] = SimulatedGuestLink(replica, config, term)
         self.fleet.receive(self._links[number])
 

@@ -210,6 +210,8 @@ class WatchedCoordinator(Coordinator):
             case m.Report(record):
                 if record.evaluation != world.expected.evaluations.get(record.step) and not world.wrong:
                     world.fail(f"the evaluation of step {record.step} differs from the undisturbed run's")
+            case m.Release(name, reason) if "differ" in reason and "majority" not in reason and name in world.named:
+                world.result.convicted.add(world.named[name])
             case m.Rewind():
                 world.happened["rewinds"] += 1
             case m.Finish():

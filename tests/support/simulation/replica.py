@@ -176,6 +176,7 @@ class Replica:
 
     def die(self, notice: float = 0.0) -> None:
         """End the processes. Their callers hear of it after `notice` seconds."""
+        self.world.progress.note_end(self)
         self.dead = True
         for shard in self.shards:
             self.report_death(shard, notice)

@@ -49,11 +49,13 @@ class RightResult:
     """The ledger and the weights are those of the undisturbed run, or the run has warned that they may not be.
 
     Checks are samples, and need a witness. Wrong numbers that docs/faults.md calls beyond their reach are counted as
-    "undetectable": checks are off, no honest replica on another machine is there, or the faulty one has ended.
+    "undetectable": checks are off, no honest replica on another machine is there, or the faulty one has ended
+    before it was found.
     """
 
     def __init__(self, world: Simulation) -> None:
         self.world = world
+        self.convicted: set[Replica] = set()
         self._culprits: dict[int, list[Replica]] = {}
         self._at_last_commit: list[Replica] = []
         self._at_end: list[Replica] = []
@@ -97,6 +99,8 @@ class RightResult:
         return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)
 
     def _is_detectable(self, replica: Replica, finish: m.Finish) -> bool:
+        if replica in self.convicted:
+            return True
         if finish.reason != "done":
             return False
         if replica.is_corrupt:
@@ -136,6 +140,11 @@ class Progress:
     def restart(self, lasting: float = 0.0) -> None:
         self.since = max(self.since, self.world.now + lasting)
 
+    def note_end(self, replica: Replica) -> None:
+        """Count a hang as over when its replica is ended."""
+        if replica.is_hung and not replica.dead:
+            self.restart()
+
     def watch(self) -> None:
         world = self.world
         if world.now >= self.since + self.bound():
@@ -167,7 +176,7 @@ class Progress:
 class Work:
     """Replicas compute the passes of the commits and of the checks, and beyond those at most:
 
-    - for each fault, the passes of the steps that can be in progress
+    - for each fault, and each guest whose speed must be measured, the passes of the steps that can be in progress
     - for each request that takes over 1.5 times as long for a pass as the fastest has, its passes twice more
 
     Attributes:
@@ -190,7 +199,11 @@ class Work:
     def request(self, link: Link, items: Sequence[m.Item], extent: Extent | None) -> Iterator[None]:
         """Time a request from the coordinator's side."""
         passes = [(link, item, extent) for item in items if item.kind is m.Kind.PASS]
-        if any(self._open[key] for key in passes):
+        is_resent = any(self._open[key] for key in passes)
+        state = link.process.state
+        if is_resent and not (state.counters.overdue or link.name in state.repeating):
+            self.world.fail(f"passes are repeated on {link.name}, though no request was overdue")
+        elif is_resent:
             self.world.known(Known.RESENT, f"{link.name} is asked for the {items[0]}, which it still has")
         self.step_size = max([self.step_size, *(item.part + 1 for _, item, _ in passes)])
         self._open.update(passes)

@@ -314,7 +314,9 @@ class Simulation(Clock):
             if finish.reason != "failed" or not self.progress.remove_bad_machines(what):
                 self.fail(what)
         elif finish.reason == "numerics":
-            for replica in self.guests.values():  # as `zoray join` is started anew
+            # No guest takes such a run over. Users start `zoray resume`, with a replica, and `zoray join` anew.
+            self.faults = replace(self.faults, replicas=self.faults.replicas or 1)
+            for replica in self.guests.values():
                 replica.die()
         self._end_job()
 
