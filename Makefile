@@ -61,13 +61,13 @@ test: .venv/.stamp ## the tests to run while you work: two to four minutes on tw
 	$(PYTEST) $(IN_WORKERS) $(QUICK_WORKERS) -m "not (slow or release or gpu)"
 
 test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 30 minutes
-	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)"
+	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)" $(TESTS)
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: two hours
 	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-previous test-environments lowest newest other-rays release-pods
 
 release-marked: .venv/.stamp
-	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments
+	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments $(TESTS)
 
 test-previous: .venv/.stamp ## the previous release's tests of public behavior, on today's code; TESTS="PATH -k WORD"
 	$(BIN)/python -m tests.compatibility.previous.tree $(PYTEST_OPTIONS) $(IN_WORKERS) $(QUICK_WORKERS) $(TESTS)

@@ -24,6 +24,7 @@ class Summary:
     Attributes:
         times: Wall time of each part, as text.
         seconds: Wall time of each test, with its fixtures.
+        known_faults: The tests that have failed as expected, with their reasons.
         skipped: The tests and targets that did not run, by the reason.
     """
 
@@ -31,6 +32,7 @@ class Summary:
     seconds: Counter[str] = field(default_factory=Counter)
     closing_lines: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
+    known_faults: list[str] = field(default_factory=list)
     skipped: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
 
     def add_part(self, log: Path) -> None:
@@ -56,6 +58,9 @@ class Summary:
             if case.find("failure") is not None or case.find("error") is not None:
                 self.failed.append(name)
             for skip in case.iter("skipped"):
+                if skip.get("type") == "pytest.xfail":
+                    self.known_faults.append(f"{name}: {skip.get('message')}")
+                    continue
                 # The reason for skipping a whole module is only in the text.
                 reason = skip.get("message") if case.get("classname") else skip.text
                 self.skipped[reason or "no reason is given"].append(name)
@@ -76,11 +81,13 @@ class Summary:
             print(f"  {verdict}: {reason}")
             for name in dict.fromkeys(name.partition("[")[0] for name in self.skipped[reason]):
                 print(f"      {name}")
+        for line in self.known_faults:
+            print(f"  expected failure: {line}")
         for name in self.failed:
             print(f"  FAILED: {name}")
         print()
         for line in sorted(
-            self.closing_lines, key=lambda line: ("failed" in line or "error" in line, "passed" in line)
+            self.closing_lines, key=lambda line: (" failed" in line or "error" in line, "passed" in line)
         ):
             print(line)
         return not unlisted and not self.failed

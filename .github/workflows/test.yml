@@ -29,7 +29,15 @@ jobs:
   test:
     needs: lint
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 40
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {name: quick, parts: test gpu kubernetes-short}
+          - {name: slow-unit, parts: test-slow, tests: tests/unit}
+          - {name: slow-other, parts: test-slow, tests: --ignore tests/unit}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -39,11 +47,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.parts }}
+        env:
+          TESTS: ${{ matrix.tests }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: reports
+          name: reports-${{ matrix.name }}
           path: build/reports
 
   # On Apple silicon: torch has no build for Intel's Macs. Most other tests need Linux themselves.
@@ -64,7 +74,21 @@ jobs:
   release:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        include: # the parts of `make test-release`, and schedules from new seeds
+          - {target: release-marked, tests: tests/unit}
+          - {target: release-marked, tests: tests/cluster}
+          - {target: release-marked, tests: --ignore tests/unit --ignore tests/cluster}
+          - {target: test-previous}
+          - {target: test-environments}
+          - {target: lowest}
+          - {target: newest}
+          - {target: other-rays}
+          - {target: release-pods}
+          - {target: simulate MINUTES=30}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -76,4 +100,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make test-release
+      - run: make ${{ matrix.target }}
+        env:
+          TESTS: ${{ matrix.tests }}

@@ -8,6 +8,7 @@ import sys
 import tomllib
 
 import pytest
+import yaml
 
 from tests.support.paths import ROOT
 
@@ -15,7 +16,7 @@ PARTS = ("install", "test", "gpu", "test-slow", "lint", "kubernetes-image", "kub
 PYTEST = f"{sys.executable} -m pytest --junitxml=$(REPORTS)/$@.xml test_sample.py"
 
 
-def run_ci(folder, recipes=None, sample="", node="true", heading="What did not run"):
+def run_ci(folder, recipes=None, sample="", node="true", heading="What did not run", parts=()):
     """Run the real script on a Makefile with these recipes. Return its exit status, and its output after a heading."""
     shutil.copytree(ROOT / ".ci", folder / ".ci")
     recipes = dict.fromkeys(PARTS, "touch $@.done") | (recipes or {})
@@ -26,7 +27,7 @@ def run_ci(folder, recipes=None, sample="", node="true", heading="What did not r
     check.write_text(f"#!/bin/sh\n{node}\n")
     check.chmod(0o755)
     environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run(["bash", folder / ".ci" / "run"], env=environment, capture_output=True, text=True)
+    done = subprocess.run(["bash", folder / ".ci" / "run", *parts], env=environment, capture_output=True, text=True)
     return done.returncode, done.stdout.partition(heading)[2]
 
 
@@ -59,6 +60,24 @@ def test_failed_tests_and_linters_are_named(tmp_path):
     recipes = {"test": PYTEST, "lint": "$(MAKE) lint-mypy", "lint-mypy": "false"}
     status, ending = run_ci(tmp_path, recipes, "def test_bad(): assert False")
     assert status == 1 and "test_bad" in ending and "lint-mypy" in ending
+
+
+@pytest.mark.slow
+def test_an_expected_failure_is_named_and_passes(tmp_path):
+    sample = "@pytest.mark.xfail(reason='not fixed')\ndef test_known(): assert False"
+    status, ending = run_ci(tmp_path, {"test": PYTEST}, sample)
+    assert status == 0 and "test_known: not fixed" in ending
+
+
+def test_the_jobs_of_the_workflow_run_each_part_and_a_misspelled_one_is_refused(tmp_path):
+    jobs = yaml.safe_load((ROOT / ".github/workflows/test.yml").read_text("utf-8"))["jobs"]
+    for number, parts in enumerate({"lint", *(job["parts"] for job in jobs["test"]["strategy"]["matrix"]["include"])}):
+        assert run_ci(tmp_path / str(number), parts=parts.split())[0] == 0
+    done = sorted(path.stem for path in tmp_path.glob("*/*.done") if path.stem != "install")
+    assert done == sorted(PARTS[1:])
+    assert run_ci(tmp_path / "misspelled", parts=["tests"])[0] == 2
+    (release,) = re.findall(r"--keep-going (release-marked .*)", (ROOT / "Makefile").read_text("utf-8"))
+    assert set(release.split()) <= {job["target"] for job in jobs["release"]["strategy"]["matrix"]["include"]}
 
 
 def test_the_linters_have_ended_before_any_test_begins(tmp_path):

@@ -313,7 +313,7 @@ def place(request, tmp_path):
     return request.getfixturevalue("s3").uri("runs") if is_bucket else str(tmp_path / "runs")
 
 
-def play(world, place, runs, events=12):
+def play(world, place, runs, events=12, batch=0):
     chosen = settings(
         max_examples=runs,
         stateful_step_count=events,
@@ -321,7 +321,7 @@ def play(world, place, runs, events=12):
         report_multiple_bugs=False,
         database=None,
     )
-    run_state_machine_as_test(seed(runs)(lambda: Run(world, place)), settings=chosen)
+    run_state_machine_as_test(seed(runs + batch)(lambda: Run(world, place)), settings=chosen)
 
 
 @pytest.mark.parametrize(
@@ -329,7 +329,6 @@ def play(world, place, runs, events=12):
     [
         ("folder", 12, 12),
         ("bucket", 2, 12),
-        pytest.param("folder", 60, 12, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
         # After each event all kept steps are downloaded, so the requests grow with the square of the events.
         pytest.param("bucket", 4, 4, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],
@@ -337,6 +336,13 @@ def play(world, place, runs, events=12):
 )
 def test_whatever_happens_each_kept_step_exports_with_its_digest(world, place, runs, events):
     play(world, place, runs, events)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("place", ["folder"], indirect=True)
+@pytest.mark.parametrize("batch", range(1, 6))
+def test_so_it_does_in_many_more_histories(world, place, batch):
+    play(world, place, 12, batch=batch)
 
 
 BUGS = {
