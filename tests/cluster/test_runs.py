@@ -157,6 +157,7 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, link
     (cluster.folder / "runs/far/inputs/large").write_bytes(large)
     cluster.run("copy", "far", "--to=home", *there)
     assert (cluster.folder / "home/inputs/large").read_bytes() == large and link.cuts > 5
+    (cluster.folder / "runs/far/inputs/large").unlink()  # `delete` would leave it, as it is not the run's
     cluster.run("delete", "far", "--yes", *there)
     assert not (cluster.folder / "runs/far").exists() and list(jobs.runs()) == ["bad"]
     failed = [job for job in jobs.dashboard.json("GET", "/api/jobs/") if job["status"] == "FAILED"]

@@ -11,13 +11,14 @@ from typing import Any
 from urllib.request import proxy_bypass
 
 import pytest
+import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from launch._internal.compat.submit import train_command
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch._internal.jobs.submit import resume
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import load
 from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
 
@@ -35,16 +36,15 @@ def test_a_configuration_survives_the_shell(tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.mark.parametrize("name", ["$HOME `id` $(id)", 'a "b" it\'s \\n', "a: b #c", "läufe 😀"])
-def test_the_folder_of_the_runs_stays_text(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_folder_of_the_runs_stays_text(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def words(command: str) -> list[str]:
         script = f'ZORAY_START="/my start"; zoray() {{ printf "%s\\n" "$@"; }}; {command}'
         return subprocess.run(script, shell=True, capture_output=True, text=True, check=True).stdout.splitlines()
 
     task = {"kind": "causal_lm", "train": "t.jsonl"}
     config = RunConfig.model_validate({"model": "m", "task": task, "max_steps": 1, "output_dir": name})
-    (tmp_path / "run.yaml").write_text(dump(config))
-    overrides = words(train_command(config, "$ZORAY_START"))[2:]
-    assert load(tmp_path / "run.yaml", overrides).output_dir == f"/my start/{name}"
+    (override,) = words(train_command(config, "$ZORAY_START"))[2:]
+    assert yaml.safe_load(override.removeprefix("output_dir=")) == f"/my start/{name}"
 
     sent = list[str]()
     monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
