@@ -57,13 +57,13 @@ quickstart-reward: .venv/.stamp ## train configs/quickstart/one-word.yaml: a rew
 	@echo "training configs/quickstart/one-word.yaml"
 	@$(BIN)/python configs/quickstart/run.py
 
-test: .venv/.stamp ## the tests to run while you work: two to four minutes on two cores
+test: .venv/.stamp ## the tests to run while you work: up to three minutes on two cores
 	$(PYTEST) $(IN_WORKERS) $(QUICK_WORKERS) -m "not (slow or release or gpu)"
 
-test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 30 minutes
+test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 25 minutes
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)" $(TESTS)
 
-test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: two hours
+test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: several hours
 	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-previous test-environments lowest newest other-rays release-pods
 
 release-marked: .venv/.stamp
@@ -96,7 +96,7 @@ newest: NEWEST = .venv/newest/bin/python -m pytest $(PYTEST_OPTIONS) $(IN_WORKER
 newest: .venv/.stamp ## tests with the newest Python and versions that pyproject.toml allows; needs micromamba
 	.ci/newest $(EXTRAS)
 	$(NEWEST) -m "not (slow or release or gpu)" tests/integration tests/unit
-	$(NEWEST) -m "slow and not (release or gpu)" tests/integration/test_command.py tests/compatibility/test_releases.py \
+	$(NEWEST) -m "(slow or release) and not gpu" tests/integration/test_command.py tests/compatibility/test_releases.py \
 		$(foreach name,adamw export families kernel quantization quantized sharded verify,tests/unit/*/test_$(name).py)
 
 vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/

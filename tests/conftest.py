@@ -20,6 +20,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from tests.support import sampling
 from tests.support.s3 import S3
 from tests.support.tiny_models import (
     TinyModel,
@@ -68,6 +69,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Start the one fork server of all commands and replicas, on Linux. The workers of pytest-xdist find it."""
     from actors._internal.worker.fork_server import server_for_children
 
+    config.pluginmanager.register(sampling)
     if not config.getoption("--fresh-workers"):
         server = ExitStack()
         server.enter_context(server_for_children(with_worker=()))

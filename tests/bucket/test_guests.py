@@ -171,6 +171,7 @@ def test_a_guest_takes_a_silent_lock_sooner_than_others_whatever_the_leads_clock
         guest.lock().acquire().release()
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_a_run_outlives_its_lead_and_writes_the_ledger_of_one_replica(seaweed_port, tmp_path):
     if not is_allowed():

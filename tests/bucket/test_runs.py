@@ -132,6 +132,7 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced(runs, pool, tmp_path, mo
     assert head_of(folder.address) == undisturbed(path, finish.step, pool)
 
 
+@pytest.mark.release
 def test_a_killed_run_goes_on_where_only_its_address_is_known(runs, pool, tmp_path, monkeypatch):
     here = tmp_path / "here"
     task = {"prompt": "{text}", "reward": "mine.rewards:length", "max_new_tokens": 2, "max_length": 32}
@@ -161,6 +162,7 @@ def test_a_killed_run_goes_on_where_only_its_address_is_known(runs, pool, tmp_pa
     assert sorted(os.listdir(tmp_path)) == ["another", "cache"]
 
 
+@pytest.mark.release
 def test_a_copy_serves_every_command_and_comes_back_the_same(runs, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     built = build_run(tmp_path / "here", snapshots=(6,), **ADAMW)
@@ -192,6 +194,7 @@ def test_a_copy_serves_every_command_and_comes_back_the_same(runs, tmp_path, mon
             assert file.read_bytes() == ("back" / file.relative_to(local)).read_bytes(), file
 
 
+@pytest.mark.release
 def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_path, monkeypatch):
     def fail(config):
         raise RunError("no Ray")

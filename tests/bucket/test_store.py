@@ -67,6 +67,7 @@ def race(*calls):
         return [result for result in threads.map(run, calls) if result is not None]
 
 
+@pytest.mark.release
 def test_200_races_of_two_writers_for_a_step_have_one_winner_each(runs):
     with ThreadPoolExecutor(8) as threads:  # the server lets each loser wait for a second
         winners = list(threads.map(race_for_25_steps, [f"{runs}/{number}" for number in range(8)]))
@@ -291,6 +292,7 @@ def test_a_reader_sees_a_run_and_cannot_take_it(runs, proxy, monkeypatch):
         RunFolder.find(f"{runs}/b")
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(("blocks", "packs"), [(0, 1), (5000, 0)])
 def test_cuts_and_new_writers_give_the_ledger_of_a_folder(runs, proxy, tmp_path, blocks, packs):
     folder = new_run(runs)

@@ -30,6 +30,7 @@ while not is_idle_with_server():
 """Waits until a machine that the autoscaler may remove has the fork server of the cluster's first job."""
 
 
+@pytest.mark.release
 def test_a_jobs_fork_servers_start_its_replicas_keep_no_machine_busy_and_end_with_it(cluster: Cluster) -> None:
     cluster.env.pop(ADDRESS_VARIABLE, None)
     cluster.start_head(**{"num-cpus": "1"})

@@ -48,6 +48,7 @@ def test_changed_files_are_named_and_not_compared(cluster: Cluster) -> None:
     assert "goodput" in result
 
 
+@pytest.mark.release
 def test_a_file_that_only_the_head_has_is_not_called_a_wrong_path(cluster: Cluster) -> None:
     cluster.start_head(**{"num-cpus": "0"})
     shared = cluster.folder

@@ -73,6 +73,7 @@ def test_a_run_goes_on_before_ray_reports_a_dead_machine(cluster, undisturbed):
     assert cluster.ledger("a") == undisturbed
 
 
+@pytest.mark.release
 def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_silent_machine_or_the_job(
     cluster: Cluster, undisturbed: Ledger
 ) -> None:

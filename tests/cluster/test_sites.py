@@ -123,6 +123,7 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
         assert f'{{"prompt": "{SECRET}' in kept and f"['{SECRET}" in kept
 
 
+@pytest.mark.release
 def test_each_site_adds_noise_from_a_key_of_its_own(cluster: Cluster, model: Path) -> None:
     keys = {
         "model": str(model),

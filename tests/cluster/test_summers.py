@@ -9,6 +9,7 @@ from tests.support.ray_nodes import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@pytest.mark.release
 def test_a_summer_and_a_replica_with_a_pass_that_is_not_summed_yet_are_killed(cluster):
     runs = Runs(cluster, check_share=1.0)
     assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 5, "replica")) == runs.alone()

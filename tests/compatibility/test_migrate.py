@@ -140,6 +140,7 @@ def test_another_base_model_is_refused(old, tmp_path):
         migrate(str(old("default").path), overrides=[f"model={other}"])
 
 
+@pytest.mark.every(2, start=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "overrides", "end"), [("signs-lora-bfloat16", ["max_steps=5"], 5), ("default", [], 1)]

@@ -150,6 +150,7 @@ def test_a_replaced_estimator_leaves_a_private_run_private(keys, name, own, priv
     assert commits(configure(keys | private())) == expected
 
 
+@pytest.mark.release
 def test_an_added_estimator_trains_but_not_on_private_data(private, configure, tmp_path):
     """The values of the key `estimator` are fixed when the schema is imported, so this takes a new process."""
     configure({**SPSA, "task": private()["task"]})

@@ -111,6 +111,7 @@ def test_a_snapshot_below_the_floor_of_a_stored_run_exports(runs, tmp_path, caps
     assert digest in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, tmp_path):
     other_cpu = {"MKL_CBWR": "COMPATIBLE", "ATEN_CPU_CAPABILITY": "default"}
     command = [sys.executable, "-m", "zoray", "export", runs / "core-label-words", "--to", tmp_path / "export"]
@@ -183,6 +184,7 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     assert METHODS["fzoo"].one_sided and METHODS["curvature"].measures_curvature and not METHODS["mezo"].one_sided
 
 
+@pytest.mark.every(3, start=1)
 @pytest.mark.parametrize(
     "name",
     [
@@ -209,6 +211,7 @@ def test_a_stored_run_resumes(runs, name, shared_ray, capsys):
     assert digests[str(stored["steps"])] == stored["digest"] != digests[str(end)]
 
 
+@pytest.mark.release
 def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, shared_ray, capsys):
     """Its budget is spent. So after the loss of its last commit, it can end only as it did."""
     run = runs / "v3-private"

@@ -60,6 +60,7 @@ def digest(name, rules, folder):
     return hashlib.sha256(" ".join(results).encode()).hexdigest()[:16]
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "rules"), [("bdb4d72", 1), ("bdb4d72", 2), ("0.3.0", 3), ("0.4.0", 4), ("0.5.0", 5), ("0.6.0", 6)]

@@ -41,6 +41,7 @@ def test_two_ranks_give_the_resident_ledger_in_bfloat16(inputs, launch):
     assert sharded.folder.last("evaluations") == resident.folder.last("evaluations")
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("fault", ["wrong_slopes", "diverged"])
 def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, launch):
     def damage_moments(actor):
@@ -56,6 +57,7 @@ def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, 
     assert getattr(ran.coordinator.state.counters, fault) == 1
 
 
+@pytest.mark.release
 def test_a_search_finds_the_rate_that_learns(inputs, pool, tmp_path):
     config = inputs.config(replicas=1, eval_steps=4, load_best_model_at_end=True, **ADAMW)
     trials = [Trial(rate, config.epsilon) for rate in (1e-7, 3e-3, 1e-6)]

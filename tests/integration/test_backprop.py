@@ -8,6 +8,7 @@ from tests.support.ray_runs import after, assert_same_result, until_active
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
     async def grow(coordinator):
         coordinator.scale(2)

@@ -14,7 +14,7 @@ from zoray._core.schema import RunConfig
 
 MARKUP = "<img src=x onerror=window.ran=1>"
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_a_class_that_is_never_predicted_is_shown(inputs, launch, tmp_path):
@@ -33,7 +33,6 @@ def test_a_class_that_is_never_predicted_is_shown(inputs, launch, tmp_path):
         assert page.locator("img").count() == 0
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "keys",
     [

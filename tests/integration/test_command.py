@@ -52,6 +52,7 @@ def test_a_run_is_started_scaled_stopped_continued_and_verified(
     assert run_folder(workplace).last("digests")["digest"] in checked.stdout
 
 
+@pytest.mark.release
 def test_a_signal_before_the_first_step_leaves_nothing_behind(workplace: Path, fresh_workers: None) -> None:
     """A fork would have loaded the model before the signal comes."""
     with start(workplace, "train", "run.yaml") as process:
@@ -62,6 +63,7 @@ def test_a_signal_before_the_first_step_leaves_nothing_behind(workplace: Path, f
     assert "***" not in text and not (workplace / "runs" / "a").exists()
 
 
+@pytest.mark.release
 def test_the_same_command_starts_a_run_and_continues_it(workplace: Path, shared_ray: None) -> None:
     """As a Kubernetes Job gives it. Before the first time, a start was killed that left nothing but a folder."""
     command = ("train", "--or-resume", "run.yaml", "replicas=1")
@@ -75,6 +77,7 @@ def test_the_same_command_starts_a_run_and_continues_it(workplace: Path, shared_
     assert re.search(r"(continu|resum).* step 2", outputs[1]) and "finished" in outputs[2]
 
 
+@pytest.mark.release
 def test_a_signal_that_ends_the_coordinator_too_is_an_interruption(workplace: Path) -> None:
     """As `timeout`, Slurm and systemd send it: to the processes of the run's own Ray as well."""
     with start(workplace, "train", "run.yaml") as process:
@@ -101,6 +104,7 @@ def test_failures_have_an_exit_status_and_leave_no_folder_without_a_step(workpla
         assert refused.returncode == status and not (workplace / "runs" / "b").exists(), refused.stderr
 
 
+@pytest.mark.release
 def test_tune_ends_with_the_command_that_trains_with_the_best_learning_rate(workplace: Path, shared_ray: None) -> None:
     words = ("tune", "run.yaml", "--learning-rates", "0.03,0.1,1000", "--steps", "12")
     done = zoray(workplace, *words)

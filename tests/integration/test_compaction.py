@@ -21,6 +21,7 @@ from zoray._core.system.files import remove
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp_path, capsys):
     keys = {**ADAMW, "replicas": 1, "max_steps": 24, "batch_size": {0: 4, 3: 8, 6: 4}}
     whole = launch(inputs.config(**keys, eval_steps=5, save_steps=4, save_total_limit=3))

@@ -34,6 +34,7 @@ def test_each_store_trains_alike_and_a_resume_needs_the_same_adapter(quantizatio
         launch(resident.folder.config(["max_steps=4"]), resident.folder)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("memory", ["{}", pytest.param("{kind: zero3, shards: 2}", marks=pytest.mark.release)])
 def test_a_run_resumes_without_its_source_adapter(memory, shared_ray, tmp_path):
     adapter = save_adapter(make_model("llama", tmp_path), tmp_path / "sft")

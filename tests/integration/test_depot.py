@@ -17,7 +17,7 @@ from tests.support.ray_recipes import LONG
 from tests.support.ray_runs import after, assert_same_result, grow_to, until
 from zoray._core.run.retention import is_complete
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +54,6 @@ def test_steps_go_on_beside_a_silent_depot_and_its_successor_serves_a_joiner(inp
     assert not psutil.wait_procs(depots, timeout=60)[1]
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_sender_that_is_lost_halfway_costs_only_its_snapshot(inputs, launch, undisturbed, fault):
     def fail_at_second_piece(_actor):
@@ -80,7 +79,6 @@ def test_a_sender_that_is_lost_halfway_costs_only_its_snapshot(inputs, launch, u
     assert not list(ran.folder.snapshots.glob(".transfer-*"))
 
 
-@pytest.mark.release
 def test_a_depot_without_a_coordinator_ends_for_good(local_ray):
     depot = remote_class(SnapshotDepot).options(num_cpus=0, max_restarts=-1, max_task_retries=-1).remote({}, 1)
     with pytest.raises(ray.exceptions.ActorDiedError):

@@ -8,7 +8,7 @@ import pytest
 from tests.support.commands import ZORAY
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sharded_replica_passes_and_the_checks_for_gpus_are_not_run(tmp_path, fresh_workers):
     """The fork server starts after Ray, from the command's own process, as it does for `zoray tune`."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")

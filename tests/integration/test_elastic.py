@@ -98,6 +98,7 @@ def test_examples_of_a_killed_replica_are_read_by_another(inputs: Inputs, launch
     assert min(readers[0]) not in readers[1] and readers[1]
 
 
+@pytest.mark.every(2, start=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
@@ -120,6 +121,7 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
     assert [row["step"] for row in ran.folder.rows("steps")] == list(range(24))
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("estimator", ["spsa", "backprop"])
 def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, inputs, launch):
@@ -186,7 +188,7 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     assert ran.logged("r1", Stage.LOADING.value, "0.1 s")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_machine_that_other_work_takes_first_is_not_waited_for(
     local_ray: None, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +247,7 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
         launch(inputs.config(replicas=1, **LONG))
 
 
+@pytest.mark.every(2, start=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("with_machine", [False, True])
 def test_replicas_that_die_at_their_first_work_end_the_run(

@@ -28,6 +28,7 @@ def alone(inputs, launch):
     return launch(config(inputs))
 
 
+@pytest.mark.release
 def test_two_replicas_with_a_kill_give_the_ledger_of_one(alone, inputs, launch):
     ran = launch(config(inputs, check_share=0.5), at=after({1: grow_to(2), 3: lambda run: kill(run, "r0")}))
     assert_same_result(ran, alone)

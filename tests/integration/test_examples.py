@@ -8,7 +8,7 @@ from launch._internal.program.screen import Screen
 from tests.support.commands import PYTHON
 from tests.support.examples import ON_A_RUN, run_example, set_up
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 # Without the watchdog: it would keep the fork's connection open, and a fork ends with its stand-in anyway.
 CALL = """

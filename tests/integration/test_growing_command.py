@@ -50,6 +50,7 @@ def until_batch(batch: int, run: RunFolder, folder: Path, *words: str) -> Iterat
             print(process.communicate(timeout=120)[0])
 
 
+@pytest.mark.release
 def test_a_run_that_was_scaled_and_resumed_is_repeated_by_its_schedule(workplace: Path) -> None:
     one_pass = ("directions_per_pass=4", "replicas=1", "max_steps=100000")
     run = RunFolder(workplace / "runs" / "a")

@@ -61,6 +61,7 @@ def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool,
     assert 'zoray_guest_passes_total{guest="desk"' in metrics and 'zoray_guest_passes_total{guest="cloud"' in metrics
 
 
+@pytest.mark.release
 def test_with_a_delay_two_guests_and_two_leads_write_the_ledger_of_one_replica(inputs, launch, pool, monkeypatch):
     config = inputs.config(**ADAMW | {"replicas": 1, "delay": 1, "max_steps": 24, "eval_steps": 8, "save_steps": 6})
     alone = launch(config)
@@ -155,6 +156,7 @@ def test_no_number_in_a_guests_replies_ends_the_lead(inputs, launch, pool, monke
     assert json.dumps(ran.coordinator.status().progress.warnings, ensure_ascii=False).encode()
 
 
+@pytest.mark.release
 def test_private_sites_join_as_guests_and_an_impostor_does_not(inputs, launch, pool, tmp_path):
     sites = {}
     for name, count in (("north", 200), ("south", 300)):

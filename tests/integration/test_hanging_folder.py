@@ -10,7 +10,7 @@ import pytest
 from tests.support.ray_runs import Inputs, Launch, after
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_only_replica_goes_on_to_the_end(inputs: Inputs, launch: Launch, tmp_path) -> None:
     def hang(_actor) -> None:
         disk_usage = shutil.disk_usage

@@ -23,6 +23,7 @@ from zoray._core.run.folder import RunFolder
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("shared_ray")
 def test_a_start_that_is_interrupted_while_it_tokenizes_is_resumed(inputs, tmp_path):
     data = tmp_path / "rows.jsonl"
@@ -45,6 +46,7 @@ def test_a_start_that_is_interrupted_while_it_tokenizes_is_resumed(inputs, tmp_p
         assert ledger.header["identity"]["data"] == load_task(config, load_tokenizer(config)).digest
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("shared_ray")
 def test_neither_a_guest_nor_a_copy_nor_an_evaluation_tokenizes_again(inputs, launch, pool, s3, tmp_path):
     """Each has the data under another path, so no cache serves it. Who tokenizes leaves an index in its cache."""

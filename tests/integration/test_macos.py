@@ -35,7 +35,7 @@ def python(inputs, tmp_path):
         yield lambda *words: processes.enter_context(running(words))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_trains_by_command_and_a_program_exports_it(python, tmp_path):
     assert python(*ZORAY, "train", "run.yaml", "trainable=lora").wait() == 0
     run = zoray.open("mac", tmp_path / "runs")

@@ -89,6 +89,7 @@ def assert_text_stays_text(page):
     assert page.locator("img, a[href=x]").count() == 0 and page.evaluate("window.ran") is None
 
 
+@pytest.mark.release
 def test_a_browser_and_a_prometheus_follow_a_run_through_its_faults(start, tmp_path):
     session = Path(logs_folder()).parent
     runs = str(tmp_path / "runs")

@@ -82,6 +82,7 @@ CASES = [
 CASES.append(("hybrid", resume, "zero3"))  # its first pass must run in all shards at once
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("optimizer", "fault", "store"), CASES)
 def test_the_result_is_that_of_one_resident_replica(optimizer, fault, store, alone, configure, launch):
     reference = alone(optimizer)

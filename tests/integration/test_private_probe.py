@@ -11,7 +11,7 @@ from tests.support.tiny_models import make_model
 from zoray._core.privacy.key import make_key
 from zoray._core.schema import RunConfig
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_a_replica_that_replaces_a_dead_one_computes_the_same_sums(launch, tmp_path):

@@ -51,6 +51,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.release
 def test_an_interrupted_call_is_resumed_without_its_script_to_the_ledger_of_the_command(tmp_path):
     project = tmp_path / "project"
     project.mkdir()

@@ -9,7 +9,7 @@ import pytest
 from launch.control import Run
 from tests.support.commands import read_until, start
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SLOW_FIRST_START = """
 import time, psutil, ray

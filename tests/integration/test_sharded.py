@@ -50,6 +50,7 @@ def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
     assert ran.coordinator.state.counters.lost == 1 and ran.coordinator.state.counters.diverged == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "stores",
     [
@@ -70,6 +71,7 @@ def test_all_stores_write_one_ledger_at_a_real_models_widths(inputs, launch, tin
         assert list(ran.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
 
 
+@pytest.mark.release
 def test_a_linear_probe_writes_one_ledger_in_all_stores(inputs, launch):
     data = {key: inputs.base["task"][key] for key in ("train", "eval", "max_length")}
     words = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
@@ -120,6 +122,7 @@ def starve(replica: Any) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (limit, resource.RLIM_INFINITY))
 
 
+@pytest.mark.release
 def test_a_forward_without_memory_is_split_and_the_run_goes_on(inputs: Inputs, launch: Launch, pool: Any) -> None:
     """Activations are tens of megabytes, for which the allocator has to ask the kernel."""
 

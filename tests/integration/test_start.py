@@ -37,7 +37,7 @@ safetensors.safe_open = safe_open
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("fresh_workers")
 def test_one_process_imports_torch_and_only_shards_open_the_model(inputs, tmp_path):

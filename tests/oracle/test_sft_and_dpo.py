@@ -126,6 +126,7 @@ class Comparison:
         return whole, stated
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("form", CHATS)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_chats(model_of, tmp_path, family, form):

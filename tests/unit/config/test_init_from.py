@@ -212,6 +212,7 @@ def test_nothing_is_written_of_what_cannot_be_converted(text, said):
     assert re.search(said, str(caught.value), re.DOTALL) and not Path("ours").exists()
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["x", "-1", ".inf", "true", "[[1], {a: 1}]", "{a: [1]}"])
 def test_an_odd_value_of_any_key_is_converted_or_refused(value, monkeypatch):

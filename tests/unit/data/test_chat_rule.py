@@ -94,7 +94,7 @@ def random_row(rng):
     return {"messages": messages, "tools": tools}, modes
 
 
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 100), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 100), marks=pytest.mark.release)])
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_each_turn_follows_its_prompt_and_stops_and_has_only_its_own_words(name, seeds, monkeypatch):
     clock = SimpleNamespace(now=lambda: datetime(2024, 7, 26))

@@ -268,6 +268,7 @@ RUNS = {
 }
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), [*(("roberta", name) for name in RUNS), ("bert", "head")])
 def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name: str) -> None:
@@ -308,6 +309,7 @@ def test_adapters_train_on_4_bit_weights(tmp_path: Path, keys: dict[str, Any]) -
     export("tiny", str(tmp_path / "whole"), None, False, run.output_dir)
 
 
+@pytest.mark.every(2, start=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"optimizer": None, "batch_size": None, "method": "mezo", "directions": 2}])
 def test_a_private_run_trains(tmp_path: Path, keys: dict[str, Any]) -> None:

@@ -178,7 +178,7 @@ def test_unknown_formats_and_damaged_files_get_advice(tmp_path: Path) -> None:
         assert "trainable.subspace.file" in raised.value.advice
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_model_on_two_fake_gpus_looks_like_a_model_on_one(tmp_path: Path) -> None:
     model = make_model("llama", tmp_path, **SIZES, tie_word_embeddings=True)
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:  # a fake GPU changes torch for good

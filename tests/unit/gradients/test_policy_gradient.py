@@ -183,7 +183,7 @@ def test_equal_rewards_cost_no_backward_pass_and_change_no_weight(optimizer, tmp
     assert commit.applied and commit.loss == pytest.approx(-0.1) and run.replica.memory.digest() == before
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "keys",
     [

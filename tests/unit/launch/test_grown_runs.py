@@ -70,6 +70,7 @@ def commits_of(folder: RunFolder) -> list[Commit]:
         return list(ledger.commits())
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("keys", "workers"),
     [

@@ -189,7 +189,7 @@ def test_logs_reads_a_volume(volume):
     assert zoray("logs", "a", "--kubernetes") == "one\n" and not volume.with_suffix(".pod").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_export_on_kubernetes_brings_what_download_brings(volume):
     run = build_run(volume, max_steps=1)
     words = [run.name, f"--output-dir={run.output_dir}", "--step=1"]

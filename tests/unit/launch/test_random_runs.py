@@ -32,13 +32,13 @@ def models(tmp_path_factory):
     end_shards()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_first_draw_of_a_kind(kind, models, tmp_path, s3):
     check(next(filter(KINDS[kind], map(draw, count()))), models, tmp_path, s3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("memory", [{"kind": "zero3", "shards": 2}, {"kind": "streamed"}], ids=["zero3", "streamed"])
 def test_muon_measures_quantized_layers_in_any_store(memory, models, tmp_path, s3):
     task = {"kind": "causal_lm", "max_length": 16, "train": "train.jsonl", "eval": "eval.jsonl"}
@@ -47,7 +47,7 @@ def test_muon_measures_quantized_layers_in_any_store(memory, models, tmp_path, s
     check(run, models, tmp_path, s3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_new_head_takes_several_labels_in_16_bits_on_a_quantized_checkpoint(models, tmp_path, s3):
     task = {"label_column": "tags", "multi_label": True, "train": "train.jsonl", "eval": "eval.jsonl"}
     keys = {"optimizer": "adamw", "dtype": "bfloat16", "batch_size": 2, "max_steps": 5, "replicas": 1}

@@ -137,6 +137,7 @@ def raising(kind, error):
     return fail
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(
     ("recipe", "fault", "ending", "overrides"),
     [

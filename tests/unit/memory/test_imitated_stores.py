@@ -72,7 +72,7 @@ def usual(tmp_path_factory):
     return run(tmp_path_factory.mktemp("stores"), [*cases, WITHOUT_WAIT])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["spsa", "adamw"])
 def test_each_store_computes_what_the_cpu_does(method, usual, tmp_path):
     check(tmp_path, method, [result for store in USUAL_STORES for result in usual[method, store]])

@@ -87,6 +87,7 @@ def test_streamed_weights_give_the_resident_bits(resident: dict[str, Any], tmp_p
     assert train(load(write(tmp_path, memory=memory, **RUNS[name])))["bits"] == resident[name]["bits"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", RUNS)
 def test_shards_give_the_resident_bits_and_never_hold_the_model(
     resident: dict[str, Any], sharded: dict[str, list[Any]], name: str

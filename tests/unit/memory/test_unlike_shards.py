@@ -41,6 +41,7 @@ MORE_RUNS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "runs",
     [

@@ -60,6 +60,7 @@ def check_passes(run: BuiltRun, family: str) -> None:
         assert runner.packed == (family in PACKED)
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_adamw(family: str, tmp_path: Path) -> None:
     tokens = ["the", "fox"]
@@ -74,10 +75,10 @@ def test_adamw(family: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "trainable"),
     [
-        # Each change runs one of the two for a family, and a release both.
-        pytest.param(family, trainable, marks=[pytest.mark.release] if (row + column) % 2 else [])
+        # CI trains each family once: every third with AdamW, and the others with one of these.
+        pytest.param(family, trainable, marks=[] if row % 3 == column else [pytest.mark.release])
         for row, family in enumerate(FAMILIES)
-        for column, trainable in enumerate(["lora", "full"])
+        for column, trainable in enumerate(["lora", "full"], start=1)
     ],
 )
 def test_spsa(family: str, trainable: str, tmp_path: Path) -> None:
@@ -103,6 +104,7 @@ def test_calibrated_adapters(family: str, tmp_path: Path) -> None:
     assert not re.search(f"{TOWERS}|{ROUTERS}", changed_tensors(run))
 
 
+@pytest.mark.every(3, start=1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilities(family, tmp_path):
     task = {

@@ -44,7 +44,7 @@ def test_the_terms_have_every_step_and_the_last_is_cut(folder):
     assert [terms.size_at(step) for step in range(terms.steps)] == SIZES
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_step_has_the_rate_and_the_noise_that_the_header_gives_an_accountant(folder, monkeypatch):
     from opacus.accountants import PRVAccountant
 

@@ -136,7 +136,7 @@ def with_other_fields(rng, reply):
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.release)])
 @pytest.mark.parametrize("name", RUNS)
 def test_no_reply_raises_an_error_or_costs_another_replica(name, seeds, tmp_path):
     (tmp_path / "metrics").mkdir()

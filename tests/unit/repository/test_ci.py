@@ -14,6 +14,18 @@ from tests.support.paths import ROOT
 
 PARTS = ("install", "test", "gpu", "test-slow", "lint", "kubernetes-image", "kubernetes-short")
 PYTEST = f"{sys.executable} -m pytest --junitxml=$(REPORTS)/$@.xml test_sample.py"
+SAMPLED = """
+import pytest
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("column", ["x", "y"])
+@pytest.mark.parametrize("row", ["a", "b", "c"])
+def test_matrix(row, column): pass
+
+@pytest.mark.every(3, start=1)
+@pytest.mark.parametrize("number", range(5))
+def test_list(number): pass
+"""
 
 
 def run_ci(folder, recipes=None, sample="", node="true", heading="What did not run", parts=()):
@@ -67,6 +79,20 @@ def test_an_expected_failure_is_named_and_passes(tmp_path):
     sample = "@pytest.mark.xfail(reason='not fixed')\ndef test_known(): assert False"
     status, ending = run_ci(tmp_path, {"test": PYTEST}, sample)
     assert status == 0 and "test_known: not fixed" in ending
+
+
+@pytest.mark.slow
+def test_ci_has_each_value_of_a_matrix_and_a_release_has_all_other_cases(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLED)
+
+    def cases(markers):
+        command = [sys.executable, "-m", "pytest", "-p", "tests.support.sampling", "--co", "-q", "-m", markers]
+        environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        listed = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
+        return set(re.findall(r"::test_\w+\[(.*)\]", listed.stdout))
+
+    assert cases("not release") == {"a-x", "b-y", "c-x", "1", "4"}
+    assert cases("release") == {"a-y", "b-x", "c-y", "0", "2", "3"}
 
 
 def test_the_jobs_of_the_workflow_run_each_part_and_a_misspelled_one_is_refused(tmp_path):

@@ -13,6 +13,7 @@ from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 
 
+@pytest.mark.every(3, start=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["spsa", "muon", "adamw"])
 def test_the_plain_script_learns(way: str, tmp_path: Path) -> None:

@@ -182,7 +182,7 @@ def test_async_functions_keep_what_belongs_to_their_event_loop() -> None:
     assert [rate(asks, {"answers": ["a"]}, 5.0) for _ in range(2)] == [[1.0]] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_model_learns_from_rewards_alone(tmp_path: Path) -> None:
     """Its completions get more different letters."""
     keys = {"max_steps": 5, "directions": 16, "directions_per_pass": 16, "per_direction_batch_size": 2}

@@ -84,6 +84,7 @@ def floor_of(folder):
         return ledger.floor_step
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 def test_a_compacted_run_verifies_exports_and_is_copied(trained, place, tmp_path, capsys):
     folder = copy_of(trained.folder, f"{place}/a")
@@ -199,7 +200,7 @@ def once_compacted(trained, tmp_path_factory):
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "error",
     [Killed(), pytest.param(OSError(errno.ENOSPC, "No space left on device"), marks=pytest.mark.release)],

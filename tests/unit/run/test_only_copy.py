@@ -328,7 +328,7 @@ def play(world, place, runs, events=12, batch=0):
     ("place", "runs", "events"),
     [
         ("folder", 12, 12),
-        ("bucket", 2, 12),
+        pytest.param("bucket", 2, 12, marks=pytest.mark.release),
         # After each event all kept steps are downloaded, so the requests grow with the square of the events.
         pytest.param("bucket", 4, 4, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],

@@ -192,6 +192,7 @@ HARMS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("harm", "takes_best", "in_bucket"),
     [

@@ -146,6 +146,7 @@ def test_a_step_has_the_weighted_loss_and_an_evaluation_the_plain_one(tmp_path, 
     assert abs(next(run.steps()).loss - expected) < abs(held_out.loss - expected) / 50
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"trainable": "head"}, ADAMW | {"learning_rate": 0.01, "batch_size": 40}])
 def test_the_advice_for_f1_and_for_a_missed_class_finds_that_class(tmp_path, keys):

@@ -109,6 +109,7 @@ def on_device(tmp_path_factory):
     return done.stdout.splitlines()[0], {name: torch.load(path.with_suffix(".pt")) for name, path in files.items()}
 
 
+@pytest.mark.release
 def test_a_model_reaches_the_device_tensor_by_tensor_with_the_bits_of_the_cpu(on_device, tmp_path):
     on_cpu = load_model(load(write(tmp_path / "run", LOADING)), num_labels=2)
     result = on_device[1]["loading"]
@@ -136,6 +137,7 @@ def test_large_attention_scores_do_not_change_what_is_sampled(on_device):
     assert on_device[1]["dpo on large activations"]["packed"]
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_on_the_device_is_that_on_the_cpu(name, on_device, tmp_path):
     there = on_device[1][name]

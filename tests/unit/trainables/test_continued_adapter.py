@@ -54,6 +54,7 @@ def adapter(base, tmp_path):
     return save_adapter(base, tmp_path / "sft")
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [ADAMW, {}], ids=["adamw", "spsa"])
 @pytest.mark.parametrize("form", FORMS)
@@ -104,6 +105,7 @@ def test_in_four_bits(tmp_path):
     assert_same(AutoModelForCausalLM.from_pretrained(exported(run)), run.model)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["calibrated", "subspace", "tokens", "experts"])
 def test_zorays_own_exports_go_on(kind, base, tmp_path):

@@ -150,7 +150,7 @@ def tensor_forms(folder: Path) -> dict[str, tuple[torch.dtype, int]]:
     return {name: (tensor.dtype, tensor.numel()) for name, tensor in tensors.items() if "quant_state" not in name}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_transformers_alone_reads_the_exports_with_the_loss_that_the_runs_reported(tmp_path: Path) -> None:
     runs = {}
     forms = {"at load": ADAMW, "nf4": SPSA, "double": ADAMW, "groups": SPSA, "rows with zeros": ADAMW}
@@ -265,7 +265,7 @@ def test_the_reference_of_dpo_has_the_base_scales(tmp_path: Path) -> None:
     assert first.loss == pytest.approx(math.log(2)) and held_out.loss < first.loss and held_out.accuracy == 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "keys",
     [pytest.param({"beta": 0.1, "batch_size": 2, "per_pass_batch_size": 2}, marks=pytest.mark.release), BY_SPSA],

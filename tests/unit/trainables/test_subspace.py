@@ -135,6 +135,7 @@ def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Pat
     assert not subspaces_of(model) and all(parameter.grad is None for parameter in model.parameters())
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", ["gpt2", "opt", "qwen3", "mixtral", "mamba", "gemma2", "bloom", "falcon", "gpt-oss"])

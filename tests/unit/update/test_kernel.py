@@ -156,7 +156,7 @@ def inspect_the_compilers_output() -> None:
         assert ".target sm_75" in compiled_for(75, commit).asm["ptx"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_kernels_compile_for_an_h100_with_tensor_cores_and_for_a_t4() -> None:
     run_in_new_process(inspect_the_compilers_output, interpreted=False)
 
