@@ -23,6 +23,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from actors._internal.cluster.ray_private import draining_nodes
 from zoray._core.run.identity import code_digest
 from zoray._core.schema import RunConfig
+from zoray._core.system import pulse
 from zoray.errors import RunError, reason
 
 if TYPE_CHECKING:
@@ -73,7 +74,8 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
             ray.cancel(call, force=True)
             return job(piece)
         try:
-            draft: bytes = ray.get(call, timeout=_TASK_TIMEOUT)
+            with pulse.waiting(_TASK_TIMEOUT):
+                draft: bytes = ray.get(call, timeout=_TASK_TIMEOUT)
         except RayError as error:
             ray.cancel(call, force=True)
             draft = job(piece)

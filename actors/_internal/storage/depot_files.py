@@ -12,6 +12,7 @@ from fsspec import AbstractFileSystem
 
 from actors._internal.storage.depot import Piece
 from actors._internal.storage.routes import HEAD_PROTOCOL
+from zoray._core.system import pulse
 
 PIECE_BYTES = 4 << 20
 
@@ -53,6 +54,7 @@ class DepotFiles(AbstractFileSystem):  # type: ignore[misc]
                 piece = Piece.of(file.read(PIECE_BYTES))
                 if not any(self.call(job, "write", transfer, path, size, offset, piece) for _ in range(_ATTEMPTS)):
                     raise OSError(_DAMAGED)
+                pulse.note_piece()
 
     def get(self, addresses: list[str], targets: list[str]) -> None:
         """Copy files of one snapshot to local paths."""
@@ -65,6 +67,7 @@ class DepotFiles(AbstractFileSystem):  # type: ignore[misc]
                     received = PIECE_BYTES
                     while received == PIECE_BYTES:
                         received = file.write(self._read(job, transfer, path, file.tell()))
+                        pulse.note_piece()
 
     def _read(self, job: str, transfer: int, path: str, offset: int) -> bytes:
         for _ in range(_ATTEMPTS):

@@ -25,6 +25,7 @@ from zoray._core.lookup.versions import frozen_part
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed, named
+from zoray._core.system import pulse
 from zoray._core.system.files import cache_root, local_paths
 from zoray._core.transport.comparison import is_here
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError, RunError, ZorayError
@@ -234,7 +235,8 @@ class _Private(_HiddenData):
         if seconds > fixed:
             text += ", more than privacy.pass_seconds, which others can see: raise it"
         _keep_here(text)
-        time.sleep(max(0.0, end - time.perf_counter()))
+        with pulse.waiting(fixed):
+            time.sleep(max(0.0, end - time.perf_counter()))
 
     def clean_up(self) -> None:
         """Delete the parts of sums, which have no noise. A key that is out of reach does not fail the run's end."""

@@ -18,11 +18,12 @@ from typing import Any
 import psutil
 
 from zoray._core.protocol.messages import Kind
+from zoray._core.system import pulse
 
 _POLL_SECONDS = 0.02
 
 _PAUSE_FACTOR = 4.0
-"""Longest pause of a pass, in compute times of the previous pass. At 5 the pass would time out."""
+"""Longest pause of a pass, in compute times of the previous pass."""
 
 
 @contextmanager
@@ -98,6 +99,7 @@ class Yielding:
             return
         started = time.monotonic()
         with suppress(psutil.NoSuchProcess), ExitStack() as cleanup:  # the pass reports an engine that has died
+            cleanup.enter_context(pulse.waiting(self._allowed))
             for process in self._engine:
                 process.suspend()
                 cleanup.callback(process.resume)

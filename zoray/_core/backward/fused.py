@@ -27,6 +27,7 @@ from zoray._core.directions import shape_of
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.linear import FEW_ROWS, linear
 from zoray._core.forward.modules import is_conv1d, linear_weight
+from zoray._core.system import pulse
 from zoray._core.system.devices import merges
 
 _PROJECTIONS = ("gate_proj", "up_proj", "down_proj")
@@ -188,6 +189,7 @@ class _Adapted(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        pulse.advance()
         narrow, weight, down, up, *inputs = ctx.saved_tensors
         narrow_delta = torch.mm(up.t().contiguous(), delta.t()).mul_(ctx.scaling)
         down_tap, up_tap = ctx.taps

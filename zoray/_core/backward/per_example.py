@@ -32,6 +32,7 @@ from zoray._core.forward.batch import (
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.base import WeightStore
+from zoray._core.system import pulse
 from zoray._core.system.devices import device_failed
 
 _ROUNDING = 3e-5
@@ -156,6 +157,7 @@ class _Linear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        pulse.advance()
         x, weight = ctx.saved_tensors
         of_weight, of_bias = ctx.targets
         by_row = delta.reshape(len(x), -1, delta.shape[-1]).float()

@@ -19,6 +19,7 @@ from torch import nn
 
 from zoray._core.directions import Bytes, SketchLayout, SketchSpec, unpack_signs
 from zoray._core.forward.modules import is_conv1d
+from zoray._core.system import pulse
 
 Basis = torch.Tensor | None
 """Signs (rank, length); None stands for the identity."""
@@ -173,6 +174,7 @@ class _Sink(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[None, None, None, None]:
+        pulse.advance()
         ctx.add(delta, *ctx.saved_tensors)
         return None, None, None, None
 

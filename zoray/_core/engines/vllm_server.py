@@ -29,6 +29,7 @@ from zoray._core.engines.vllm_command import server_arguments, server_program
 from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
+from zoray._core.system import pulse
 from zoray._masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
 
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 
 _START_SECONDS = 900.0
 _REQUEST_SECONDS = 3600.0
+
+_USUAL_REQUEST_SECONDS = 600.0
+"""Seconds for which a request counts as progress. vLLM tells nothing before a completion has ended."""
 
 _YIELD_SECONDS = 0.05
 """Time after which the caller gets to look after its tools, although no reply has come."""
@@ -112,7 +116,8 @@ class VllmServer:
                 stderr=log,
                 start_new_session=True,
             )
-            self._wait_until_ready()
+            with pulse.waiting(_START_SECONDS):
+                self._wait_until_ready()
 
     def completions(
         self, names: Sequence[str], rows: Mapping[int, Row], generator: Generator, model: Any, **options: Any
@@ -174,7 +179,8 @@ class VllmServer:
         """
         request = Request(self.address + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
         try:
-            return _without_proxy.open(request, timeout=_REQUEST_SECONDS)  # type: ignore[no-any-return]
+            with pulse.waiting(_USUAL_REQUEST_SECONDS):
+                return _without_proxy.open(request, timeout=_REQUEST_SECONDS)  # type: ignore[no-any-return]
         except HTTPError as error:
             text = error.read().decode(errors="replace")
             with suppress(ValueError, KeyError, TypeError):
@@ -274,7 +280,8 @@ def starting_alone(gpus: float) -> Iterator[None]:
     path = os.path.join(tempfile.gettempdir(), f"zoray-vllm-{os.getuid()}-{device}.lock")
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        with pulse.waiting(_START_SECONDS / gpus):
+            fcntl.flock(file, fcntl.LOCK_EX)
         yield
     finally:
         os.close(file)

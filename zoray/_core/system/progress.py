@@ -1,4 +1,4 @@
-"""Lines of progress in the long phases of a start. Each one renews the timeouts of the replica that loads."""
+"""Lines of progress in the long phases of a start. Each one is also a sign of the `pulse`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TypeVar
+
+from zoray._core.system import pulse
 
 progress = logging.getLogger("zoray.progress")
 """Logger that gets a line every few seconds. Lines may have exact counts of the data."""
@@ -35,6 +37,7 @@ class Ticker:
 
     def say(self, line: str, *arguments: object) -> None:
         """Log a line that `str.format` fills in, if one is due."""
+        pulse.advance()
         if self.is_due:
             progress.info("%s", line.format(*arguments))
             self._last = time.monotonic()
@@ -159,6 +162,7 @@ def noting_progress(write: Callable[[bytes], object]) -> Iterator[None]:
 
 def repeat_note(note: bytes) -> None:
     """Log the line of another process's note, which may be a stranger's."""
+    pulse.advance()
     line = note.partition(b" ")[2][:_LONGEST_LINE].decode(errors="replace")
     if line := "".join(filter(str.isprintable, line)):
         progress.info("%s", line)

@@ -18,6 +18,7 @@ import torch
 
 from zoray._core.directions import Directions, SketchLayout
 from zoray._core.ledger.commits import Commit
+from zoray._core.system import pulse
 from zoray._core.system.devices import out_of_memory
 from zoray._core.update.reference import Shard, Terms, apply_with_torch
 from zoray._core.update.sketched import SketchedCommits, sketches_of
@@ -73,6 +74,7 @@ class CommitGroup:
         """Apply the commits to shards in place; no gradients may be recorded."""
         for_kernels = defaultdict(list)
         for shard in shards:
+            pulse.advance()
             sketched = self._sketched.covers(shard.spec)
             if not sketched and not self._terms.commits:
                 continue

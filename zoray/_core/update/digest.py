@@ -15,6 +15,8 @@ from functools import cache
 
 import torch
 
+from zoray._core.system import pulse
+
 _CHUNK = 1 << 15
 """Elements that a CPU thread hashes at a time: they fit into its cache, and torch gives a thread no fewer."""
 
@@ -29,6 +31,7 @@ _INTEGER_VIEW = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
     """Return the digest of a parameter's elements from flat index `start` on. They have 1, 2, 4 or 8 bytes each."""
+    pulse.advance()
     key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
     chunk = _CHUNK * torch.get_num_threads() if flat.device.type == "cpu" else _CHUNK_ON_GPU

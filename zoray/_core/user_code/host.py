@@ -17,12 +17,13 @@ import sys
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import send_handle
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
+from zoray._core.system import pulse
 from zoray._masking import mask_secrets
 from zoray.errors import ConfigError, RunError, ZorayError
 
@@ -109,7 +110,8 @@ class OpenRequests:
             return {}
         now = time.monotonic()
         due = next(iter(self._sent.values())) + self._limit - now
-        ready = self._pipes.select(max(0.0, due) if wait else 0.0)
+        with pulse.waiting(due) if wait else nullcontext():
+            ready = self._pipes.select(max(0.0, due) if wait else 0.0)
         outcomes = {worker: self._late for worker, sent in self._sent.items() if now - sent > self._limit}
         outcomes |= {key.data: self._receive(key.data) for key, _ in ready}
         for worker, outcome in outcomes.items():
