@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,7 +21,7 @@ from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import meta_model
 from zoray._core.models.source import Snapshot, find_snapshot, pin_revision
 from zoray._core.replica import base_digest
-from zoray.errors import LedgerError, ModelError
+from zoray.errors import LedgerError, ModelError, ResourceError
 
 NAME, OLD, NEW = "some/model", "a" * 40, "b" * 40
 VLLM = {"reward": "zoray.rewards:exact", "engine": "vllm", "max_new_tokens": 4}
@@ -80,6 +81,17 @@ def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyP
     with pytest.raises(ModelError, match="v7") as raised:
         find_snapshot(NAME, "v7")
     assert "revision" in raised.value.where
+
+
+@pytest.mark.parametrize("headers", [{"Retry-After": "40"}, {"RateLimit": '"api";r=0;t=40'}])
+def test_a_busy_hub_gets_the_time_that_it_asks_for_and_is_no_wrong_model(headers, monkeypatch):
+    error = OSError("too many requests")
+    error.response = Mock(status_code=429, headers=headers)
+    monkeypatch.setattr("zoray._core.models.source._ask_hub", Mock(side_effect=error))
+    monkeypatch.setattr("zoray._core.models.source.time", clock := Mock())
+    with pytest.raises(ResourceError):
+        find_snapshot("nobody/nothing", None)
+    assert [call.args for call in clock.sleep.call_args_list] == [(40,), (40,)]
 
 
 def test_the_hub_is_asked_once_for_a_commit_and_always_for_a_branch(

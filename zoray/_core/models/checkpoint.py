@@ -39,8 +39,8 @@ from zoray._core.models.tensor_check import checking_tensors
 from zoray._core.schema.conflicts import check_model_conflicts
 from zoray._core.schema.features import LATE_ATTENTION
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.system.devices import out_of_memory
-from zoray.errors import ConfigError, ZorayError
+from zoray._core.system.devices import device_failed, out_of_memory
+from zoray.errors import ConfigError, ResourceError, ZorayError, reason
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -197,6 +197,9 @@ def _explained(config: ModelKeys) -> Iterator[None]:
     except Exception as error:
         if isinstance(error, ZorayError) or out_of_memory(error):
             raise
+        if device_failed(error):
+            what = f"The GPU has failed while it loaded the model: {reason(error)}."
+            raise ResourceError(what, advice="Check it with nvidia-smi, or use another machine.") from error
         raise loading_error(config, error) from error
 
 

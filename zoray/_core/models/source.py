@@ -21,7 +21,8 @@ from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
-from zoray.errors import ModelError, reason, shorten
+from zoray._core.system import pulse
+from zoray.errors import ModelError, ResourceError, reason, shorten
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -32,6 +33,9 @@ WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.b
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 
 _TIMEOUT_SECONDS = 10.0
+
+_LONGEST_DELAY = 300.0
+"""Seconds of the window in which the hub limits requests."""
 
 _RETRY_DELAYS = (2.0, 8.0)
 """Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
@@ -344,7 +348,9 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
                 return Snapshot(cached, only_in_cache=True)
             if not delays or not _is_busy(error):
                 raise _hub_error(name, revision, error) from error
-            time.sleep(delays.pop(0))
+            seconds = max(delays.pop(0), _asked_delay(error))
+            with pulse.waiting(seconds):
+                time.sleep(seconds)
 
 
 def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
@@ -377,6 +383,18 @@ def _status(error: Exception) -> int:
     return int(getattr(getattr(error, "response", None), "status_code", 0))
 
 
+def _asked_delay(error: Exception) -> float:
+    """Return the seconds that a reply asks to wait, by `Retry-After` or by the hub's `RateLimit: "api";r=0;t=40`."""
+    headers = getattr(getattr(error, "response", None), "headers", {})
+    until_reset = headers.get("RateLimit", "").partition("t=")[2].partition(";")[0] if _status(error) == 429 else ""
+    seconds = headers.get("Retry-After") or until_reset
+    return min(float(seconds), _LONGEST_DELAY) if seconds.isdecimal() else 0.0
+
+
+class _HubBusy(ResourceError, ModelError):
+    """The model may well exist, so another replica can try again."""
+
+
 def _is_busy(error: Exception) -> bool:
     return _status(error) == 429 or _status(error) >= 500 or "Timeout" in type(error).__name__
 
@@ -384,7 +402,7 @@ def _is_busy(error: Exception) -> bool:
 def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
     if _is_busy(error):
         what = f"The Hugging Face hub does not answer, and this machine does not have {name}: {reason(error)}."
-        return ModelError(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")
+        return _HubBusy(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")
     if type(error).__name__ == "GatedRepoError":
         advice = "Ask for access on the model's page, and set HF_TOKEN on every machine to a token of that account."
         return ModelError(f"{name} is gated, and this machine has no access to it.", where="model", advice=advice)
