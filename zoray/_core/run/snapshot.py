@@ -45,6 +45,7 @@ from zoray._core.run.retention import (
 )
 from zoray._core.run.retention import is_complete as is_complete
 from zoray._core.system import files as stores
+from zoray._core.system import pulse
 from zoray._core.system.devices import trim_heap
 from zoray._core.update.digest import tensor_digest
 from zoray.errors import ResourceError, RunError
@@ -175,6 +176,8 @@ class Uploads:
         timeout = self._final_timeout() if is_last else _BETWEEN_SNAPSHOTS
         if self._waits and not is_last:
             timeout = min(self._final_timeout(), stores.timeouts_of(self._folder).write / 2)
+        if is_last and self._upload is not None:
+            self._upload.ends_while_moving(timeout)
         if replica.memory.total(int(not self._ends_within(timeout))):
             _log.warning("snapshots are left out while an earlier one is still on its way to %s", self._folder)
             return digest
@@ -186,14 +189,24 @@ class Uploads:
         return digest
 
     def finish(self, timeout: float = _AT_END) -> None:
-        """Wait a while for an upload that the end of the run would cut off."""
-        if not self._ends_within(timeout):
+        """Wait a while for an upload that the end of the run would cut off, and then as long as its pieces arrive."""
+        if self._upload is not None and not self._upload.ends_while_moving(timeout):
             _log.warning("the last snapshot has not reached %s, and is given up: the ledger is complete", self._folder)
+
+    def is_idle(self) -> bool:
+        """Wait a while for the uploads of all processes, and return whether they have ended."""
+        return not self._replica.memory.total(int(not self._ends_within(_AT_END)))
 
     def _begin(self) -> None:
         _make_room_for_thread()
         self._upload = _Upload(self._folder, self._replica, self._keep)
-        self._upload.stage()
+        try:
+            self._upload.stage()
+        except OSError as error:
+            if error.errno != errno.ENOSPC or not stores.is_uri(self._folder):
+                raise
+            text = f"{error.strerror}: snapshots pass through {stores.cache_root()}, which ZORAY_CACHE moves"
+            raise OSError(error.errno, text) from error
 
     def _final_timeout(self) -> float:
         tensors = [*(shard.values for shard in self._replica.shards()), *self._replica.moments.values()]
@@ -228,13 +241,22 @@ class _Upload:
                 text = "the snapshot of step %d is left out: writing it for %s has hung for %g s"
                 _log.warning(text, self._step, self._folder, _STALL_SECONDS)
                 return
-            wait([self._staged], left)
+            with pulse.waiting(left):
+                wait([self._staged], left)
         self._staged.result()
 
     def ends_within(self, seconds: float) -> bool:
         """Wait for its end, until `seconds` after it was staged. Return whether it has ended."""
         if not self._is_given_up:
-            self._thread.join(max(0.0, self._progressed + seconds - time.monotonic()))
+            with pulse.waiting(seconds):
+                self._thread.join(max(0.0, self._progressed + seconds - time.monotonic()))
+        return not self._thread.is_alive()
+
+    def ends_while_moving(self, seconds: float) -> bool:
+        """Wait as `ends_within` does, and then as long as the upload's pieces arrive."""
+        self.ends_within(seconds)
+        while self._thread.is_alive() and (left := pulse.last_piece() + _STALL_SECONDS - time.monotonic()) > 0:
+            self._thread.join(left)
         return not self._thread.is_alive()
 
     def _note_progress(self) -> None:
@@ -423,7 +445,8 @@ def _newest(folder: str, agreed: Agreed) -> int:
     threading.Thread(target=find, daemon=True).start()  # nothing interrupts a call to a mount that hangs
     timeout = stores.timeouts_of(folder).listing
     try:
-        return newest.result(timeout)
+        with pulse.waiting(timeout or 0.0):
+            return newest.result(timeout)
     except stores.StoreError as error:
         _log.warning("no snapshot is used: %s", error)
     except TimeoutError:
