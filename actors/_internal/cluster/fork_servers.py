@@ -34,6 +34,9 @@ _HIDES_GPUS = tuple(map(int, ray.__version__.split(".")[:2])) < (2, 56) or _HIDI
 _SEEING_GPUS = {"env_vars": {_HIDING_VARIABLE: "0"}} if _HIDES_GPUS else None
 """Runtime environment of the actor that starts a server. With any, a worker imports Ray twice before it begins."""
 
+_LONGEST_OUTAGE = 80.0
+"""Seconds for which a server outlasts a head that does not reply. By then, Ray has dropped its machine."""
+
 _JOB_INTERVAL = 2.0
 """Seconds between two checks whether the job still runs."""
 
@@ -113,7 +116,15 @@ def wait_for_end(gcs_address: str, job: str) -> None:
         RayError: Ray's head does not reply.
     """
     is_alive = watch_job(gcs_address, job)
-    while is_alive():
+    heard = time.monotonic()
+    while True:
+        try:
+            if not is_alive():
+                return
+            heard = time.monotonic()
+        except RayError:
+            if time.monotonic() - heard >= _LONGEST_OUTAGE:
+                raise
         time.sleep(_JOB_INTERVAL)
 
 
