@@ -246,6 +246,12 @@ class World:
     def has_started(self, machine):
         return self.summers[machine][1] <= self.now
 
+    def avoid_links(self):
+        self.happened["rests"] += 1
+
+    def reach_each_other(self, machines):
+        return not self.cut_off
+
     def end(self, machine):
         del self.summers[machine]
 
@@ -345,9 +351,11 @@ def test_the_coordinator_sums_for_a_while_if_machines_cannot_reach_each_other():
     world.cut_off = {"m0", "m1", "m2"}
     assert world.run(2) == alone(Problem(), 2)
     assert any("coordinator sums" in text for text in world.sum.warnings) and not world.summers
-    world.cut_off = set()
+    lost = world.happened["lost"]
     world.now += 3600
-    assert world.run() == alone(Problem()) and len(world.summers) == 3
+    assert world.run(3) == alone(Problem(), 3) and world.happened["lost"] == lost and not world.sum.cut
+    world.cut_off = set()
+    assert world.run() == alone(Problem()) and len(world.summers) == 3 and world.happened["rests"] == 1
 
 
 def test_a_machine_whose_summers_keep_failing_is_left_out():

@@ -35,14 +35,19 @@ SplitReply = tuple[bytes, bytes, Any]
 
 
 class SharedCommits:
-    """Puts each large commit into the object store once. A machine then fetches it once for all its replicas."""
+    """Puts each large commit into the object store once. A machine then fetches it once for all its replicas.
+
+    Attributes:
+        is_used: False while workers may not reach each other. Ray fetches an object from any machine that has it.
+    """
 
     def __init__(self) -> None:
+        self.is_used = True
         self._recent: dict[tuple[int, bytes], Any] = {}  # by step and hash
 
     def references(self, commits: bytes, delay: int) -> list[Any]:
         """Return a reference for each of some records, or none if they are small. `delay` is the run's."""
-        if not commits or read_header(commits[:HEADER_SIZE])[0] < _INLINED:
+        if not (commits and self.is_used) or read_header(commits[:HEADER_SIZE])[0] < _INLINED:
             return []
         references = []
         at = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,6 +21,11 @@ from zoray.errors import RunError, reason
 
 _MOST_PICKLED = 256
 """References in the calls of one job above which its order is stored once. Each takes time to pickle."""
+
+_TEST_BYTES = 200_000
+"""Size of the object with which summers test their links. A smaller one would not go through the object store."""
+
+_TEST_TIMEOUT = 10.0
 
 
 class SummerActor:
@@ -43,6 +48,15 @@ class SummerActor:
         """Let the order that runs stop waiting for slices. The actor's second thread serves this call."""
         self._is_wanted = False
 
+    def offer(self) -> list[object]:
+        """Hold an object as a replica holds its slices, and return its place, in a list that Ray does not resolve."""
+        return [objects.hold([bytes(_TEST_BYTES)])]
+
+    def fetches(self, *offers: list[object]) -> bool:
+        """Return whether all these objects of `offer` arrive."""
+        wanted = {number: (place, range(1)) for number, (place,) in enumerate(offers)}
+        return len(objects.fetch(wanted, _TEST_TIMEOUT)) == len(wanted)
+
     def pull(self, references: list[Any]) -> None:
         """Begin to fetch objects to this machine. In a list, they do not hold up this call and those behind it."""
         for reference in references:
@@ -62,6 +76,7 @@ class RaySummers:
         self._commits = commits
         self._delay = delay
         self._summers: dict[str, _Started] = {}
+        self._test: list[Future[object]] = []
         self._is_open = True
         self._interruptions = 0
 
@@ -85,7 +100,23 @@ class RaySummers:
         summer = self._summers.get(machine)
         return summer is None or summer.first_reply.done()
 
+    def avoid_links(self) -> None:
+        self._commits.is_used = False
+
+    def reach_each_other(self, machines: Collection[str]) -> bool:
+        if not self._test:
+            actors = [self._summers[machine].actor for machine in machines]
+            offers = [actor.offer.remote() for actor in actors]
+            self._test = [actor.fetches.remote(*offers).future() for actor in actors]
+        if not all(reply.done() for reply in self._test):
+            return False
+        replies = [_reply(reply, _TEST_TIMEOUT) for reply in self._test]
+        self._test = []
+        self._commits.is_used = False not in replies  # a summer that has died is replaced at its first order
+        return self._commits.is_used
+
     def end(self, machine: str) -> None:
+        self._test = []
         ray.kill(self._summers.pop(machine).actor)
 
     def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> dict[str, object]:

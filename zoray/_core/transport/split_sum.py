@@ -10,7 +10,7 @@ import math
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Protocol, cast
@@ -57,6 +57,12 @@ class SummerHosts(Protocol):
 
     def has_started(self, machine: str) -> bool:
         """Return whether a call would not have to wait for its start, because that is over or has failed."""
+
+    def avoid_links(self) -> None:
+        """Send nothing from one worker to another, not even commits, until they `reach_each_other`."""
+
+    def reach_each_other(self, machines: Collection[str]) -> bool:
+        """Return whether a test has shown that these summers can fetch from each other. It never waits for one."""
 
     def end(self, machine: str) -> None:
         """Kill a summer."""
@@ -117,6 +123,7 @@ class SplitSum:
         self._failures = Counter[str]()
         self._rests_until: dict[str, float] = {}
         self._paused_until = -math.inf
+        self._needs_test = False
         self._shares: dict[str, range] = {}
         self._pauses = 0
         self._interruptions = 0
@@ -153,17 +160,25 @@ class SplitSum:
     def run(self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
         entries = self._entries(messages, keeps_others=isinstance(job, Compare))
         is_split = any(isinstance(message, SplitSketches) for message in messages)
+        tries_alone = False
         while True:  # each round without values ends a summer, and a few of them end all
             lost = [entry.sketches for entry in entries if entry.is_lost]
             malformed = [entry.sketches for entry in entries if entry.is_malformed]
             if lost or malformed:
                 raise PassesLost(lost, malformed)
-            shares = self._plan() if is_split else {}
+            shares = self._plan() if is_split and not tries_alone else {}
             if shares and self._can_wait(job, entries):
                 return []
             values = self._ask(job, entries, shares)
             if values is not None:
+                if tries_alone:
+                    self._rest("the gradient reducers (summers) could not fetch passes that the coordinator can")
                 return cast(list[Value], values)
+            tries_alone = bool(shares) and any(entry.is_lost for entry in entries)
+            if tries_alone:  # workers may reach the head, and not each other
+                self._sent_to = {}
+                for entry in entries:
+                    entry.is_lost = False
 
     def _can_wait(self, job: object, entries: list[_Message]) -> bool:
         """Return whether a job would add fewer passes than are still awaited. It costs a call to each summer."""
@@ -212,7 +227,8 @@ class SplitSum:
             else:
                 values.append(reply)
         if len(values) < max(1, len(shares)):
-            self._note_fault()
+            if not (shares and any(entry.is_lost for entry in entries)):  # otherwise the coordinator's own try counts
+                self._note_fault()
             return None
         if shares:
             self._durations.append(self._clock() - began)
@@ -263,6 +279,10 @@ class SplitSum:
                 self._hosts.start(machine)
             self._started = set(wanted)
             usable = {machine: size for machine, size in wanted.items() if self._hosts.has_started(machine)}
+            if self._needs_test and usable and len(usable) == len(wanted):
+                self._needs_test = not self._hosts.reach_each_other(usable)
+            if self._needs_test:
+                usable = {}
             self._shares = share_blocks(usable, self._columns.blocks, self._passes)
             self.cut = _cut_for(self._columns, self._shares) if self._shares else None
             return self._shares
@@ -283,14 +303,20 @@ class SplitSum:
 
     def _note_fault(self) -> None:
         self._faults += 1
+        if self._faults >= _MAX_FAULTS:
+            self._rest(f"the gradient reducers (summers) failed or lost passes {self._faults} times in a row")
+
+    def _rest(self, cause: str) -> None:
+        """Sum alone for a while, and after it until new summers have passed a test beside the training."""
         with self._lock:
-            if self._faults < _MAX_FAULTS or self._clock() < self._paused_until or not self._machines:
+            if self._clock() < self._paused_until or not self._machines:
                 return
             seconds = _pause(self._pauses)
             self._pauses += 1
             self._paused_until = self._clock() + seconds
-            text = f"the coordinator sums all passes itself for {seconds:g} s, which is slower"
-            cause = f"the gradient reducers (summers) failed or lost passes {self._faults} times in a row"
+            self._needs_test = True
+            self._hosts.avoid_links()
+            text = f"the coordinator sums all passes itself for {seconds:g} s or more, which is slower"
             self.warnings.append(f"{text}: {cause}. Can all machines reach each other?")
             self._plan()
 
