@@ -125,8 +125,8 @@ kubernetes: .venv/.stamp kubernetes-image ## the manifests on real pods of one n
 kubernetes-short: .venv/.stamp kubernetes-image ## of those, one run with a scaling and a deleted head
 	$(PYTEST) -m "not release" tests/kubernetes
 
-simulate: .venv/.stamp ## new random schedules of faults for MINUTES=5; SEED=7 repeats one; STRICT=1 allows no known fault
-	@$(BIN)/python -m tests.support.simulation $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(STRICT),--strict)
+simulate: .venv/.stamp ## new random schedules of faults for MINUTES=5; SEED=7 repeats one
+	@$(BIN)/python -m tests.support.simulation $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
 	$(BIN)/python -m benchmarks.elasticity.faults soak

@@ -18,7 +18,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
@@ -40,15 +40,24 @@ from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.reporting.trackers import Trackers, require
 from actors._internal.storage.handover import HandoverFile, remove_handover
 from actors._internal.storage.keeper import Keeper
-from actors._internal.storage.scaling import record_scaling, was_scaled, with_growth
+from actors._internal.storage.scaling import (
+    check_machines,
+    excluded_machines,
+    record_exclusions,
+    record_scaling,
+    was_scaled,
+    with_growth,
+)
 from zoray._core.config.load import with_memory
 from zoray._core.ledger.commits import Pace
 from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
+from zoray._core.protocol.assign import usual_step
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
+from zoray._core.protocol.guests import is_believed
 from zoray._core.protocol.handover import Handover
-from zoray._core.protocol.membership import check_target
+from zoray._core.protocol.membership import MachinesChosen, check_target
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.settled import settled_step
@@ -111,6 +120,8 @@ class Coordinator:
         pool = pool or ReplicaPool(keep=False, embedded=embedded, run=self.folder.name)
         transport = RayTransport(pool, self.journal)
         self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, transport)
+        self.fleet.stalls.is_believed = lambda name: self.state is None or is_believed(self.state, name)
+        self._is_local = transport.is_local
         self.ledger: Ledger | None = None
         self.state: State | None = None
         self.finish: Finish | None = None
@@ -192,8 +203,8 @@ class Coordinator:
                 await self.report(record)
             case messages.Rewind(step):
                 await self._rewind(step)
-            case messages.Release(replica, reason, fault):
-                self.fleet.end(replica, reason, fault=fault)
+            case messages.Release():
+                self.fleet.release(action)
             case messages.Avoid():
                 self.fleet.avoid(action)
             case messages.Warn(text):
@@ -293,6 +304,8 @@ class Coordinator:
                 self._keeper.claim(self.ledger.next_step)
                 self.fleet.expect(self.ledger.header)
                 self._was_scaled |= await self._in_store(was_scaled, self.folder)
+                if not self._is_local:
+                    self.fleet.members.excluded = await self._in_store(excluded_machines, self.folder)
             self._frontend.start_relay()
             self._reception.open(self.config, self.term)
             first = await self.fleet.start(self.term, handover)
@@ -349,6 +362,20 @@ class Coordinator:
         self._frontend.warn_of_idle_replicas(target, before.progress.step)
         return before
 
+    def choose_machines(self, exclude: Sequence[str] = (), admit: Sequence[str] = ()) -> None:
+        """Keep replicas off some machines, also after a resume, and admit others again, whatever their faults.
+
+        Raises:
+            ConfigError: The run has no machine of such a name, or has no other.
+        """
+        status = self.status()
+        check_machines(exclude, admit, status.machines)
+        for change, names in (("excluded", exclude), ("admitted", admit)):
+            for name in names:
+                self.journal.say(f"machine {name} is {change} by `zoray scale`")
+        self.fleet.choose_machines(MachinesChosen(frozenset(exclude), frozenset(admit)))
+        record_exclusions(self.folder, status.progress.step, self.fleet.members.excluded)
+
     def progress(self) -> Progress:
         """Return where the run is, and what it is doing; also while it is being prepared."""
         fleet = self.fleet
@@ -376,6 +403,8 @@ class Coordinator:
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
+        if self.state is not None and not self.config.privacy:  # the log names the limit, and must tell no durations
+            self.fleet.stalls.usual_step = usual_step(self.state)
         if self.ledger is not None:
             self._keeper.note(record, self.ledger)
         if self.grow == "noise" and not self._was_scaled:
@@ -481,7 +510,7 @@ class Coordinator:
         """Let the state machine look for stragglers, ten times a second."""
         while True:
             await asyncio.sleep(0.1)
-            if not self._waits_for_store:  # replies are not handled during that wait, and would seem overdue
+            if not self._waits_for_store:  # replies are not handled during that wait, and would seem late
                 self.events.put_nowait(messages.Tick())
 
     async def _rewind(self, step: int) -> None:

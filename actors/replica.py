@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import hashlib
 import logging
 import os
 import resource
@@ -41,6 +42,7 @@ from zoray._core.run.retention import kept_by_replica
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys
 from zoray._core.step import Worker
+from zoray._core.system import pulse
 from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.system.progress import expect_forwards
 from zoray._core.transport.base import EVALUATING, Stage
@@ -50,6 +52,7 @@ from zoray._core.user_code.copies import keep_code
 from zoray.errors import EngineEnded, ResourceError, RunError
 
 if TYPE_CHECKING:
+    from actors._internal.worker.first_weights import FirstWeights
     from zoray._core.batches import Batches
     from zoray._core.data.base import Task
     from zoray._core.data.parallel import Spread
@@ -83,6 +86,7 @@ class ReplicaActor:
         self._worker: Worker | None = None
         self._batches: Batches | None = None
         self._uploads: Uploads | None = None
+        self._first_weights: FirstWeights | None = None
         self._model: Any = None
         self._reference: Any = None
         self._reported_gathered = 0
@@ -306,7 +310,23 @@ class ReplicaActor:
             is_quantized=bool(quantized_layers(self.replica.model)),
             swept=tuple(map(int, self.worker.swept)),
             self_check=self_check,
+            platform=self._platform(),
         )
+
+    @property
+    def _may_compile(self) -> bool:
+        return self.config.compiled and self.config.memory.kind == "resident"
+
+    def _platform(self) -> str:
+        """Return `HandshakeReply.platform`. Unlike shards have none, nor has a process that may stop compiling."""
+        from zoray._core.forward.self_check.findings import process_platform
+
+        config = self.config
+        replica = self.worker.replica
+        settings = repr([config.memory, config.gradient_checkpointing, config.threads_per_replica])
+        own = process_platform(replica.model, config.device, settings)
+        are_alike = set(replica.memory.from_all(own)) == {own}
+        return hashlib.sha256(own.encode()).hexdigest()[:16] if are_alike and not self._may_compile else ""
 
     def _check(self, recorded: Mapping[str, str]) -> tuple[Prepared, tuple[str, str] | None]:
         """Run the self-check, or only confirm its result if `recorded` has one for this platform.
@@ -335,20 +355,47 @@ class ReplicaActor:
             agreed: The digests that the run has recorded for its steps. A snapshot is valid if it matches one.
             floor: If the ledger is compacted, the path or URI of the snapshots that replace its deleted commits.
         """
+        from actors._internal.worker.first_weights import FirstWeights
         from zoray._core.memory.blocks import transformer_blocks
-        from zoray._core.run.snapshot import Uploads, load_newest
+        from zoray._core.run.snapshot import Uploads
 
         assert self.replica is not None
         with self._redaction.errors(), self._starting("running the self-check"):
             self.replica.adopt_self_check(header)
         check_optimizer(header, self.replica, self._who)
         self.worker.follow(header)
-        blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
+        blocks = [] if self._may_compile else transformer_blocks(self._model)  # compiled code cannot pause halfway
+        for block in blocks or [self._model]:
+            block.register_forward_pre_hook(lambda *_: pulse.advance())
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
         self._uploads = Uploads(self._snapshots, self.replica, kept_by_replica(self.config), self.config.compact)
-        head = load_newest(self._snapshots, self.replica, agreed)
-        self._head = head or (load_newest(floor, self.replica, agreed) if floor else None) or genesis
+        self._genesis = genesis
+        # Generation, a privacy budget and a user's own stages may keep state that no snapshot has.
+        has_own_stage = any(":" in str(key) for key in (self.config.optimizer, self.config.loss, self.config.estimator))
+        if self.config.minimizes_loss and not (self.config.privacy or has_own_stage):
+            self._first_weights = FirstWeights(self.replica)
+        self._head = self._load_snapshot(agreed, floor) or genesis
         return JoinReply(self.replica.step, self._warnings.take())
+
+    def go_back(self, agreed: Agreed, floor: str = "") -> bool:
+        """Return to the newest valid snapshot after a rewind, or to step 0, and return whether that was possible.
+
+        The arguments are those of `join`.
+        """
+        if self._first_weights is None or self._uploads is None or not self._uploads.is_idle():
+            return False
+        head = self._load_snapshot(agreed, floor)
+        if head is None and (floor or not self._first_weights.restore()):
+            return False
+        self._head = head or self._genesis
+        return True
+
+    def _load_snapshot(self, agreed: Agreed, floor: str) -> bytes | None:
+        """Load the newest valid snapshot, and return the hash of its last commit, or None if there is none."""
+        from zoray._core.run.snapshot import load_newest
+
+        replica = self.worker.replica
+        return load_newest(self._snapshots, replica, agreed) or (load_newest(floor, replica, agreed) if floor else None)
 
     def position(self) -> Position:
         """Return the step of the weights, and the hash of the last commit that was applied."""
@@ -452,12 +499,18 @@ class ReplicaActor:
         return [replace(result, probe_seconds=max(0.0, seconds) / len(passes)) for result in passes] or payloads
 
     def _run_item(self, item: Item, apply_seconds: float, extent: Extent | None = None) -> Payload:
+        from zoray._core.forward.batch import forced_splits
+
         assert self.replica is not None
+        pulse.advance()
         if item.kind is Kind.PASS:
             started = time.perf_counter()
+            splits = forced_splits()
             self.task.objective.take_statistics()  # drops those of evaluations
             result = self.worker.run_pass(item.step, item.part, extent)
             result = replace(result, statistics=self._redaction.statistics(self.task.objective.take_statistics()))
+            if forced_splits() != splits and not self.config.privacy:  # it would tell of the examples' lengths
+                result = replace(result, is_split=True)
             self._redaction.pad_duration(item.step, time.perf_counter() - started)
             seconds = time.perf_counter() - started
             deferred = min(seconds, self.replica.memory.take_deferred_seconds())

@@ -396,6 +396,11 @@ def fault_panels() -> list[Panel]:
     return [
         stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
         bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
+        stairs(
+            "Stuck replicas, and machines left out",
+            ("{{replica}} on {{host}} is stuck", latest("replica_stuck", "replica, host")),
+            ("{{host}} is left out", latest("machine_left_out", "host")),
+        ),
         graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))),
         # Totals, because `increase` misses the first value of a coordinator in another pod.
         stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),

@@ -110,6 +110,16 @@ spec:
             description: >-
               Two replicas ran the same pass and sent different slopes. If a third could tell which was wrong, that machine
               is avoided and its steps are computed again. The run's log says which it was.
+        - alert: ZorayReplicaStuck
+          # The series ends with its replica, which may be after a single scrape.
+          expr: max_over_time(zoray_replica_stuck[5m]) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: A replica of the run {{ $labels.run }} is stuck.
+            description: >-
+              {{ $labels.replica }} on {{ $labels.host }} makes no progress in {{ $labels.phase }}. The run replaces it
+              after stall_timeout, and its log has the stacks.
         - alert: ZorayOutlierPasses
           expr: increase(zoray_outlier_passes_total[15m]) > 3
           labels:

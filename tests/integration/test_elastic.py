@@ -114,7 +114,8 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
     async def wait(coordinator: Any) -> None:
         await until_active(coordinator, replicas)
 
-    ran = launch(inputs.config(replicas=replicas, **LONG), at=after({2: wait, 12: disturb}))
+    config = inputs.config(replicas=replicas, check_share=0, **LONG)  # a check of slopes may find it sooner
+    ran = launch(config, at=after({2: wait, 12: disturb}))
     assert_same_result(ran, undisturbed)
     counters = ran.coordinator.state.counters
     assert counters.diverged == (1 if replicas > 2 else 2) and counters.rewinds == 1
@@ -172,20 +173,20 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     async def hang(self: Any, stage: Stage, call: Any, **keys: Any) -> Any:
         if stage is Stage.LOADING:
             call.close()
-            monkeypatch.setattr("zoray._core.transport.base._STAGE_TIMEOUT", 0.1)
+            monkeypatch.setattr("actors._internal.cluster.stalls._LIMIT", 3.0)
             call = asyncio.Event().wait()
         return await reach(self, stage, call, **keys)
 
     async def grow(coordinator: Any) -> None:
         monkeypatch.setattr(ReplicaProcesses, "reach", hang)
         coordinator.scale(2)
-        await until(lambda: any("r1" in text for text in coordinator.progress().warnings))
+        await until(lambda: any("r1 cannot join" in text for text in coordinator.progress().warnings))
         monkeypatch.undo()
         await until_active(coordinator, 2)
 
     ran = launch(inputs.config(replicas=1, **LONG), at=after({5: grow}))
     assert_same_result(ran, undisturbed)
-    assert ran.logged("r1", Stage.LOADING.value, "0.1 s")
+    assert ran.logged("r1", "stuck", Stage.LOADING.value)
 
 
 @pytest.mark.release

@@ -21,7 +21,7 @@ def compacting(simulation):
     return simulation.run()
 
 
-@schedules(4, 15)
+@schedules(6, 15)
 def test_faults_and_guests_change_nothing(count):
     settings = Settings(16, spsa(2), lambda step: 0.01, save_steps=2, check_share=0.3, saves_results=True)
     happened = Counter()

@@ -106,7 +106,7 @@ def test_the_state_machine_neither_sums_nor_compares_slopes_itself(monkeypatch):
     calls = []
     decide = Committer.commit
     monkeypatch.setattr(Committer, "commit", lambda *args, **keys: calls.append("sum") or decide(*args, **keys))
-    monkeypatch.setattr(Tolerance, "agree", lambda *_: calls.append("compare") or True)
+    monkeypatch.setattr(Tolerance, "are_identical", lambda *_: calls.append("compare") or True)
     run = Run(offloads=True, check_share=1.0)
     run.play(run.join("a", "b"))
     assert calls == []

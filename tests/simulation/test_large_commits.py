@@ -21,9 +21,9 @@ def _no_commit_fits_into_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(assign, "READ_CHUNK", 1)
 
 
-@pytest.mark.parametrize(("seconds", "is_replaced"), [(400.0, False), pytest.param(1e6, True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("seconds", "is_replaced"), [(90.0, False), pytest.param(1e6, True, marks=pytest.mark.slow)])
 def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced: bool) -> None:
-    world = Simulation(1, Problem(Settings(180 if is_replaced else 60, spsa(2), lambda step: 0.01)), Faults(replicas=2))
+    world = Simulation(1, Problem(Settings(40, spsa(2), lambda step: 0.01)), Faults(replicas=2))
     world.speeds = {"r0": 1.0, "r1": 1.0, "r2": 1.0}
     world.tick = 30.0
     while_frozen: list[int] = []
@@ -41,7 +41,7 @@ def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced
 
     world.before_action = watch
     world.run()
-    assert len(while_frozen) > 2 and while_frozen[0] <= 2 and not any(while_frozen[1:])
+    assert len(while_frozen) == 1 and while_frozen[0] <= 2
     assert world.happened["replicas lost"] == is_replaced
     assert all(action.items[0].step - action.commits_from <= 2 for action in afterwards)
     assert any(action.items[0].kind is m.Kind.PASS for action in afterwards) != is_replaced

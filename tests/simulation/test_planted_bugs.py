@@ -14,6 +14,7 @@ from actors._internal.cluster.fleet import Fleet
 from actors._internal.cluster.handshake import Handshake
 from actors._internal.cluster.heartbeats import Heartbeats
 from actors._internal.cluster.ray_transport import RayTransport
+from actors._internal.cluster.stalls import Stalls
 from actors.coordinator import Coordinator, read_end
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
@@ -86,7 +87,7 @@ def blame_the_majority(state, item, wrong, right, actions):
         (state_machine, "_accept", accept_results_of_other_steps),
         (state_machine, "_accept", let_results_depend_on_the_replica),
         (state_machine, "_defect", lambda state, reply: None),
-        (state_machine, "_tick", lambda *_: None),
+        (Stalls, "_judge", lambda *_: None),
         (assign, "remove", lambda state, name: state.members.pop(name, None)),
         (coordinator, "read_end", forget_the_method_on_resume),
         (Coordinator, "_carry_out", append_without_checking_the_term),
@@ -94,7 +95,7 @@ def blame_the_majority(state, item, wrong, right, actions):
         (Simulation, "fsync_works", False),
         (FolderTerm, "holds", lambda term: True),
         (Handover, "members", use_names_again),
-        (Tolerance, "agree", lambda *_: False),
+        (checks, "_agreements", lambda _, votes: dict.fromkeys(votes, checks._Agreements(set(), set()))),
     ],
 )
 def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:

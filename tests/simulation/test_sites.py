@@ -53,7 +53,10 @@ class World:
         for action in actions:
             if isinstance(action, m.AppendCommit):
                 self.pending.append((self.now, m.CommitDurable(action.commit.step)))
-            elif isinstance(action, m.Assign) and action.replica not in self.hanging:
+            elif isinstance(action, m.Assign) and action.replica in self.hanging:  # as the fleet would find
+                self.pending.append((self.now + 20, m.ReplicaStuck(action.replica)))
+                self.pending.append((self.now + 120, m.ReplicaLost(action.replica, "it was stuck")))
+            elif isinstance(action, m.Assign):
                 (item,) = action.items
                 due = self.now + self.rng.uniform(0.4, 1) * self.seconds[m.replica_owner(action.replica)]
                 self.pending.append((due, m.Reply(action.replica, item, self.payload(action.replica, item))))

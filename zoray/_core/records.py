@@ -179,6 +179,7 @@ class PassResult:
         gradient_rms: RMS of the gradient before it was quantized.
         spread: Standard deviation of the values whose mean is `loss`, such as rewards.
         epsilon: Privacy budget that has been spent so far, including this pass.
+        is_split: Whether a batch did not fit into memory, and was split. That changes the rounding.
     """
 
     slopes: tuple[int, ...]
@@ -193,6 +194,7 @@ class PassResult:
     gradient_rms: float | None = None
     spread: float | None = None
     epsilon: float | None = None
+    is_split: bool = False
 
     @staticmethod
     def of(results: Sequence[ProbeResult], apply_seconds: float = 0.0, probe_seconds: float = 0.0) -> PassResult:

@@ -6,11 +6,13 @@ import logging
 import os
 import threading
 import time
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import fsspec
 import ray
+from ray.exceptions import RayError
 from ray.experimental import internal_kv
 
 from actors._internal.cluster.objects import SplitReply, split_reply
@@ -18,8 +20,10 @@ from actors._internal.cluster.server import ReplicaServer
 from actors._internal.cluster.tokenizing import as_ray_tasks
 from actors._internal.storage.routes import HEAD_PROTOCOL
 from actors._internal.worker.stand_in import UNFORKED_VARIABLE
+from actors._internal.worker.watchdog import INTERVAL, Watchdog
 from zoray._core.codecs.slices import Cut
 from zoray._core.protocol.wire import decode_request
+from zoray._core.transport.records import Pulse, read_value, write_reply
 
 if TYPE_CHECKING:
     from zoray._core.data.parallel import Spread
@@ -41,19 +45,42 @@ class ClaimedReplicaActor(ReplicaServer):
         if why := os.environ.pop(UNFORKED_VARIABLE, None):
             text = "replicas on %s start slowly, because its fork server cannot be reached: %s"
             logging.getLogger("zoray").warning(text, os.uname().nodename, why)
+        self._watchdog = Watchdog()
+        key = _pulse_key(str(ray.get_runtime_context().get_actor_id()))
+        threading.Thread(target=self._publish_pulse, args=(key,), daemon=True, name="watchdog").start()
         if orphan_timeout is not None:
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
 
-    def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes) -> SplitReply:
+    def call(self, epoch: int, method: str, *arguments: Any) -> Any:
+        with self._watchdog.during(method):
+            return super().call(epoch, method, *arguments)
+
+    def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes, number: int = 0) -> SplitReply:
         """Serve work whose commits come from the object store. With a `cut`, its gradient stays there."""
         item, _ = decode_request(request)
-        return split_reply(item, self.serve(epoch, b"".join([request, *commits])), cut)
+        return split_reply(item, self.serve(epoch, b"".join([request, *commits]), number), cut)
 
     def _redact_output(self) -> None:
         self._redaction.redact_output()
 
     def _spread(self, run: str) -> Spread:
         return partial(as_ray_tasks, self.config, run)
+
+    def _publish_pulse(self, key: str) -> None:
+        """Keep the pulse of a long request in Ray's key-value store. A call would queue behind that request."""
+        published = None
+        while True:
+            time.sleep(INTERVAL)
+            config = getattr(self, "config", None)
+            pulse = self._watchdog.look(shows_stacks=not (config and (config.sites or config.privacy)))
+            if pulse == published:
+                continue
+            with suppress(RayError):  # the head is out of reach
+                if pulse is None:
+                    internal_kv._internal_kv_del(key)
+                else:
+                    internal_kv._internal_kv_put(key, write_reply(pulse))
+                published = pulse
 
     def _end_as_orphan(self, timeout: int) -> None:
         """Exit after `timeout` idle seconds. They are counted, because a clock runs on while the process is frozen."""
@@ -82,6 +109,16 @@ def take_progress_note(actor: Any) -> str | None:
         return None
     internal_kv._internal_kv_del(key)
     return note.decode()
+
+
+def read_pulse(actor: Any) -> Pulse | None:
+    """Return what a process has last said of its request, unless that is a short one."""
+    data: bytes | None = internal_kv._internal_kv_get(_pulse_key(actor._actor_id.hex()))
+    return None if data is None else read_value(data, Pulse)
+
+
+def _pulse_key(actor_id: str) -> str:
+    return f"zoray/pulse/{actor_id}"
 
 
 def _progress_key(actor_id: str) -> str:

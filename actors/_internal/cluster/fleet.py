@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
 from actors._internal.cluster.handshake import Handshake
+from actors._internal.cluster.stalls import Stalls
 from actors._internal.cluster.tasks import Tasks
 from actors._internal.reporting.journal import Journal
 from zoray._core.codecs.columns import Columns
@@ -30,7 +31,7 @@ from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
-from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from zoray._core.transport.base import Link, ProcessFailed, RoomTaken, Stage, Transport, explained
 from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.records import GATHERED, HandshakeReply, MalformedRecord, UnexpectedError
 from zoray._core.transport.split_sum import SplitSum
@@ -39,9 +40,6 @@ from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
 """What happens in a run. An error ends it."""
-
-_RETRY_INTERVAL = 2.0
-"""Seconds after which a replica that could not be reached is asked again."""
 
 _EXTRA_LOOKS = 5
 _EXTRA_LOOK_INTERVAL = 0.1
@@ -74,6 +72,7 @@ class Fleet:
     Attributes:
         members: What is known of the replicas and their machines.
         workforce: The processes that a growing batch follows.
+        stalls: What finds the replicas that are stuck.
         handshake: What brings replicas in, and keeps what they have agreed on.
         summers: Those that share the sum, if it can be split.
         on_change: Function that is called when `members` has changed, before anything is done about it.
@@ -87,7 +86,8 @@ class Fleet:
         self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
         self.members.left_to_guests = guest_sites(config.sites)
         self.workforce = Workforce()
-        self.handshake = Handshake(snapshots, journal)
+        self.stalls = Stalls(self, journal, config.stall_timeout)
+        self.handshake = Handshake(snapshots, journal, self.stalls)
         self.handshake.dtype = config.dtype
         self.handshake.comparison = Comparison(sites)
         self.on_change: Callable[[], None] = lambda: None
@@ -100,6 +100,7 @@ class Fleet:
         self._transport = transport
         self._replicas: dict[str, Link] = {}
         self._tasks = Tasks()
+        self._last_work: dict[str, asyncio.Task[None]] = {}
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
@@ -150,6 +151,7 @@ class Fleet:
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
+        self._run(self.stalls.watch())
         self._run(self._transport.watch(self._note_answers))
         return await self.handshake.first
 
@@ -204,7 +206,7 @@ class Fleet:
         """Send items to a replica, with the commits that it lacks. Its replies become events."""
         # It may have ended a moment ago. That is among the events too.
         if name in self._replicas:
-            self._run(self._work(self._replicas[name], items, commits, extent))
+            self._last_work[name] = self._run(self._work(self._replicas[name], items, commits, extent))
 
     def make_summers(self, columns: Columns) -> Summers:
         """Return those that sum messages of this format. No process is started before `follow_step`."""
@@ -232,22 +234,47 @@ class Fleet:
         """Start no more replicas on some machines."""
         self._rebalance(machines)
 
-    def end(self, name: str, reason: str, *, fault: bool) -> None:
+    def choose_machines(self, choice: membership.MachinesChosen) -> None:
+        """Exclude machines, and admit others again."""
+        self._rebalance(choice)
+
+    def note_stuck(self, name: str, phase: str) -> None:
+        """Note the phase in which a replica is stuck, or with "" that it is not."""
+        place = self.members.replicas.get(name) or self.members.guests[name]
+        if place.stuck_in != phase:
+            if not phase:
+                self._journal.say(f"replica {name} makes progress again")
+            self._events.put_nowait(messages.ReplicaStuck(name, bool(phase)))
+            self._rebalance(membership.Stalled(name, phase))
+
+    def release(self, release: messages.Release) -> None:
+        """End a replica that the run no longer uses, or after a rewind let it join again."""
+        name = release.replica
+        place = self.members.replicas.get(name)
+        if release.may_return and place is not None and place.phase is membership.ReplicaPhase.ACTIVE:
+            replica = self._replicas[name]
+            replica.joining = self._run(self._return(replica, release.reason))
+            self._rebalance(membership.Returning(name))
+        else:
+            self.end(name, release.reason, fault=release.fault, is_proven=release.is_proven)
+
+    def end(self, name: str, reason: str, *, fault: bool, nodes: Sequence[str] = (), is_proven: bool = False) -> None:
         """End a replica, if it has not ended.
 
-        A fault counts against its machine. It is not logged here: the state machine warns of the replicas that it
-        releases or loses, and the caller of those that have not joined.
+        A fault counts against its machines, as `ReplicaGone` describes. It is not logged here: the state machine warns
+        of the replicas that it releases or loses, and the caller of those that have not joined.
         """
         if name in self._replicas:
             replica = self._replicas.pop(name)
             replica.reason = reason
             replica.end(healthy=not fault)
             self.handshake.replies.pop(name, None)
+            self._last_work.pop(name, None)
             self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
             self._journal.replica_changed(name, "lost" if fault else "left", reason=reason)
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
-            self._rebalance(membership.ReplicaGone(name, reason, fault))
+            self._rebalance(membership.ReplicaGone(name, reason, fault, tuple(nodes), is_proven))
             if fault:
                 self._run(self._look_for_room())
 
@@ -339,8 +366,9 @@ class Fleet:
         try:
             if handover is None:
                 await replica.reach(Stage.STARTING, replica.claim())
-            else:  # it first finishes what the last coordinator has asked for
-                await replica.reach(Stage.LOADING, replica.claim(), ORPHAN_TIMEOUT if worked else None)
+            else:
+                with self.stalls.awaiting(replica, "adoption", "a request of the last coordinator"):
+                    await replica.reach(Stage.LOADING, replica.claim())
             step = await self.handshake.bring_in(replica)
         except RoomTaken:
             # Until the next look at the machines, these count as full.
@@ -353,15 +381,37 @@ class Fleet:
             if not isinstance(error, replica.reported):
                 self._cannot_join(name, self._explain(name, error))
             return
-        replica.joining = None
         self._journal.note_refusal("")
         hosts = self.members.hosts_of(name)
         arrives = "is adopted by the new coordinator" if worked else "joins"
         self._journal.say(f"replica {name} {arrives} with the weights of step {step}, on {hosts}")
         self._journal.replica_changed(name, "joined", hosts=self._hosts(name))
-        proven = handover is not None and name in handover.proven
-        swept = self.handshake.replies[name].swept
-        self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven, swept))
+        self._note_ready(replica, step, proven=handover is not None and name in handover.proven)
+
+    async def _return(self, replica: Link, reason: str) -> None:
+        """Bring a replica to the step to which the run has gone back, or replace it."""
+        name = replica.name
+        if name in self._last_work:
+            await asyncio.wait([self._last_work[name]])  # its replies are stale, and must come before it is ready
+        try:
+            step = await self.handshake.bring_back(replica)
+        except Exception as error:
+            self._cannot_join(name, self._explain(name, error))
+            return
+        if step is None:
+            self.end(name, reason, fault=False)
+        else:
+            self._journal.say(f"replica {name} keeps its base model, and goes on with the weights of step {step}")
+            self._note_ready(replica, step, proven=False)
+
+    def _note_ready(self, replica: Link, step: int, proven: bool) -> None:
+        name = replica.name
+        replica.joining = None
+        reply = self.handshake.replies[name]
+        ready = messages.ReplicaReady(
+            name, step, len(replica.nodes), replica.nodes, proven, reply.swept, reply.platform
+        )
+        self._events.put_nowait(ready)
         self._rebalance(membership.ReplicaJoined(name))
 
     def _hosts(self, name: str) -> list[str]:
@@ -371,10 +421,9 @@ class Fleet:
     def _explain(self, name: str, error: Exception) -> ZorayError:
         return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
 
-    def _why_lost(self, replica: Link, error: Exception) -> str:
+    def _why_lost(self, replica: Link, nodes: Sequence[str], error: Exception) -> str:
         """Say why a replica cannot go on, with the machine at fault if that is known."""
         name = replica.name
-        nodes = replica.lost_nodes or self.members.silent_nodes_of(name)
         if not nodes:
             return self._explain(name, error).what
         loss = self.members.describe_loss(name, nodes)
@@ -402,49 +451,52 @@ class Fleet:
     async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
-        is_sweep = items[0].kind is Kind.EVAL and len(items) > len(replica.nodes) and replica.round_trip.is_short
+        kind = items[0].kind
         try:
-            with replica.following_evaluation(len(items)) if is_sweep else nullcontext():
+            with self.stalls.awaiting(replica, kind.name, f"the {items[0]}"):
                 outcomes = await self._run_items(replica, items, commits, extent)
-        except ProcessFailed as error:
-            self._events.put_nowait(error.outcome)
-            self.end(name, str(error), fault=True)
-            return
         except Exception as error:
-            if name in self._replicas and not isinstance(error, replica.reported):
-                self.end(name, self._why_lost(replica, error), fault=True)
+            if name not in self._replicas or isinstance(error, replica.reported):
+                return
+            if isinstance(error, ProcessFailed):
+                self._events.put_nowait(self._located(error.outcome))
+                self.end(name, str(error), fault=True, nodes=error.nodes)
+            else:
+                nodes = replica.lost_nodes or self.members.silent_nodes_of(name)
+                self.end(name, self._why_lost(replica, nodes, error), fault=True, nodes=nodes)
             return
-        if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:
-            await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
-        if name in self._replicas:
-            for outcome in outcomes:
-                self._events.put_nowait(replace(outcome, extent=extent) if isinstance(outcome, Reply) else outcome)
+        if name not in self._replicas:
+            return
+        for outcome in outcomes:
+            event = replace(outcome, extent=extent) if isinstance(outcome, Reply) else self._located(outcome)
+            self._events.put_nowait(event)
+        if len(outcomes) < len(items):
+            has_failed = any(isinstance(outcome, Failed) for outcome in outcomes)
+            if not (has_failed and kind in self.handshake.replies[name].swept):  # a sweep fails as a whole
+                self.end(name, "its guest runs no further items", fault=False)
 
     async def _run_items(
         self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None
     ) -> list[Reply | Failed]:
-        """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
+        """Return a replica's outcomes. Any error means that it cannot go on."""
         first, *further = replica.deal(items)[0]
         request_bytes = len(encode_request(first, b"", extent, further)) + len(commits)
         self._journal.exchanged(sent=request_bytes * len(replica.nodes))
-        while True:
-            cut = self.summers.cut if self.summers else None
-            try:
-                outcomes, received = await replica.run_items(items, commits, extent, cut)
-                self._journal.exchanged(received=received)
-                self._note_contact(replica.name, is_reachable=True)
-                return outcomes
-            except replica.unreachable:
-                if len(replica.nodes) > 1:  # the other shards may have run it, and wait for this one
-                    raise
-                self._note_contact(replica.name, is_reachable=False)
-                await asyncio.sleep(_RETRY_INTERVAL)
-                if replica.name not in self._replicas:
-                    return []
+        is_sweep = first.kind is Kind.EVAL and further and replica.round_trip.is_short
+        cut = self.summers.cut if self.summers else None
+        with replica.following_evaluation(len(items)) if is_sweep else nullcontext():
+            outcomes, received = await replica.run_items(items, commits, extent, cut)
+        self._journal.exchanged(received=received)
+        if first.kind in (Kind.DIGEST, Kind.SNAPSHOT) and not replica.has_ended:
+            await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
+        return outcomes
 
-    def _note_contact(self, name: str, is_reachable: bool) -> None:
-        if name in self._replicas and self.members.everyone[name].is_reachable != is_reachable:
-            self._rebalance(membership.Contact(name, is_reachable))
+    def _located(self, failure: Failed) -> Failed:
+        """Add to an item's error where it has happened, and whether there is another place."""
+        name = failure.replica
+        hosts = "" if self._transport.is_local else self.members.hosts_of(name)
+        elsewhere = self.members.has_other_machine(name, self._replicas[name].nodes)
+        return replace(failure, hosts=hosts, has_other_machine=elsewhere)
 
     async def _collect_report(self, replica: Link) -> None:
         """Write down a replica's report, or end the replica if that is malformed."""
@@ -457,6 +509,8 @@ class Fleet:
         silent = self.members.silent
         self.members, actions = membership.rebalance(self.members, event, time.monotonic())
         self._count_processes()
+        if isinstance(event, membership.Stalled | membership.ReplicaGone | membership.NodesSeen):
+            self._journal.exporter.count_sick(self.members)
         self.on_change()
         for action in actions:
             match action:
@@ -470,6 +524,8 @@ class Fleet:
                     if name in self._replicas and self._replicas[name].joining is not None:
                         self._journal.warn(f"replica {name} cannot join: {reason}")
                     self.end(name, reason, fault=True)
+                case membership.Note(text, is_warning=True):
+                    self._journal.warn(text)
                 case membership.Note(text):
                     self._journal.say(text)
                 case membership.GiveUp(text):

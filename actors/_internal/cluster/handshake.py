@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
+from weakref import WeakKeyDictionary
 
+from actors._internal.cluster.stalls import Stalls
 from actors._internal.reporting.journal import Journal
 from actors._internal.storage.routes import SnapshotRoutes
 from actors._internal.storage.self_checks import SelfChecks
@@ -45,7 +48,7 @@ class Handshake:
         routes: What gives each replica its addresses of the snapshots.
     """
 
-    def __init__(self, snapshots: str, journal: Journal) -> None:
+    def __init__(self, snapshots: str, journal: Journal, stalls: Stalls | None = None) -> None:
         self.replies: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype = "auto"
@@ -53,11 +56,12 @@ class Handshake:
         self.recorded: Header | None = None
         self.replaying = 0
         self.routes = SnapshotRoutes()
-        self._missing_probes: dict[str, list[str]] = {}  # of `routes`, by the replica that joins
+        self._missing_probes = WeakKeyDictionary[Link, list[str]]()  # of `routes`
         self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
         self._snapshots = snapshots
         self._journal = journal
-        self._making_file = asyncio.Lock()
+        self._stalls = stalls
+        self._makers: dict[str, asyncio.Future[None]] = {}  # the replicas that make the file, and the end of that
         self._has_asked_for_file = False
         self._self_checks = SelfChecks(journal.folder.store)
         self._throttle = Throttle()
@@ -91,13 +95,34 @@ class Handshake:
         finally:
             self.replaying -= 1
 
-    async def _restore(self, replica: Link, ledger: Ledger) -> int:
+    async def bring_back(self, replica: Link) -> int | None:
+        """Do the same after a rewind, for a replica that has joined before. Return None if it must be loaded anew."""
+        ledger = self.ledger.result()
+        self.replaying += 1
+        try:
+            request = records.GoBack(*await self._usable_snapshots(replica, ledger))
+            if not await self._ask(replica, Stage.REPLAYING, request):
+                return None
+            return await self._follow_ledger(replica, ledger, 0)
+        finally:
+            self.replaying -= 1
+
+    async def _usable_snapshots(self, replica: Link, ledger: Ledger) -> tuple[Mapping[int, tuple[str, bytes]], str]:
+        """Return the digests that replicas have agreed on, and a replica's address of the floor's snapshots."""
         folder = self._journal.folder
         agreed = await folder.store.off_loop(folder.agreed_digests, ledger, True)
-        missing = self._missing_probes.pop(replica.name, [])
-        floor = await self.routes.address("floor", ledger.floor_folder, missing) if ledger.floor else ""
-        joined = await self._ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed, floor))
+        missing = self._missing_probes.get(replica, [])
+        return agreed, await self.routes.address("floor", ledger.floor_folder, missing) if ledger.floor else ""
+
+    async def _restore(self, replica: Link, ledger: Ledger) -> int:
+        request = records.Join(ledger.header, ledger.genesis, *await self._usable_snapshots(replica, ledger))
+        joined = await self._ask(replica, Stage.REPLAYING, request)
         self._journal.warn(*joined.warnings)
+        return await self._follow_ledger(replica, ledger, joined.step)
+
+    async def _follow_ledger(self, replica: Link, ledger: Ledger, snapshot: int) -> int:
+        """Check that a replica's weights are those of a step in the ledger, and replay the later steps."""
+        folder = self._journal.folder
         position = await self._ask(replica, Stage.REPLAYING, records.GetPosition())
         step = position.step
         if step < ledger.first_step:
@@ -105,14 +130,14 @@ class Handshake:
             raise ResourceError(what, advice=f"see the warnings in the log, and check {ledger.floor_folder}")
         if not 0 <= step <= ledger.next_step or position.head != await folder.store.off_loop(ledger.hash_before, step):
             raise ResourceError("it has applied commits that were removed from the ledger")
-        if joined.step and joined.step == step:
+        if snapshot and snapshot == step:
             self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
         return await self._replay(replica, ledger, step)
 
     async def _load(self, replica: Link) -> RunConfig:
         """Let a replica load the model and the data. Return its configuration, with the run's dtype."""
         if replica.config.dtype == "auto" and self.dtype == "auto":
-            chosen = await replica.reach(Stage.LOADING, replica.choose_dtype())
+            chosen = await self._reach(replica, Stage.LOADING, replica.choose_dtype())
             if self.dtype == "auto":  # or another replica has been faster
                 self.dtype = chosen
         config = replica.config.with_dtype(self.dtype)
@@ -128,7 +153,7 @@ class Handshake:
         missing = await replica.missing_files([*of_run, *here])
         if inputs := [path for path in missing if path not in of_run]:
             raise missing_files_error(config, inputs, socket.gethostname())
-        self._missing_probes[replica.name] = missing
+        self._missing_probes[replica] = missing
         snapshots = await self.routes.address("snapshots", self._snapshots, missing)
         await replica.load(replica.name, config, snapshots, self.comparison.digests.get(config.site or "", ""))
 
@@ -140,14 +165,26 @@ class Handshake:
         if not replica.config.privacy and self._throttle.is_due(line):
             self._journal.say(f"replica {replica.name}: {line}")
 
+    async def _await_trainable_file(self, replica: Link, config: RunConfig) -> None:
+        """Let one replica make the run's file while the others wait. If it dies or is stuck, the next one tries."""
+        while not (self.trainable_file or self._has_asked_for_file):
+            if not all(self._stalls and self._stalls.is_stuck(name) for name in self._makers):
+                await asyncio.wait(self._makers.values(), timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
+                continue
+            if not (config.trainable_rule.has_file or replica.round_trip.is_short):
+                return
+            stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
+            self._makers[replica.name] = asyncio.get_running_loop().create_future()
+            try:
+                made = await self._ask(replica, stage, records.MakeTrainableFile())
+                self.trainable_file = self.trainable_file or made  # the first one counts
+                self._has_asked_for_file = True
+            finally:
+                self._makers.pop(replica.name).set_result(None)
+
     async def _compare(self, replica: Link, config: RunConfig) -> None:
         """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""
-        async with self._making_file:  # if this replica dies meanwhile, the next one makes the file
-            may_have_file = config.trainable_rule.has_file or replica.round_trip.is_short
-            if not self.trainable_file and not self._has_asked_for_file and may_have_file:
-                stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
-                self.trainable_file = await self._ask(replica, stage, records.MakeTrainableFile())
-                self._has_asked_for_file = True
+        await self._await_trainable_file(replica, config)
         stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
         self_checks = await self._self_checks.read(has_begun=self.recorded is not None)
         request = records.Identify(self.trainable_file, False, dict(self._base_digests), self_checks)
@@ -187,4 +224,8 @@ class Handshake:
 
     async def _reach(self, replica: Link, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
         """Wait for the call that does a stage, and log the replica's progress meanwhile."""
-        return await replica.reach(stage, call, on_progress=partial(self._say_progress, replica))
+        with self._stalls.awaiting(replica, stage.name, stage.value) if self._stalls else nullcontext():
+            result = await replica.reach(stage, call, on_progress=partial(self._say_progress, replica))
+        if replica.has_ended:  # it was stuck until this reply, and its successor has joined meanwhile
+            raise asyncio.CancelledError
+        return result

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import ray
@@ -18,7 +19,7 @@ from ray.util.placement_group import (
 )
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from actors._internal.cluster.claims import take_progress_note
+from actors._internal.cluster.claims import read_pulse, take_progress_note
 from actors._internal.cluster.objects import SharedCommits, with_handle
 from actors._internal.cluster.pool import NAMESPACE, ReplicaPool
 from zoray._core.codecs.slices import Cut
@@ -29,7 +30,7 @@ from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Link, Outcome, RoomTaken, read_outcomes
-from zoray._core.transport.records import End, write_request
+from zoray._core.transport.records import End, Pulse, write_request
 
 _RESERVE_TIMEOUT = 15.0
 """Seconds for Ray to reserve room that was free a moment ago."""
@@ -109,7 +110,7 @@ class ReplicaProcesses(Link):
     async def send(self, rank: int, request: bytes) -> bytes:
         """Call one actor. Ray keeps the order of calls."""
         try:
-            reply: bytes = await self.actors[rank].serve.remote(self._term.epoch, request)
+            reply: bytes = await self.until_reached(partial(self.actors[rank].serve.remote, self._term.epoch, request))
         except ActorUnschedulableError:
             raise RoomTaken from None
         return reply
@@ -128,8 +129,8 @@ class ReplicaProcesses(Link):
         async def exchange(rank: int, number: int) -> tuple[list[Outcome], int]:
             first, *further = shares[number]
             request = encode_request(first, b"" if references else commits, extent, further)
-            call = self.actors[rank].serve_large.remote(self._term.epoch, request, cut, *references)
-            data, summary, place = await call
+            call = partial(self.actors[rank].serve_large.remote, self._term.epoch, request, cut, *references)
+            data, summary, place = await self.until_reached(lambda call_number: call(number=call_number))
             outcomes = read_outcomes(self.name, shares[number], data)
             if not summary:
                 return outcomes, len(data)
@@ -151,6 +152,9 @@ class ReplicaProcesses(Link):
             self._pool.give_back(node, self.config, actor, healthy=may_be_kept)
         if self._group is not None:
             remove_placement_group(self._group)
+
+    async def pulses(self) -> list[Pulse | None]:
+        return await asyncio.to_thread(lambda: [read_pulse(actor) for actor in self.actors])
 
     async def take_progress_notes(self) -> list[str]:
         """Return the lines that the processes have left in Ray's key-value store."""

@@ -137,13 +137,13 @@ class RayTransport(Transport):
         if now < self._next_request:
             return
         self._next_request = now + _REQUEST_INTERVAL
-        missing = members.unfilled()
+        missing, useless = members.lacking()
         # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
         intervals = int((now - self._began) / _HALVING_INTERVAL)
         sizes_to_try = max(missing.values(), default=1).bit_length()
         halvings = intervals % sizes_to_try
         sites = [site for site, count in missing.items() for _ in range(max(1, count // 2**halvings))]
-        self._ask(config, sites, members.avoided)
+        self._ask(config, sites, useless)
 
     def report_missing(self, config: RunConfig, members: Membership) -> None:
         """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
@@ -194,7 +194,7 @@ def _spare_machines(members: Membership) -> list[str]:
     places = members.replicas.values()
     if not places or any(place.phase is ReplicaPhase.STARTING for place in places):
         return []
-    taken = members.avoided | set(members.silent) | {node for place in places for node in place.nodes}
+    taken = members.unusable | set(members.silent) | {node for place in places for node in place.nodes}
     free = [view for view in members.nodes if view.room > 0 and not view.draining and view.node not in taken]
     free.sort(key=lambda view: (-view.room, view.node))
     spare = []

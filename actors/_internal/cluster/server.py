@@ -21,6 +21,8 @@ _DONE_ONCE = _BEFORE_LOADING | {"load", "make_trainable_file", "handshake", "joi
 _WITHOUT_COLLECTIVES = _BEFORE_LOADING | {"report", "position"}
 """Calls that the processes of a sharded replica need not make together."""
 
+_NO_REPLY = (0, 0, b"")
+
 
 class Superseded(RunError):
     """The caller is a coordinator from which another has taken over."""
@@ -31,6 +33,7 @@ class ReplicaServer(ReplicaActor):
 
     _tenant: str
     _calls: int
+    _last_reply: tuple[int, int, bytes]
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,8 +41,21 @@ class ReplicaServer(ReplicaActor):
         self._idle_seconds = 0
         self.end()
 
-    def serve(self, epoch: int, data: bytes) -> bytes:
-        """Run the request in these bytes, and return the bytes of its reply or of its error."""
+    def serve(self, epoch: int, data: bytes, number: int = 0) -> bytes:
+        """Run the request in these bytes, and return the bytes of its reply or of its error.
+
+        Args:
+            number: Id of the call within the epoch, or 0. A call that is repeated gets the reply that it has missed.
+        """
+        if number and self._last_reply[:2] == (epoch, number):
+            return self._last_reply[2]
+        calls = self._calls
+        reply = self._serve(epoch, data)
+        if number and self._calls > calls:  # a coordinator has only one such call under way
+            self._last_reply = (epoch, number, reply)
+        return reply
+
+    def _serve(self, epoch: int, data: bytes) -> bytes:
         try:
             if not is_record(data):
                 result: bytes = self.call(epoch, "work", data)
@@ -74,6 +90,7 @@ class ReplicaServer(ReplicaActor):
             return self._results[method]
         if method not in _WITHOUT_COLLECTIVES:
             self._calls += 1
+            self._last_reply = _NO_REPLY  # it may be large
         self._busy = True
         try:
             with listing_once():
@@ -89,6 +106,7 @@ class ReplicaServer(ReplicaActor):
         self._tenant = ""
         self._epoch = 0
         self._calls = 0
+        self._last_reply = _NO_REPLY
         self._results: dict[str, Any] = {}
 
     def _obey(self, epoch: int) -> None:

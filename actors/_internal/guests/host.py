@@ -344,7 +344,8 @@ class GuestHost:
         self._offered = {name: width for name, width in self._offered.items() if name in owing} | self._replicas.offer
         self._sequence += 1
         self._written_size = size if len(answers) == len(self._answers) else 2 * mail.MAX_OUTBOX
-        outbox = Outbox(self._sequence, self._offered, tuple(answers), farewell, self._replicas.progress)
+        replicas = self._replicas
+        outbox = Outbox(self._sequence, self._offered, tuple(answers), farewell, replicas.progress, replicas.standing)
         await asyncio.to_thread(self._mailboxes.write, mail.outbox_of(self._key), records.write_reply(outbox))
 
     def _note_outage(self, error: MailError) -> None:

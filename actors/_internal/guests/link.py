@@ -69,6 +69,9 @@ class Mailbox(Protocol):
     def take_progress(self, replica: str) -> list[str]:
         """Return a replica's latest line of progress, if it is new."""
 
+    def standstill(self, replica: str) -> list[str] | None:
+        """Return where a replica's processes are, if the guest says that it makes no progress."""
+
     def turn_away(self, reason: str) -> None:
         """End all of the guest's replicas, and tell it to leave."""
 
@@ -105,15 +108,19 @@ class GuestLink(Link):
             self._mailbox.turn_away(error.what if error.advice is None else f"{error.what} ({error.advice})")
 
     def checked(self, reply: HandshakeReply, config: RunConfig, recorded: Header | None) -> HandshakeReply:
-        """Leave out the header, whose size a stranger decides, and the checksum by which others would skip a digest."""
+        """Leave out the header, whose size a stranger decides, and what would change how others are checked."""
         check_guest(reply, config, recorded, f"replica {self.name}")
-        return replace(reply, header=cast(Header, {}), base_checksum="")
+        return replace(reply, header=cast(Header, {}), base_checksum="", platform="")
 
     async def missing_files(self, paths: list[str]) -> list[str]:
         return []
 
     async def take_progress_notes(self) -> list[str]:
         return self._mailbox.take_progress(self.own_name)
+
+    async def standstill(self) -> list[str] | None:
+        places = self._mailbox.standstill(self.own_name)
+        return None if places is None else [" ".join(place.split()) for place in places[: len(self.nodes)]]
 
     async def choose_dtype(self) -> str:
         (dtype,) = await self._ask(AskDtype(), 1)

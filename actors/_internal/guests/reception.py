@@ -246,6 +246,7 @@ class _Guest:
         self._dismissed: dict[str, str] = {}
         self._strikes: list[float] = []
         self._progress: dict[str, tuple[int, str]] = {}
+        self._standing: dict[str, list[str]] = {}
         self._progress_taken: dict[str, tuple[int, str]] = {}
         self._pending: dict[int, _Pending] = {}
         self._polls = defaultdict[tuple[str, bytes, bool], Polls](self._new_polls)
@@ -299,6 +300,9 @@ class _Guest:
             return []
         self._progress_taken[replica] = latest
         return [" ".join(latest[1][:_PROGRESS_LENGTH].split())]
+
+    def standstill(self, replica: str) -> list[str] | None:
+        return self._standing.get(replica)
 
     def turn_away(self, reason: str) -> None:
         if not self._is_gone:
@@ -396,6 +400,7 @@ class _Guest:
             self._reception.announce()
         self._is_known = True
         self._progress = outbox.progress
+        self._standing = outbox.standing
         self._progress_taken = {name: line for name, line in self._progress_taken.items() if name in outbox.replicas}
         answered = {self._receive(answer) for answer in outbox.answers}
         for replica in filter(None, answered):

@@ -74,7 +74,10 @@ class _OwnTerm(Term):
 
 @dataclass
 class _Replica:
-    """One replica. `step` is that of its weights, and `turn` lets its orders run one after the other."""
+    """One replica. `step` is that of its weights, and `turn` lets its orders run one after the other.
+
+    `standing` is the latest `Link.standstill` of the call that its processes serve.
+    """
 
     link: Link
     started: asyncio.Task[None]
@@ -83,6 +86,7 @@ class _Replica:
     swept: tuple[int, ...] = ()
     reported: float = -math.inf
     progress: tuple[int, str] | None = None
+    standing: list[str] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -136,6 +140,11 @@ class OwnReplicas:
     def progress(self) -> dict[str, tuple[int, str]]:
         """Return for the replicas that prepare data the number of their lines of progress, and the latest."""
         return {name: replica.progress for name, replica in self._replicas.items() if replica.progress}
+
+    @property
+    def standing(self) -> dict[str, list[str]]:
+        """Return for the replicas that make no progress where their processes are. The lead decides on them."""
+        return {name: replica.standing for name, replica in self._replicas.items() if replica.standing}
 
     async def keep_alive(self) -> None:
         """Start replicas where there is room, until this is cancelled. Then end them."""
@@ -211,7 +220,7 @@ class OwnReplicas:
     async def _run_record(self, replica: _Replica, data: bytes) -> tuple[bytes, ...]:
         request = records.read_request(data, mail.GUEST_REQUESTS)
         if isinstance(request, mail.AskDtype):
-            return (records.write_reply(await replica.link.choose_dtype()),)
+            return (records.write_reply(await _watched(replica, replica.link.choose_dtype())),)
         if isinstance(request, mail.AwaitLoad):
             await asyncio.shield(self._begin_loading(replica, request.dtype))
             return (records.write_reply(None),)
@@ -246,7 +255,7 @@ class OwnReplicas:
                 await asyncio.sleep(1.0)
                 continue
             if stop < order.step or not order.requests:  # the last ones go along with the first item
-                await link.ask(records.CatchUp(commits))
+                await _watched(replica, link.ask(records.CatchUp(commits)))
                 commits = b""
             replica.step = stop
         items = [self._allowed(request) for request in order.requests]
@@ -254,7 +263,7 @@ class OwnReplicas:
         at_once = len(link.nodes) * (MOST_SWEPT_ROUNDS if is_sweep else 1)
         for first in range(0, len(items), at_once):
             in_round = items[first : first + at_once]
-            outcomes, _ = await link.run_items(in_round, commits, extent_of(order.requests[first]))
+            outcomes, _ = await _watched(replica, link.run_items(in_round, commits, extent_of(order.requests[first])))
             commits = b""
             for outcome in sorted(outcomes, key=lambda outcome: items.index(outcome.item)):
                 replies.add(await asyncio.to_thread(encode_reply, outcome))  # it may copy hundreds of megabytes
@@ -268,7 +277,7 @@ class OwnReplicas:
         reports: tuple[bytes, ...] = ()
         if items and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
             replica.reported = time.monotonic()
-            reports = tuple(map(records.write_reply, await link.ask(records.GetReport())))
+            reports = tuple(map(records.write_reply, await _watched(replica, link.ask(records.GetReport()))))
         return Answer(order.number, reports=reports)
 
     def _allowed(self, request: bytes) -> Item:
@@ -301,7 +310,7 @@ class OwnReplicas:
         link = replica.link
         config = link.config.with_dtype(dtype)
         if self._terms.code:  # other machines of the guest's cluster lack the accepted copy
-            folder, *_ = await link.ask(records.KeepCode(self._terms.code))
+            folder, *_ = await _watched(replica, link.ask(records.KeepCode(self._terms.code)))
             config = config.model_copy(update={"task": config.task.model_copy(update={"functions_dir": folder})})
         link.run = self._run_address
         link.stores_tokens = self._terms.writes_snapshots and _are_uploads(config, self._run_address)
@@ -319,7 +328,7 @@ class OwnReplicas:
                 self._say(f"replica {link.name}: {line}")
             replica.progress = (next(numbers), line)  # the next heartbeat takes it to the lead
 
-        result = await link.reach(stage, call, on_progress=note_progress)
+        result = await _watched(replica, link.reach(stage, call, on_progress=note_progress))
         replica.progress = None
         return result
 
@@ -373,6 +382,23 @@ class OwnReplicas:
         self.error = self.error or error
         self.is_leaving = True
         self._on_change()
+
+
+async def _watched(replica: _Replica, call: Awaitable[records.Result]) -> records.Result:
+    """Wait for a call to a replica, and keep `standing` up to date. The next heartbeat takes that to the lead."""
+
+    async def watch() -> None:
+        while True:
+            await asyncio.sleep(mail.HEARTBEAT)
+            with suppress(replica.link.lost):  # the guest's own head is out of reach
+                replica.standing = await replica.link.standstill()
+
+    watching = asyncio.create_task(watch())
+    try:
+        return await call
+    finally:
+        watching.cancel()
+        replica.standing = None
 
 
 def _are_uploads(config: RunConfig, run: str) -> bool:

@@ -48,7 +48,14 @@ def describe(
         grow=grow,
         lead=lead,
         capacity=capacity_of(members),
+        machines=_machines(members),
     )
+
+
+def _machines(members: Membership) -> dict[str, str]:
+    machines = {members.host(view.node): "usable" for view in members.nodes}
+    machines |= {members.host(node): "faulty" for node in sorted(members.unusable.intersection(members.hosts))}
+    return machines | dict.fromkeys(sorted(members.excluded), "excluded")
 
 
 def describe_progress(
@@ -64,6 +71,12 @@ def describe_progress(
     if remaining is None and state is not None and not progress.hides_times:
         remaining = first_estimate(state, progress)
     activity = _activity(state, progress, evaluated) if state is not None and state.members else joining
+    if stuck := [(name, place.stuck_in) for name, place in members.everyone.items() if place.stuck_in]:
+        name, phase = stuck[0]
+        others_work = state is not None and any(one.items and not one.is_stuck for one in state.members.values())
+        who = f"{name} on {members.hosts_of(name)}"
+        activity = f"{activity}, without {who}" if others_work else f"waiting for {who}"
+        activity += f", which is stuck in {phase}"
     away = tuple(sorted(state.away)) if state else ()
     replicas = len(members.staying()) - len(members.replaced()) + len(members.guests)
     return replace(progress, activity=activity, replicas=replicas, remaining=remaining, sites_away=away)
@@ -130,4 +143,5 @@ def _replica(
         guest=replica_guest(name),
         hosts=tuple(dict.fromkeys(map(members.host, place.nodes))),
         is_silent=not place.is_reachable,
+        stuck_in=place.stuck_in,
     )

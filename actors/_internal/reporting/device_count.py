@@ -50,7 +50,8 @@ def capacity_of(members: Membership) -> int | None:
     """Return how many processes of a run fit on its machines, with those that it has. None if no limit is known."""
     if not members.nodes or any(view.room >= _UNLIMITED for view in members.nodes):
         return None
-    rooms = {view.node: view.room for view in members.nodes if not (view.draining or view.node in members.avoided)}
+    unusable = members.unusable
+    rooms = {view.node: view.room for view in members.nodes if not (view.draining or view.node in unusable)}
     places = [place for place in members.replicas.values() if place.started < members.seen]  # the others are in `room`
     placed = sum(node in rooms for place in members.replicas.values() for node in place.nodes)
     return max(placed, sum(rooms.values()) + sum(node in rooms for place in places for node in place.nodes))

@@ -167,6 +167,8 @@ class Exporter:
         self._noise_scale = make(Gauge, "noise_scale_examples", "Batch with as much noise as signal.", "bound")
         self._useful_replicas = make(Gauge, "useful_replicas", "Replicas the run can use: about, or at least.", "bound")
         self._replicas = make(Gauge, "replicas", "Replicas that are starting, active or leaving, with guests.", "state")
+        self._stuck = make(Gauge, "replica_stuck", "1 for a replica without progress.", "replica", "host", "phase")
+        self._left_out = make(Gauge, "machine_left_out", "1 for a machine that is faulty, or is excluded.", "host")
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
         self._memory = make(Gauge, "replica_memory_bytes", "Memory: resident, its peak, on GPUs.", "replica", "kind")
         self._host_memory = make(Gauge, "host_memory_bytes", "Memory of the replicas on a host.", "host", "kind")
@@ -204,7 +206,7 @@ class Exporter:
         self._replicas_updated = now
         self._set_state("stopping" if state.stopping else "running")
         self.count_replicas(members)
-        replying = [member.owner for member in state.members.values() if not member.misses]
+        replying = [member.owner for member in state.members.values() if member.is_sound]
         for site in state.settings.sites:
             self._site_replicas.labels(self._run, site).set(replying.count(site))
         self._lag.clear()
@@ -228,6 +230,16 @@ class Exporter:
         self._guest_replicas.clear()
         for name, place in members.guests.items():
             self._guest_replicas.labels(self._run, replica_guest(name), place.phase.value).inc()
+
+    def count_sick(self, members: Membership) -> None:
+        """Record which replicas are stuck, and which machines get no replica."""
+        self._stuck.clear()
+        for name, place in members.everyone.items():
+            if place.stuck_in:
+                self._stuck.labels(self._run, name, members.hosts_of(name), place.stuck_in).set(1)
+        self._left_out.clear()
+        for node in members.unusable.intersection(members.hosts):
+            self._left_out.labels(self._run, members.host(node)).set(1)
 
     def count_machine_time(self, seconds: Mapping[str, float]) -> None:
         """Record the run's machine-seconds by use. They are no counters: a rollback turns passes into repeated ones."""

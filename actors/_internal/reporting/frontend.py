@@ -5,9 +5,10 @@ The HTTP server is for browsers, for Prometheus and for `zoray status`, `scale` 
     /, /page.json, /plotly.js                  the run's page; open to everybody
     /metrics, /status                          open to everybody
     /scale?replicas=12&memory=...&grow=true    needs the run's token
+    /machines?exclude=w1,w2&admit=w3           needs the run's token
     /stop                                      needs the run's token
 
-The last three reply with a `RunStatus` as JSON, from before the change.
+The last four reply with a `RunStatus` as JSON, from before the change.
 
 The token is in the run's folder, in a file that only the owner of the run can read. A bucket has no token, because all
 its readers could use it: requests go through its relay.
@@ -23,6 +24,7 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -94,6 +96,8 @@ class Controlled(Protocol):
     def status(self) -> RunStatus: ...
 
     def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus: ...
+
+    def choose_machines(self, exclude: Sequence[str] = (), admit: Sequence[str] = ()) -> None: ...
 
     def stop(self) -> None: ...
 
@@ -241,10 +245,17 @@ class Frontend:
         try:
             if request["path"] == "/stop":
                 self._coordinator.stop()
+            elif request["path"] == "/machines":
+                self._coordinator.choose_machines(*_machines_in(request))
             else:
                 self._coordinator.scale(request["replicas"], request.get("memory"), request.get("grow"))
         except ConfigError as error:
             self._coordinator.journal.warn(f"the run is not scaled: {error.what}")
+
+
+def _machines_in(query: Mapping[str, str]) -> list[list[str]]:
+    """Return the names to exclude, and those to admit."""
+    return [query[key].split(",") if query.get(key) else [] for key in ("exclude", "admit")]
 
 
 class Server:
@@ -259,7 +270,13 @@ class Server:
         self._reader = RecordReader(coordinator.folder)
         app = web.Application()
         app.add_routes(Site(self._page).routes())
-        routes = {"/metrics": self._metrics, "/status": self._status, "/scale": self._scale, "/stop": self._stop}
+        routes = {
+            "/metrics": self._metrics,
+            "/status": self._status,
+            "/scale": self._scale,
+            "/machines": self._machines,
+            "/stop": self._stop,
+        }
         for path, handler in routes.items():
             app.add_routes([web.get(path, handler, allow_head=False), web.post(path, handler)])
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
@@ -315,6 +332,15 @@ class Server:
             raise web.HTTPBadRequest(text="Give grow as true or false, as in /scale?replicas=12&grow=true.") from None
         try:
             self._coordinator.scale(replicas, request.query.get("memory"), **options)
+        except ConfigError as error:
+            raise web.HTTPBadRequest(text=str(error)) from None
+        return before
+
+    async def _machines(self, request: web.Request) -> web.Response:
+        self._require_token(request)
+        before = await self._status(request)
+        try:
+            self._coordinator.choose_machines(*_machines_in(request.query))
         except ConfigError as error:
             raise web.HTTPBadRequest(text=str(error)) from None
         return before

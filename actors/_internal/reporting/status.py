@@ -157,6 +157,7 @@ class ReplicaStatus:
         guest: Name of the guest that has it, or empty.
         hosts: Names of all its machines, each once.
         is_silent: Whether one of them does not reply, so that it gets no work.
+        stuck_in: The phase in which it makes no progress, or empty.
     """
 
     name: str
@@ -172,6 +173,7 @@ class ReplicaStatus:
     guest: str = ""
     hosts: tuple[str, ...] = ()
     is_silent: bool = False
+    stuck_in: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +191,7 @@ class RunStatus:
         lead: Name of the guest that has taken the run over, or empty.
         capacity: Number of replicas' processes that fit on the run's own cluster, with those that it has, or None if no
             limit is known.
+        machines: For each host name in its cluster: "usable", "faulty" while it is left out, or "excluded" by the user.
     """
 
     run: str
@@ -202,6 +205,7 @@ class RunStatus:
     grow: str | None = None
     lead: str = ""
     capacity: int | None = None
+    machines: dict[str, str] = field(default_factory=dict)
 
     @property
     def guests(self) -> dict[str, int]:

@@ -16,6 +16,7 @@ from zoray._core.config.yaml12 import Document
 from zoray._core.pacing.pace import Pacing, advice_for_more_passes
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError, shorten
 
 _KEYS = ("replicas", "memory", "grow")
 
@@ -44,6 +45,31 @@ def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | No
     """
     row = {"step": step, "replicas": replicas, "memory": memory or None, "grow": grow}
     folder.append("scaling", {key: value for key, value in row.items() if value is not None})
+
+
+def check_machines(exclude: Collection[str], admit: Collection[str], known: Collection[str]) -> None:
+    """Raise a `ConfigError` unless these machines can be excluded and admitted."""
+    for flag, names in (("--exclude", exclude), ("--admit", admit)):
+        if unknown := sorted(set(names).difference(known)):
+            advice = (
+                f"Name one of {shorten(sorted(known))}. `zoray status --json` lists all." if known else "Try again."
+            )
+            raise ConfigError(f"The run knows no machine {unknown[0]!r}.", where=flag, advice=advice)
+    if both := sorted(set(exclude).intersection(admit)):
+        raise ConfigError(f"{both[0]} is both excluded and admitted.", where="--admit", advice="Name it only once.")
+    if exclude and len(known) == 1:
+        raise ConfigError("The run's cluster has only this machine.", where="--exclude", advice="Stop the run instead.")
+
+
+def record_exclusions(folder: RunFolder, step: int, names: Collection[str]) -> None:
+    """Record all machines that are excluded now."""
+    folder.append("scaling", {"step": step, "excluded": sorted(names)})
+
+
+def excluded_machines(folder: RunFolder) -> frozenset[str]:
+    """Return the host names of the machines that `zoray scale` has excluded."""
+    lists = [row["excluded"] for row in folder.scan("scaling") if "excluded" in row]
+    return frozenset(lists[-1] if lists else ())
 
 
 def was_scaled(folder: RunFolder) -> bool:

@@ -22,6 +22,7 @@ from launch._internal.commands.options import (
     refuse_without_address,
     require_one_run,
 )
+from zoray.errors import ConfigError
 
 
 def train(
@@ -119,7 +120,9 @@ def resume(
 
 def scale(
     run: Run,
-    replicas: Annotated[int, typer.Argument(help="How many replicas there should be.")],
+    replicas: Annotated[
+        int | None, typer.Argument(help="How many replicas there should be. Optional with `--exclude` or `--admit`.")
+    ] = None,
     memory: Annotated[
         str | None, typer.Option(help="Section `memory` of replicas started from now on: '{kind: zero3, shards: 2}'.")
     ] = None,
@@ -132,15 +135,32 @@ def scale(
             help="Whether the batch follows the replicas from now on, so that all have work. By default as before.",
         ),
     ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST", help="A machine that gets no more replicas, also after a resume."),
+    ] = None,
+    admit: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST", help="A machine to use again, if it was excluded, or left out as faulty."),
+    ] = None,
 ) -> None:
     """Change the number of replicas while a run goes on. Its result stays the same, unless its batch grows."""
     words = ["--memory", memory] if memory else []
     if grow is not None:
         words.append("--grow" if grow else "--no-grow")
-    if not on_cluster(address, output_dir, "scale", run, str(replicas), *words):
+    machines = [*(f"--exclude={name}" for name in exclude or ()), *(f"--admit={name}" for name in admit or ())]
+    if replicas is None and (words or not machines):
+        raise ConfigError(
+            "The number of replicas is missing.", where="REPLICAS", advice="Give it after the run's name."
+        )
+    number = [] if replicas is None else [str(replicas)]
+    if not on_cluster(address, output_dir, "scale", run, *number, *words, *machines):
         from launch._internal.watching import status
 
-        status.scale(run, replicas, output_dir, memory, grow)
+        if machines:
+            status.choose_machines(run, output_dir, exclude or [], admit or [])
+        if replicas is not None:
+            status.scale(run, replicas, output_dir, memory, grow)
 
 
 def stop(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:

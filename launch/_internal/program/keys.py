@@ -332,7 +332,12 @@ class RunKeys(TypedDict, total=False):
     """
     check_share: float | None
     """Share of the time in which replicas repeat each other's passes, to find one with wrong gradients. Default:
-    0.03; 0 with rewards, other objectives than the loss, and a linear probe (docs/faults.md).
+    0.01, or 0.03 with guests; 0 with rewards, other objectives than the loss, and a linear probe
+    (docs/faults.md).
+    """
+    stall_timeout: float | None
+    """Seconds without any progress after which a replica is replaced. A slow one may take any time. Default: the
+    larger of 120 and the time of ten usual steps.
     """
     eval_steps: float | None
     """Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: only at the

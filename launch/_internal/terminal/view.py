@@ -64,6 +64,8 @@ def view(status: RunStatus, width: int) -> RenderableType:
     grid.add_row(Text("cluster", "dim"), Text(replicas + describe_growth(status.grow)))
     if status.lead:
         grid.add_row(Text("lead", "dim"), Text(f"the guest {status.lead}"))
+    if unused := [f"{host} ({why})" for host, why in status.machines.items() if why != "usable"]:
+        grid.add_row(Text("left out", "dim"), Text(", ".join(unused), overflow="fold", no_wrap=False))
     if progress.refusal and active < status.target:
         grid.add_row(Text("refused", "dim"), Text(progress.refusal, overflow="fold", no_wrap=False))
     for label, value in facts(progress):
@@ -171,7 +173,7 @@ def _replicas(status: RunStatus) -> Table:
         step = "-" if replica.step is None else str(replica.step)
         processes = ", ".join(map(str, replica.pids)) or "-"
         machine = ", ".join(replica.hosts) if len(replica.hosts) > 1 else replica.host or replica.node[:8]
-        state = "silent" if replica.is_silent else replica.state
+        state = "silent" if replica.is_silent else "stuck" if replica.stuck_in else replica.state
         cells = replica.name, state, clock(replica.seconds), step, replica.item or "-", processes, machine
         table.add_row(*map(Text, cells))
     return table

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Sequence
 
 from pydantic import TypeAdapter
 
@@ -53,6 +54,18 @@ class RunClient:
             advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
             raise RunError(what, where=self.folder.address, advice=advice)
         return self._ask("/scale", **query)
+
+    def choose_machines(self, exclude: Sequence[str], admit: Sequence[str]) -> None:
+        """Check and send a request to keep replicas off some machines, and to admit others again."""
+        from actors._internal.storage.scaling import check_machines
+
+        status = json.loads(self._request({"path": "/status"}))
+        if "machines" not in status:
+            what = f"{self.folder.name} is in progress under an earlier release of Zoray, which excludes no machines."
+            advice = "stop the run, resume it with this release, and try again"
+            raise RunError(what, where=self.folder.address, advice=advice)
+        check_machines(exclude, admit, status["machines"])
+        self._ask("/machines", exclude=",".join(exclude), admit=",".join(admit))
 
     def stop(self) -> None:
         """Ask the run to end at its last committed step."""

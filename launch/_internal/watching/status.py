@@ -193,6 +193,16 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
         warn(text)
 
 
+def choose_machines(run: str, output_dir: str, exclude: list[str], admit: list[str]) -> None:
+    """Keep a run's replicas off some machines, and admit others again."""
+    client = RunClient(run, output_dir)
+    client.choose_machines(exclude, admit)
+    for name in exclude:
+        plain_console().print(f"{client.folder.name}: {name} is excluded; its replicas finish their work, and leave")
+    for name in admit:
+        plain_console().print(f"{client.folder.name}: {name} is admitted, and its faults are forgotten")
+
+
 def _missing_pods(folder: RunFolder, replicas: int, earlier: int) -> Iterator[str]:
     """Yield what to do on Kubernetes, if the replicas get no pods by themselves."""
     limit = os.environ.get("ZORAY_MAX_REPLICAS", "")

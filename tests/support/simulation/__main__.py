@@ -16,28 +16,26 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m tests.support.simulation", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, help="play only this schedule, and print its story")
-    parser.add_argument("--strict", action="store_true", help="fail at known faults too")
     args = parser.parse_args(arguments)
     deadline = time.monotonic() + 60 * args.minutes
     first = secrets.randbelow(10**9) if args.seed is None else args.seed
     excused = Counter()
     for seed in itertools.count(first):
         world = any_schedule(seed)
-        world.strict = args.strict
         try:
             world.run()
         except Exception as error:
             print(world.told())
             if cause := error.__cause__ if isinstance(error, InvariantError) else error:
                 traceback.print_exception(cause, file=sys.stdout)
-            print(f"\nFAILED: {error}\nRepeat it with: make simulate SEED={seed}{' STRICT=1' * args.strict}")
+            print(f"\nFAILED: {error}\nRepeat it with: make simulate SEED={seed}")
             return 1
-        excused.update(kind for kind in world.happened if kind.startswith(("known", "undetectable")))
+        excused.update(kind for kind in world.happened if kind.startswith(("runs ended", "undetectable")))
         if args.seed is not None:
             print(world.told())
         if args.seed is not None or time.monotonic() >= deadline:
             break
-    print(f"{seed + 1 - first} schedules from seed {first} on have shown no new fault.")
+    print(f"{seed + 1 - first} schedules from seed {first} on have shown no fault.")
     for kind, schedules in sorted(excused.items()):
         print(f"{schedules:6} with {kind}")
     return 0

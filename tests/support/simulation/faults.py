@@ -83,6 +83,7 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
         save_steps=pick([None, 2]),
         keeps_batches=pick([False, False, True]),
         check_share=pick([0.0, 0.3, 1.0]),
+        is_repeatable=pick([True, True, False]),
     )
     first = rng.randint(0, steps)
     nan_steps = range(first, first + pick([1, 3, 5])) if rng.random() < 0.2 else range(0)

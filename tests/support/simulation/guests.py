@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
+from dataclasses import replace
 from functools import partial
 
 from actors._internal.guests.link import GuestLink
@@ -85,7 +86,7 @@ class SimulatedGuestLink(GuestLink):
         self.process = asyncio.get_running_loop()
 
     def checked(self, reply, config, recorded):
-        return reply  # the simulated header is too short for `check_guest`
+        return replace(reply, platform="")  # the simulated header is too short for `check_guest`
 
     async def load(self, name, config, snapshots, data_digest=""):
         await self.ask(records.Load(name, config, snapshots, 0, None, data_digest))
@@ -109,6 +110,10 @@ class SimulatedGuestLink(GuestLink):
 
     def take_progress(self, replica):
         return []
+
+    async def standstill(self):
+        replica = self.replica
+        return ["stands"] if replica.is_hung or replica.frozen_until > replica.world.now else None
 
     def turn_away(self, reason):
         self.replica.die()

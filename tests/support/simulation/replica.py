@@ -21,6 +21,7 @@ from zoray._core.ledger.commits import Commit
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
+from zoray._core.records import NO_SLOPE
 from zoray._core.transport import records
 from zoray._core.transport.base import ORPHAN_TIMEOUT
 from zoray.errors import ResourceError
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 JOINING = ("claim", "load", "make_trainable_file", "handshake", "join", "position", "catch_up")
 PHASES = (*JOINING, "pass", "eval", "snapshot", "digest", "report")
 
-DEFECTS = ("dies in claim", "dies in load", "raises in load", "dies in pass", "raises in pass")
+DEFECTS = ("dies in claim", "dies in load", "raises in load", "dies in pass", "raises in pass", "hangs in pass")
 
 _METHODS = {kind.__name__.encode(): kind.method for kind in records.Request.__subclasses__()}
 
@@ -53,6 +54,7 @@ class Call:
     epoch: int
     request: bytes
     reply: Callable[[bytes], object]
+    number: int = 0
 
     @cached_property
     def items(self) -> list[m.Item]:
@@ -80,11 +82,12 @@ class Shard(ReplicaServer):
     def is_collective(self, call: Call) -> bool:
         """Return whether a call takes time, and needs the other shards."""
         is_immediate = call.phase == "claim" or call.phase in _WITHOUT_COLLECTIVES or call.phase in self._results
-        return call.epoch >= self._epoch and not is_immediate
+        is_repeated = call.number and self._last_reply[:2] == (call.epoch, call.number)
+        return call.epoch >= self._epoch and not (is_immediate or is_repeated)
 
     def serve_next(self) -> None:
         call = self.queue.popleft()
-        call.reply(self.serve(call.epoch, call.request))
+        call.reply(self.serve(call.epoch, call.request, call.number))
 
     def fail_calls(self, error: Exception, seconds: float = 0.0) -> None:
         """Let the calls under way raise an error after a while. Those that have arrived still run."""
@@ -107,11 +110,18 @@ class Shard(ReplicaServer):
         return b""
 
     def handshake(self, *_):
-        return handshake_reply(self.config, self.machine.name, self.group.swept)
+        reply = handshake_reply(self.config, self.machine.name, self.group.swept)
+        return replace(reply, platform=self.group.world.platform)
 
     def join(self, header, genesis, agreed, floor):
+        self._genesis = genesis
         self.group.restore(genesis, agreed)
         return records.JoinReply(self.group.step, ())
+
+    def go_back(self, agreed, floor):
+        self.group.world.happened["replicas that go back"] += 1
+        self.group.restore(self._genesis, agreed)
+        return True
 
     def position(self):
         return records.Position(self.group.step, self.group.head)
@@ -156,6 +166,7 @@ class Replica:
         self.gives_nan = False
         self.spoiled: set[m.Item] = set()
         self._idle_since = world.now
+        self._beats = 0
         if world.rng.random() < world.faults.hangs:
             self.hangs_in = world.rng.choice(PHASES)
         if not self.guest:
@@ -193,6 +204,14 @@ class Replica:
             if shard.machine is machine:
                 shard.fail_calls(ActorUnavailableError("Connection reset by peer", None), 1.0)
 
+    def pulse(self, shard: Shard) -> records.Pulse | None:
+        """Return what a process's watchdog has published."""
+        if self.dead or not shard.queue or not self._is_awake() or shard.machine.silent_since is not None:
+            return None
+        if self.is_busy and not self.is_hung and self._is_together() and self.world.shows_progress:
+            self._beats += 1
+        return records.Pulse(shard.queue[0].phase, self._beats, "model.py:1 in forward")
+
     def receive(self, shard: Shard, call: Call) -> None:
         shard.queue.append(call)
         self.world.once(self._is_awake, self._serve)
@@ -200,6 +219,7 @@ class Replica:
     def shows_defect(self, defect: str) -> bool:
         if not any(shard.machine.defect == defect for shard in self.shards):
             return False
+        self.world.failed_on.add(self.nodes)
         self.world.symptom(f"defect: {defect}")
         return True
 
@@ -246,6 +266,8 @@ class Replica:
         if phase == self.hangs_in and self.world.stormy:
             self.world.fault(f"hangs in {phase}", self.name)
             self.is_busy = self.is_hung = True
+        elif self.shows_defect(f"hangs in {phase}"):
+            self.is_busy = self.is_hung = True
         elif self.shows_defect(f"dies in {phase}"):
             self.die(1.0)
         return not (self.is_hung or self.dead)
@@ -279,6 +301,7 @@ class Replica:
         if not needed <= self.step <= item.step:
             return m.Failed(self.name, item, f"the replica is at step {self.step}")
         if world.strikes(world.faults.item_fails, "items that fail", self.name):
+            world.failed_on.add(self.nodes)
             return m.Failed(self.name, item, "RuntimeError: it broke")
         if item.kind is m.Kind.PASS:
             return self._run_pass(self.recent[needed], item, extent)
@@ -295,9 +318,14 @@ class Replica:
         world = self.world
         if self.shows_defect("raises in pass"):
             return m.Failed(self.name, item, "RuntimeError: CUBLAS_STATUS_EXECUTION_FAILED")
+        self.gives_nan |= self.shows_defect("gives NaN")
         result = world.problem.run(math.nan if self.gives_nan else weight, item, extent)
+        if world.problem.settings.is_repeatable and NO_SLOPE in result.slopes:
+            world.symptom("passes that are not finite")
         lies = item.step >= self.lies_from and math.isfinite(result.loss)
-        if lies:
+        if lies and world.lie_factor:
+            result = replace(result, scale=result.scale * world.lie_factor)
+        elif lies:
             result = replace(result, slopes=tuple(slope if slope == -128 else -slope for slope in result.slopes))
         if lies or self.gives_nan or self.is_corrupt:
             world.wrong = True
@@ -316,7 +344,7 @@ class Replica:
             if world.corrupt.get(self.name) == self.step:
                 del world.corrupt[self.name]
                 world.fault("flipped weights", f"{self.name} at step {self.step}")
-                self.weight = -self.weight
+                self.weight *= -world.rng.uniform(0.5, 1.0)  # no two flips are alike
                 self.is_corrupt = world.wrong = True
             kept = range(self.step - world.problem.settings.delay, self.step)
             self.recent = {step: self.recent[step] for step in kept if step >= 0} | {self.step: self.weight}

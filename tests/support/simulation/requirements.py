@@ -1,8 +1,4 @@
-"""What every schedule must show: a right ledger or a warning, progress, and no more repeated work than faults explain.
-
-Zoray does not meet them in the cases of `Known`. Those are counted, and fail only a schedule that is `strict`.
-`tests/simulation/test_known_faults.py` has an expected failure for each.
-"""
+"""What every schedule must show: a right ledger or a warning, progress, and only repeated work that faults explain."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from enum import Enum
 from typing import TYPE_CHECKING
 
 from tests.support.simulation.clock import NEVER
@@ -36,15 +31,6 @@ class InvariantError(AssertionError):
     """The schedule has shown a bug."""
 
 
-class Known(Enum):
-    """The faults of Zoray that schedules find, and that are not fixed."""
-
-    RESENT = "slow work is sent again to the replica that has it"
-    STUCK = "a stuck replica holds the run up until all of its timeouts are over"
-    BAD_MACHINE = "a machine that always fails ends the run, or is never replaced"
-    MISSED_CHECK = "a faulty replica misses the last check, and nothing says so"
-
-
 class RightResult:
     """The ledger and the weights are those of the undisturbed run, or the run has warned that they may not be.
 
@@ -59,7 +45,6 @@ class RightResult:
         self._culprits: dict[int, list[Replica]] = {}
         self._at_last_commit: list[Replica] = []
         self._at_end: list[Replica] = []
-        self._unverified: set[str] = set()
 
     def note_commit(self, state: State) -> None:
         authors = ((item, self.world.named[result.replica]) for item, result in state.results.items())
@@ -68,7 +53,6 @@ class RightResult:
 
     def note_end(self, state: State) -> None:
         self._at_end = self._alive(state)
-        self._unverified = state.unchecked.keys() | state.suspects.keys()
 
     def check(self, finish: m.Finish) -> None:
         world = self.world
@@ -86,8 +70,6 @@ class RightResult:
                 world.happened["wrong results with a warning"] += 1
             elif not self._is_detectable(replica, finish):
                 world.happened["undetectable wrong results"] += 1
-            elif replica.name in self._unverified:
-                world.known(Known.MISSED_CHECK, what)
             else:
                 world.fail(what)
 
@@ -96,6 +78,8 @@ class RightResult:
 
     def _has_warned(self, step: int, replica: Replica) -> bool:
         of_nan = (f"step {step} leaves out", f"step {step} is skipped") if replica.gives_nan else ()
+        if any("last check" in text and (replica.name in text or "more" in text) for _, text in self.world.warnings):
+            return True
         return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)
 
     def _is_detectable(self, replica: Replica, finish: m.Finish) -> bool:
@@ -105,6 +89,8 @@ class RightResult:
             return False
         if replica.is_corrupt:
             return replica in self._at_end and not all(other.is_corrupt for other in self._at_end)
+        if not replica.gives_nan and replica.lies_from == NEVER:  # its wrong weights were replaced in a rewind
+            return False
         witnesses = [
             other
             for other in self._at_last_commit
@@ -155,22 +141,32 @@ class Progress:
         world = self.world
         if not (world.cluster.workers or world.faults.max_machines or world.faults.guests):
             self.restart()  # there is no machine to be had
-        elif stuck := [replica for replica in world.alive() if replica.is_hung and replica not in self._excused]:
-            world.known(Known.STUCK, what)
-            self._excused.add(stuck[0])
-            # Five first timeouts of 30 minutes, or five that double from six times the longest request.
-            self.restart(max(9000.0, 186 * self.longest_item * world.work.step_size))
-        elif not self.remove_bad_machines(what):
+        elif hung := [replica for replica in world.alive() if replica.is_hung and replica not in self._excused]:
+            self._excused.add(hung[0])
+            self.restart(self._stall_limit())
+        else:
             world.fail(what)
 
-    def remove_bad_machines(self, what: str) -> bool:
-        """Do what a user must do when the run does not get past such a machine. Return whether there was one."""
+    def _stall_limit(self) -> float:
+        """Return the run's own limit, doubled for each replica that has been ended as stuck."""
+        ended = sum("it was stuck" in text for _, text in self.world.warnings)
+        return self.world.coordinator.coordinator.fleet.stalls.limit * 2 ** min(ended, 5)
+
+    def remove_bad_machines(self) -> bool:
+        """Do what a user must do if work has failed on several machines, or on all. Return whether it has."""
         world = self.world
-        bad = [one for one in world.cluster.workers if one.defect or world.liars.get(one.name, NEVER) < NEVER]
+        usable = [one for one in world.cluster.workers if not one.is_draining and one.name not in world.liars]
+        bad = [one for one in world.cluster.workers if one.defect]
+        room = Counter()
+        for one in usable:
+            room[one.site] += one.slots * (not one.defect)
+        has_room = all(room[one.site] >= world.faults.shards for one in bad)
+        if len(world.failed_on) < 2 and has_room:
+            return False
+        world.happened["runs ended by work that fails on several machines, or on the only one"] += 1
         for machine in bad:
-            world.known(Known.BAD_MACHINE, what)
             world.cluster.drop(machine)
-        return bool(bad)
+        return True
 
 
 class Work:
@@ -201,10 +197,8 @@ class Work:
         passes = [(link, item, extent) for item in items if item.kind is m.Kind.PASS]
         is_resent = any(self._open[key] for key in passes)
         state = link.process.state
-        if is_resent and not (state.counters.overdue or link.name in state.repeating):
-            self.world.fail(f"passes are repeated on {link.name}, though no request was overdue")
-        elif is_resent:
-            self.world.known(Known.RESENT, f"{link.name} is asked for the {items[0]}, which it still has")
+        if is_resent and link.name not in state.repeating:
+            self.world.fail(f"passes are repeated on {link.name}, which still has the {items[0]}")
         self.step_size = max([self.step_size, *(item.part + 1 for _, item, _ in passes)])
         self._open.update(passes)
         began = self.world.now

@@ -21,7 +21,7 @@ from tests.support.simulation.faults import CALM_AFTER, Faults, draw, plan
 from tests.support.simulation.model import START, Problem, Undisturbed, digest, spsa, undisturbed
 from tests.support.simulation.process import Process
 from tests.support.simulation.replica import Replica, Snapshot
-from tests.support.simulation.requirements import InvariantError, Known, Progress, RightResult, Work
+from tests.support.simulation.requirements import InvariantError, Progress, RightResult, Work
 from tests.support.simulation.seams import simulated
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol import messages as m
@@ -74,8 +74,11 @@ class Simulation(Clock):
         tick: Seconds by which the coordinator's timers may be late (see `VirtualLoop`). With 0, they are exact.
         spread: Share by which the time of a pass varies.
         before_action: Function that is called before a coordinator carries out an action.
-        strict: Whether a `Known` fault fails the schedule.
+        shows_progress: Whether replicas say that they advance. In a user's code that sleeps, they would not.
+        platform: That of all replicas in Ray.
+        lie_factor: The factor on a liar's slopes, or 0 if it negates them.
         is_exact: Whether no warning and no limit of the checks excuses a wrong ledger.
+        failed_on: The machines of each replica on which this job has met a defect or an error.
         wrong: Whether any replica has had wrong numbers.
         replicas, named: The replicas that hold room in Ray, and all that this job has had, with those of guests.
         compacts, floor: Whether coordinators drop old commits, and up to which step they have.
@@ -110,7 +113,9 @@ class Simulation(Clock):
         self.spread = 0.5 if faults else self.rng.choice([0.02, 0.5])
         self.shortest_start = 5.0
         self.compacts = False
-        self.strict = False
+        self.shows_progress = True
+        self.platform = "like"
+        self.lie_factor = 0.0
         self.is_exact = not self.faults.has_wrong_numbers
         self.before_action: Callable[[Process, m.Action], object] = lambda process, action: None
 
@@ -140,6 +145,7 @@ class Simulation(Clock):
         self.ends: list[m.Finish] = []
         self.acknowledged = 0
         self.wrong = False
+        self.failed_on: set[tuple[str, ...]] = set()
         self.finished = False
         self._of_job: Counter[str] = Counter()
         self._failure: InvariantError | None = None
@@ -238,11 +244,6 @@ class Simulation(Clock):
             self._failure.add_note("".join(traceback.format_stack(limit=6)[:-1]))
         self.finished = True
 
-    def known(self, fault: Known, text: str) -> None:
-        self.happened[f"known: {fault.value}"] += 1
-        if self.strict:
-            self.fail(f"{text} (known: {fault.value})")
-
     # Faults.
 
     def fault(self, kind: str, details: str = "", lasting: float = 0.0) -> None:
@@ -311,7 +312,7 @@ class Simulation(Clock):
             self.finished = True
         elif not self._has_cause(finish):
             what = f"the run ends as {finish.reason} without a cause: {finish.text}"
-            if finish.reason != "failed" or not self.progress.remove_bad_machines(what):
+            if finish.reason != "failed" or not self.progress.remove_bad_machines():
                 self.fail(what)
         elif finish.reason == "numerics":
             # No guest takes such a run over. Users start `zoray resume`, with a replica, and `zoray join` anew.
@@ -355,6 +356,7 @@ class Simulation(Clock):
         self.coordinator = None
         self.disk.fault_in = None
         self._of_job.clear()
+        self.failed_on.clear()
         self.job += 1
         self.epoch = 0
         self.after(self.rng.uniform(1.0, 50.0), self._start_coordinator)

@@ -20,7 +20,7 @@ from zoray._core.protocol.messages import Item, Kind
 from zoray._core.records import Step
 
 _FIRST_PASSES = 4
-_DEFAULT_CHECK_SHARE = 0.03
+_DEFAULT_CHECK_SHARE = 0.01
 _ENDLESS = 10**9
 
 
@@ -56,7 +56,14 @@ class TraceSimulation(Simulation):
         tick: float = 0.5,
     ) -> None:
         problem = growing(passes or _FIRST_PASSES, max_steps=_ENDLESS, grow=None if passes else "replicas")
-        settings = replace(problem.settings, eval_batches=0, save_steps=_ENDLESS, check_share=check_share, delay=delay)
+        settings = replace(
+            problem.settings,
+            eval_batches=0,
+            save_steps=_ENDLESS,
+            check_share=check_share,
+            delay=delay,
+            is_repeatable=True,
+        )
         faults = Faults(len(trace), machines="", longest_start=join_seconds, shards=shards, speeds=(1.0,))
         super().__init__(1, replace(problem, settings=settings), faults)
         self.sizes: list[int] = []
@@ -99,3 +106,17 @@ class TraceSimulation(Simulation):
         rate = settings.learning_rate(stride.start)
         known = Step(step, rate, settings.weight_decay, previous, last.method_state if last else (), stride)
         return fitted.committer.commit(known, results).commit
+
+
+def healthy_and_sick(hours: float) -> tuple[TraceSimulation, TraceSimulation]:
+    """Play five healthy machines alone, and beside one that hangs, one that crashes each minute and one with NaN."""
+    healthy, sick = (
+        TraceSimulation([Change(0.0, True, name) for name in names], 3600 * hours, join_seconds=30.0, tick=1.0)
+        for names in ("abcde", "abcdexyz")
+    )
+    machines = sick.cluster.machines
+    sick.at(1.0, lambda: setattr(machines["x"], "defect", "hangs in pass"))
+    sick.at(1.0, lambda: setattr(machines["y"], "defect", "gives NaN"))
+    for minute in range(1, int(60 * hours)):
+        sick.at(60.0 * minute, lambda: [replica.crash() for replica in sick.replicas_on(machines["z"])])
+    return healthy.play(), sick.play()

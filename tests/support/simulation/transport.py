@@ -50,7 +50,7 @@ class SimulatedLink(Link):
     def start(self):
         world = self.world
         self.process.assert_current()
-        if self.name in world.named or self.process.members.avoided.intersection(self.nodes):
+        if self.name in world.named or self.process.members.forbidden.intersection(self.nodes):
             world.fail(f"{self.name} is started twice, or on a machine that is avoided")
         free = world.cluster.free_by_machine()
         if all(node in free and free[node]["CPU"] >= count for node, count in Counter(self.nodes).items()):
@@ -71,7 +71,10 @@ class SimulatedLink(Link):
         await super().claim()
 
     async def send(self, rank, request):
-        return await self._call(self.replica.shards[rank], request)
+        return await self.until_reached(lambda number: self._call(self.replica.shards[rank], request, number))
+
+    async def pulses(self):
+        return [self.replica.pulse(shard) for shard in self.replica.shards]
 
     def post(self, request):
         return [self._call(shard, request) for shard in self.replica.shards]
@@ -87,14 +90,14 @@ class SimulatedLink(Link):
             self.replica.die()
             self.world.replicas.pop(self.name, None)
 
-    def _call(self, shard: Shard, request: bytes) -> asyncio.Future:
+    def _call(self, shard: Shard, request: bytes, number: int = 0) -> asyncio.Future:
         future = self.process.create_future()
 
         def arrive() -> None:
             if self.replica.dead:
                 self.replica.report_death(shard)
             elif future in shard.under_way:
-                self.replica.receive(shard, Call(self._term.epoch, request, reply))
+                self.replica.receive(shard, Call(self._term.epoch, request, reply, number))
 
         def reply(data: bytes) -> None:
             self._carry(shard, OUTBOUND, lambda: deliver(data))

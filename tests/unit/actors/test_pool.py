@@ -53,10 +53,10 @@ def test_the_shards_of_one_machine_see_each_others_gpus_and_know_their_own(monke
     monkeypatch.setattr(ReplicaServer, "load", lambda *_: None)
     visible = {}
 
-    async def serve(rank: int, epoch: int, request: bytes) -> bytes:
+    async def serve(rank: int, epoch: int, request: bytes, number: int) -> bytes:
         monkeypatch.setattr("ray.get_gpu_ids", lambda: [int(own_gpus[rank])])
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible.get(rank, own_gpus[rank]))
-        result = shards[rank].serve(epoch, request)
+        result = shards[rank].serve(epoch, request, number)
         visible[rank] = os.environ["CUDA_VISIBLE_DEVICES"]
         return result
 

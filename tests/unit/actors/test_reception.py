@@ -148,7 +148,13 @@ def test_the_files_of_one_guest_hide_no_other_and_the_lead_warns_of_them(tmp_pat
 
 def guest_of(boxes, monkeypatch):
     replicas = Mock(
-        keep_alive=asyncio.Event().wait, is_leaving=False, error=None, offer={}, progress={}, carry_out=AsyncMock()
+        keep_alive=asyncio.Event().wait,
+        is_leaving=False,
+        error=None,
+        offer={},
+        progress={},
+        standing={},
+        carry_out=AsyncMock(),
     )
     monkeypatch.setattr(host, "OwnReplicas", Mock(return_value=replicas))
     return host.GuestHost(Mock(mailboxes=lambda: boxes), Mock(), "desk", Mock(), Mock())
@@ -203,7 +209,12 @@ def test_a_guests_progress_reaches_its_link_once_and_in_one_short_line():
     boxes.contents.clear()
     fleet = Mock()
     fleet.members = Mock(avoided=(), guests={}, all_owners=("",), next_name=lambda *_: "r1")
-    boxes.post(KEYS[0], mail.Outbox(1, {"r0": 1}, progress={"r0": (0, "10\nrows" + " and" * 500)}))
+    boxes.post(
+        KEYS[0],
+        mail.Outbox(
+            1, {"r0": 1}, progress={"r0": (0, "10\nrows" + " and" * 500)}, standing={"r0": ["stands\nhere", "too many"]}
+        ),
+    )
 
     async def lead():
         reception = Reception(boxes, fleet, Mock(progress=Progress(0, 0)), Mock())
@@ -213,6 +224,7 @@ def test_a_guests_progress_reaches_its_link_once_and_in_one_short_line():
         (line,) = await link.take_progress_notes()
         assert "\n" not in line and "rows" in line and len(line) <= 300
         assert not await link.take_progress_notes()
+        assert await link.standstill() == ["stands here"]
         await reception.close()
 
     asyncio.run(lead())

@@ -1,4 +1,7 @@
-"""However a machine's fault ends a run, a resume on healthy machines gives the weights of an undisturbed run."""
+"""However a machine's fault ends a run, a resume on healthy machines gives the weights of an undisturbed run.
+
+So does the run itself, if only one of its processes is faulty.
+"""
 
 import math
 import shutil
@@ -95,7 +98,7 @@ def ends_with(text):
 
 
 def frozen_nan(actor, item, compute):
-    """It begins between two passes, so that step is committed without the second."""
+    """It begins between two passes, also in a fresh process, so that step is committed without the second."""
     if item.kind is Kind.PASS and item.part == 1:
         actor.replica.model.get_input_embeddings().weight.data.fill_(math.nan)
     return compute()
@@ -202,6 +205,41 @@ def test_a_replica_sends_wrong_slopes(undisturbed, tmp_path):
     ):
         start(tmp_path, "spsa", "replicas=3", "check_share=1")
     assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
+
+
+def test_a_fresh_process_repeats_the_nan_of_the_only_replica(undisturbed, tmp_path):
+    with faulty(lambda actor, item, compute: frozen_nan(actor, item, compute) if actor.name == "r0" else compute()):
+        assert result_of(start(tmp_path, "spsa")) == result_of(undisturbed("spsa"))
+
+
+@pytest.mark.parametrize(
+    ("recipe", "keys"),
+    [
+        ("spsa", ["dtype=bfloat16", "save_steps=99"]),
+        release("spsa", ["trainable=full", "memory.kind=streamed", "save_steps=99"]),
+        release("adamw", ["save_steps=99"]),
+        release("adamw", ["save_steps=2", "memory.kind=streamed"]),
+        release("delay", ["save_steps=99"]),
+        release("delay", ["save_steps=2"]),
+    ],
+)
+def test_an_error_of_two_percent_is_undone_and_the_other_replicas_keep_their_base_model(recipe, keys, tmp_path):
+    def miscompute(actor, item, compute):
+        result = compute()
+        if item.kind is not Kind.PASS or actor.name != "r0":
+            return result
+        return replace(result, scale=1.02 * result.scale) if result.slopes else replace(result, loss=1.02 * result.loss)
+
+    expected = result_of(start(tmp_path, recipe, *keys))
+    shutil.rmtree(tmp_path / "run")
+    with (
+        patch("tests.support.without_ray.NodeView", lambda node, _: membership.NodeView(node, 3)),
+        patch.object(checks, "_is_due", lambda state: state.step in (4, STEPS - 1)),
+        faulty(miscompute),
+    ):
+        folder = start(tmp_path, recipe, *keys, "replicas=3")
+    assert result_of(folder) == expected and "computed again" in (folder.path / "log.txt").read_text()
+    assert [row["replica"] for row in folder.scan("events") if row["event"] in ("lost", "left")] == ["r0"]
 
 
 def test_the_disk_is_full_or_the_head_loses_power(undisturbed, tmp_path):

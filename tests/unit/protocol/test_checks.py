@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.support.protocol import of
 from tests.support.simulation.model import spsa
 from zoray._core.codecs.sketches import add_sketches, aggregate
 from zoray._core.optimizers.muon import Muon
@@ -14,8 +15,11 @@ from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import NO_SLOPE, EncodedGradient
+from zoray._core.run.coordination import protocol_settings
+from zoray._core.schema import RunConfig
 
 HONEST = m.PassResult((100,), 0.1, 2.0)
 
@@ -36,6 +40,49 @@ def play(machines, steps, share, liars=(), secret="secret"):
                 result = replace(HONEST, slopes=(-100,)) if action.replica in liars else HONEST
                 events.append(m.Reply(action.replica, item, result if item.kind is m.Kind.PASS else m.DigestValue(1)))
     return state, done
+
+
+def play_alike(platforms, result_of):
+    """Check each of four steps, on machines of these platforms. Return the convicted replicas, and the warnings."""
+    settings = Settings(4, spsa(len(platforms)), lambda step: 0.01, check_share=1.0, is_repeatable=True)
+    state = initial_state(settings, 0, bytes(32))
+    done = []
+    events = [m.ReplicaReady(str(n), 0, nodes=(str(n),), platform=kind) for n, kind in enumerate(platforms)]
+    while events:
+        state, actions = transition(state, events.pop(0), 0.0)
+        done += actions
+        events += [m.CommitDurable(action.commit.step) for action in of(m.AppendCommit, actions)]
+        for action in of(m.Assign, actions):
+            (item,) = action.items
+            result = result_of(int(action.replica)) if item.kind is m.Kind.PASS else m.DigestValue(1)
+            events.append(decode_reply(action.replica, item, encode_reply(m.Reply(action.replica, item, result))))
+    return [int(action.replica) for action in of(m.Release, done) if action.fault], of(m.Warn, done)
+
+
+@pytest.mark.parametrize(
+    ("platforms", "is_split", "convicted"), [("aaa", False, [2]), ("aab", False, []), ("aaa", True, [])]
+)
+def test_bits_count_only_among_like_machines_and_whole_passes(platforms, is_split, convicted):
+    odd = replace(HONEST, scale=0.102, is_split=is_split)
+    found, warnings = play_alike(platforms, lambda number: odd if number == 2 else HONEST)
+    assert found == convicted and bool(warnings) == bool(convicted)
+
+
+@pytest.mark.parametrize("platforms", ["aa", "aaaa"])
+def test_like_machines_that_do_not_repeat_each_other_get_the_tolerance_and_one_warning(platforms):
+    convicted, warnings = play_alike(platforms, lambda number: replace(HONEST, scale=0.1 + number / 10_000))
+    assert not convicted and len(warnings) == 1
+
+
+@pytest.mark.parametrize(
+    ("version", "given", "shares"),
+    [("0.8.0", None, (0.03, 0.01)), ("0.7.0", None, (0.03, None)), ("0.8.0", 0.5, (0.5, None))],
+)
+def test_only_the_own_replicas_of_a_new_run_get_the_smaller_default_share(version, given, shares):
+    keys = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 1, "method": "mezo"}
+    config = RunConfig.model_validate({**keys, "learning_rate": 0.1, "check_share": given})
+    settings = protocol_settings(config, 0, {"identity": {"version": version}})
+    assert (settings.check_share, settings.trusted_check_share) == shares
 
 
 def checked_steps(actions):

@@ -147,7 +147,7 @@ def test_machine_recovers_when_a_replica_has_worked_there() -> None:
     run.see(14, a=9)
     assert "a" in run.state.failing
     run.see(15, a=9)
-    assert not run.state.failing
+    assert not run.state.failing["a"].failures
 
 
 def test_replicas_that_fail_together_count_as_one_failure() -> None:

@@ -20,6 +20,7 @@ from zoray._core.protocol.messages import (
     Kind,
     Release,
     RemoveReplica,
+    ReplicaStuck,
     Reply,
     Report,
     Rewind,
@@ -68,7 +69,7 @@ def test_idle_replica_also_runs_a_pass_that_a_slow_one_would_finish_much_later()
 
 
 def test_replica_that_hangs_delays_neither_a_snapshot_nor_the_end() -> None:
-    run = Run(max_steps=9, directions=8, save_steps=1, compiles=True)
+    run = Run(max_steps=9, directions=8, save_steps=1)
     todo = run.begin("works", "hangs")
 
     def play(seconds: int) -> None:
@@ -83,7 +84,7 @@ def test_replica_that_hangs_delays_neither_a_snapshot_nor_the_end() -> None:
 
     play(60)
     assert 3 <= run.state.step < 9 and "hangs" in run.state.members
-    todo.extend(of(Assign, run.feed(StopRequested())))
+    todo.extend(of(Assign, run.feed(ReplicaStuck("hangs")) + run.feed(StopRequested())))
     play(60)
     assert (run.end.reason, run.end.digest) == ("stopped", 7)
     assert [release.replica for release in of(Release, run.log)] == ["hangs"]
@@ -109,25 +110,10 @@ def test_only_work_that_reads_a_batch_may_take_a_minute() -> None:
     assert digests and run.state.members["b"].timeout == 0.0
 
 
-def test_silent_replica_is_asked_again_and_then_released() -> None:
+def test_time_alone_neither_repeats_a_request_nor_ends_a_replica() -> None:
     run = Run()
-    run.join("a")
-    for now in range(0, 10_000, 10):
-        run.feed(Tick(), now)
-    assert len(of(Assign, run.log)) == 5 and [(r.replica, r.fault) for r in of(Release, run.log)] == [("a", True)]
-    assert "5 requests" in of(Release, run.log)[0].reason
-
-
-def test_a_gpu_may_compile_for_minutes_in_any_step() -> None:
-    released = []
-    for compiles in (False, True):
-        run = Run(compiles=compiles, directions=1)
-        run.answer(run.join("a")[0])
-        assert run.state.step == 1
-        for _ in range(200):
-            run.feed(Tick(), run.now + 10)
-        released.append(len(of(Release, run.log)))
-    assert released == [1, 0]
+    run.answer(run.join("a")[0])
+    assert not any(run.feed(Tick(), now) for now in range(0, 10_000, 10))
 
 
 def test_replica_that_is_asked_to_leave_finishes_its_item() -> None:
@@ -148,6 +134,11 @@ def test_failing_replica_is_released_and_an_item_that_fails_everywhere_ends_the_
     assert not of(Finish, run.log) and "failed 5 times in a row" in of(Release, run.log)[0].reason
     for _ in range(3):
         run.feed(Failed("good", run.state.members["good"].items[0], "IndexError: 7"))
+    assert not of(Finish, run.log) and not run.state.members
+    (fresh,) = run.join("fresh")
+    if fresh.items[0].kind is Kind.DIGEST:
+        (fresh,) = run.answer(fresh)
+    run.feed(Failed("fresh", fresh.items[0], "IndexError: 7"))
     assert run.end.reason == "failed" and "IndexError: 7" in run.end.text
     assert bad.items[0] in run.state.results
 
@@ -347,23 +338,3 @@ def test_neither_checks_nor_a_stop_wait_for_a_snapshot_that_hangs() -> None:
     assert not of(Finish, run.log)
     run.feed(Tick(), 11.0)
     assert (run.end.reason, run.end.step, run.end.digest) == ("stopped", 9, 7)
-
-
-@pytest.mark.parametrize(("frozen_at", "minutes"), [(2, 32), (4, 3)], ids=["first snapshot", "later snapshot"])
-def test_a_run_ends_without_a_replica_that_froze_in_a_snapshot(frozen_at: int, minutes: int) -> None:
-    run = Run(max_steps=6, save_steps=2, check_share=0.03, snapshot_timeout=30.0)
-    todo = run.join("a", "b")
-    frozen = None
-    while not of(Finish, run.log) and run.now < 60 * minutes:
-        while todo:
-            assign = todo.pop(0)
-            if assign.items[0] == Item(Kind.SNAPSHOT, frozen_at):
-                frozen = assign.replica
-            if assign.replica != frozen:
-                todo += run.answer(assign)
-        actions = run.feed(Tick(), run.now + 10.0)
-        for commit in of(AppendCommit, actions):
-            actions += run.feed(CommitDurable(commit.commit.step))
-        todo += of(Assign, actions)
-    assert (run.end.reason, run.end.step, run.end.digest) == ("done", 6, 7)
-    assert [release.replica for release in of(Release, run.log)] == [frozen]

@@ -22,7 +22,7 @@ KEYS = {
         mask_truncated_completions max_batch_size max_eval_samples max_grad_norm max_steps memory method
         metrics_port model model_rules num_train_epochs objective optimizer output_dir per_direction_batch_size
         per_pass_batch_size privacy quantization replicas report_to revision run_name save_steps save_total_limit
-        scale_rewards seed site site_timeout sites slope_bits snapshot_dir task teacher teacher_revision
+        scale_rewards seed site site_timeout sites slope_bits snapshot_dir stall_timeout task teacher teacher_revision
         threads_per_replica trainable trainable_tokens trust_remote_code warmup_ratio warmup_steps weight_decay
     """,
     "memory": "kind max_tokens nvme_path offload shards",

@@ -54,6 +54,7 @@ EXCHANGES = [
     (r.MakeTrainableFile(), bytes(range(256))),
     (r.Identify(b"", True), r.HandshakeReply(IDENTITY, HEADER, 9, 3, 1, 2.5, (ODD_TEXT,), "host", (1, 2))),
     (r.Join(HEADER, b"\xff" * 32, {4: ("ab", b"\1"), 8: ("cd", b"\2")}), r.JoinReply(4, ())),
+    (r.GoBack({2: ("ab", bytes(32))}, "floor"), True),
     (r.GetPosition(), r.Position(4, bytes(32))),
     (r.CatchUp(b"R" * 1000), 6),
     (r.GetReport(), r.ProcessReport({"peak": 1}, CompletionReport(best=(math.inf, ODD_TEXT)), ("warning",))),

@@ -40,6 +40,8 @@ _OF_TOKENS = {"input_ids", "attention_mask", "labels"}
 _NOT_OF_TOKENS = {"words", "prompt_ids", "prompt_mask", "references", "chats"}
 
 _T = TypeVar("_T")
+
+_forced_splits = 0
 Indices = npt.NDArray[np.int64]
 
 
@@ -261,13 +263,20 @@ def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
     return unless_out_of_memory(work)
 
 
+def forced_splits() -> int:
+    """Return how often this process has split a batch for lack of memory."""
+    return _forced_splits
+
+
 def unless_out_of_memory(work: Callable[[], _T]) -> _T | None:
     """Do some work on a batch that can be split. Return None if it runs out of memory."""
+    global _forced_splits
     try:
         return work()
     except Exception as error:
         if not out_of_memory(error.__cause__ or error):
             raise
+    _forced_splits += 1
     gc.collect()  # not in the handler, whose traceback holds the activations
     logging.getLogger(__name__).warning(
         "a batch does not fit into memory, and is split. Its result can differ by rounding from that on a larger "

@@ -21,9 +21,10 @@ Read in this order:
 1. `messages`, `member` and `state`: the events, the actions, and what the coordinator knows.
 2. `state_machine`: the handler of each event.
 3. The life of a step: `opening` lists its work, `assign` and `shares` hand that out, and `decide` makes the commit.
-4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `suspects` sets aside
-   the replicas on silent machines.
-5. `membership`: starting, replacing and ending replicas. `handover`: what the next coordinator needs.
+4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `nonfinite` NaN.
+   `failures` handles errors, and `suspects` sets aside the replicas on silent machines.
+5. `membership`: starting, replacing and ending replicas, by each `machine_record`. `handover`: what the next
+   coordinator needs.
 6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas), `guests`, `attendance`
    (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 
@@ -36,7 +37,8 @@ docs/concepts.md has the project's terms, such as pass, slope, commit, ledger an
   on a replica of width 2 take 3 rounds. A *sweep* runs several rounds with one transfer of the sharded or offloaded
   weights.
 - An *assignment* is the items of one request. It is *late* after about three times the usual time, and other replicas
-  may then run its items too. It is *overdue* after twice that, and the request then counts as lost.
+  may then run its items too. No request is sent twice. A replica that makes no progress is *stuck*: the fleet finds
+  that out by asking it (`actors._internal.cluster.stalls`).
 - A *member* is a replica that gets work. A *suspect* is a replica on a *silent* machine, one that has stopped answering
   health checks. To *release* a replica is to end it.
 - A replica is *proven* once its digest has agreed with another replica's. A *check* tests its gradients instead:

@@ -18,6 +18,7 @@ own: it adds up what its owner's other passes have computed, and so must wait fo
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import replace
@@ -28,7 +29,7 @@ from statistics import median_low
 from zoray._core.ledger.log import READ_CHUNK
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol import shares
-from zoray._core.protocol.guests import has_stand_in
+from zoray._core.protocol.guests import awaited, has_stand_in, trusted
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
 from zoray._core.protocol.state import Phase, State
@@ -61,22 +62,17 @@ _step_of = attrgetter("step")
 def catch_up(state: State, now: float, actions: list[Action]) -> None:
     """Send the next chunk of commits to each idle replica that lacks too many bytes of them for one request.
 
-    Requests to a frozen replica pile up in the coordinator's memory. So a replica with an overdue request gets no
-    further commits: it is only asked whether it has applied those that it was sent. Call this before any other
-    assignment.
+    Call this before any other assignment.
     """
     fitting = READ_CHUNK // state.commit_size
     for name in tuple(state.idle):
         member = state.members[name]
         if member.round_trip.reads_ledger or state.step - member.held <= fitting:
             continue
-        if member.silent_since is not None:
-            first = stop = max(member.held, member.sent)
-        else:
-            first = member.held
-            stop = max(member.sent, first + max(fitting, _USUAL_LAG))  # its weights may be as far as `sent`
-            if stop >= state.step:
-                continue
+        first = member.held
+        stop = max(member.sent, first + max(fitting, _USUAL_LAG))  # its weights may be as far as `sent`
+        if stop >= state.step:
+            continue
         items = (Item(Kind.DIGEST, stop, CATCH_UP),)
         seconds = max(1, stop - first) * deadline(state, Kind.PASS, member.owner)  # a pass includes a commit
         del state.idle[name]
@@ -126,18 +122,18 @@ def _takers(state: State) -> list[str]:
 def _takes_while_busy(state: State, name: str) -> bool:
     """Return whether a replica should get its next assignment before it is idle."""
     member = state.members[name]
-    if not (state.settings.delay and member.items) or member.round_trip.is_short or member.draining or member.misses:
+    if not (state.settings.delay and member.items) or member.round_trip.is_short or member.draining:
         return False
     has_next = any(items[0].kind is not Kind.DIGEST for items in member.waiting)
-    return not has_next and Kind.PASS in state.durations_of(member.owner)
+    return member.is_sound and not has_next and Kind.PASS in state.durations_of(member.owner)
 
 
 def _grouped(state: State, items: Iterable[Item]) -> list[list[Item]]:
     """Return the items that can run now, by kind and owner: first a snapshot, then the evaluation, then passes."""
-    groups = defaultdict[tuple[Kind, str], list[Item]](list)
+    groups = defaultdict[tuple[Kind, str, str | None], list[Item]](list)
     for item in sorted(items, key=lambda item: (-item.kind, item.step, item.part)):
         if is_open(state, item) and not _must_wait(state, item):
-            groups[item.kind, state.settings_of(item).owner(item)].append(item)
+            groups[item.kind, state.settings_of(item).owner(item), state.nonfinite.get(item)].append(item)
     return list(groups.values())
 
 
@@ -152,11 +148,19 @@ def _share_out(state: State, items: list[Item], now: float, actions: list[Action
             _take(state, takers[0], (items[0],), now, actions)
         return
     names = [name for name in state.members if _may_take(state, name, items[0])]
-    late = {name for name in names if is_late(state, state.members[name], now)}
+    # If all work has become slower, a replica is no straggler for taking as long as the others just have.
+    latest = min((state.members[name].times.get(kind) or (0.0,))[-1] for name in takers)
+    late = {name for name in names if _straggles(state, state.members[name], latest, now)}
     planned = shares.plan(state, items, names, late, now)
     for name in filter(planned.__contains__, takers):
         for _, of_step in groupby(sorted(planned[name], key=_step_of), _step_of):
             _give_share(state, name, list(of_step), now, actions)
+
+
+def _straggles(state: State, member: Member, latest: float, now: float) -> bool:
+    """Return whether others should run a replica's items too, if their last rounds took `latest` seconds or more."""
+    is_behind = now - member.since > member.round_trip.head_start * member.rounds * latest
+    return is_behind and is_late(state, member, now)
 
 
 def _give_share(state: State, name: str, share: list[Item], now: float, actions: list[Action]) -> None:
@@ -195,13 +199,32 @@ def _may_take(state: State, name: str, item: Item) -> bool:
     """Return whether a replica may be given an item.
 
     A guest gets no snapshot, no cached batch and no item of a doubted step, unless none of the lead's replicas can run
-    it.
+    it. A replica does not repeat its own non-finite pass, or write a snapshot after its last has failed, if others can.
     """
+    if item in state.nonfinite and (others := witnesses(state, state.nonfinite[item], item)):
+        return name in others
+    if item.kind is Kind.SNAPSHOT and name in state.cannot_save and can_save(state):
+        return False
     settings = state.settings_of(item)
     needs_trust = item.kind is Kind.SNAPSHOT or settings.keeps_batches or bool(state.doubted)
     if needs_trust and has_stand_in(state.members, name, settings.owner(item)):
         return False
     return settings.may_run(state.members[name], item)
+
+
+def witnesses(state: State, author: str, item: Item) -> list[str]:
+    """Return the lead's replicas that can repeat another's item: those on other machines, if there are any."""
+    members = state.members
+    able = [name for name in trusted(members) if name != author and state.settings.may_run(members[name], item)]
+    able = [name for name in able if not members[name].is_stuck]
+    nodes = set(state.machines.get(author, ()))
+    return [name for name in able if nodes.isdisjoint(state.machines.get(name, ()))] or able
+
+
+def can_save(state: State) -> bool:
+    """Return whether some replica is likely to succeed in writing a snapshot."""
+    members = awaited(state.members).items()
+    return any(name not in state.cannot_save and not member.is_stuck for name, member in members)
 
 
 def _take(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
@@ -313,10 +336,12 @@ def remove(state: State, name: str) -> bool:
     return member is not None
 
 
-def release(state: State, name: str, reason: str, actions: list[Action], *, fault: bool = False) -> None:
+def release(
+    state: State, name: str, reason: str, actions: list[Action], *, fault: bool = False, is_proven: bool = False
+) -> None:
     """Remove a replica from the run, and have its processes ended. With `fault`, warn the user."""
     remove(state, name)
-    actions.append(Release(name, reason, fault))
+    actions.append(Release(name, reason, fault, is_proven))
     if fault:
         actions.append(Warn(f"replica {name} is released: {reason}"))
 
@@ -341,12 +366,15 @@ def request_rewind(state: State, first: int, fault: str, actions: list[Action]) 
 
 
 def await_rewind(state: State, first: int, actions: list[Action]) -> None:
-    """Release all replicas if `request_rewind` removes commits: they cannot undo those that they have applied."""
+    """Release all replicas if `request_rewind` removes commits. Healthy ones may join again, from a snapshot."""
     first = max(first, state.floor)
     if first < state.step and state.phase is not Phase.FINISHED:
         state.phase = Phase.REWINDING
-        for name in tuple(state.live):
-            release(state, name, f"the run goes back to step {first}", actions)
+        for name, member in tuple(state.live.items()):
+            is_at_hand = name in state.members and member.is_sound and member.round_trip.is_short
+            may_return = is_at_hand and not (member.draining or member.owes(Kind.SNAPSHOT))
+            remove(state, name)
+            actions.append(Release(name, f"the run goes back to step {first}", may_return=may_return))
 
 
 def is_open(state: State, item: Item) -> bool:
@@ -374,7 +402,14 @@ def is_late(state: State, member: Member, now: float) -> bool:
     """Return whether a replica should have replied by now."""
     waited = now - member.since
     # Each tick calls this for every replica. `member.timeout` comes first, because `timeout` computes a median.
-    return bool(member.items) and waited > member.timeout and waited > timeout(state, member)
+    return bool(member.items) and (member.is_stuck or (waited > member.timeout and waited > timeout(state, member)))
+
+
+def usual_step(state: State) -> float:
+    """Return the seconds that a step's passes usually take, or 0 if none has been timed. Waits do not count."""
+    processes = sum(member.width for member in state.live.values())
+    rounds = math.ceil(len(state.settings.committer.passes) / max(1, processes))
+    return rounds * median_low(state.durations.get(Kind.PASS) or (0.0,))
 
 
 @old_arguments(site="owner")

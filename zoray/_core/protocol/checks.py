@@ -4,6 +4,8 @@ At random steps, when all results are in, idle replicas repeat passes that ran o
 the replica that ran it first, and each of its results is a *vote*. The passes are chosen from a secret seed, after
 their results were sent. Without a delay, a replica cannot tell a repeated pass from any other.
 
+Votes from one platform must have the same bits, and others must agree within a `tolerance`.
+
 If two votes differ, more replicas repeat the pass until two machines agree. A replica that differs from those two is
 *convicted*: it is released, its machines are avoided, and the steps that it contributed to since its last good check
 are computed again.
@@ -21,10 +23,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import chain, combinations
+from typing import NamedTuple
 
-from zoray._core.protocol.assign import await_rewind, discard_results, give, release, request_rewind
+from zoray._core.protocol.assign import await_rewind, discard_results, give, is_late, release, request_rewind
 from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Warn, replica_guest, replica_owner
 from zoray._core.protocol.state import Phase, Result, State, Unchecked
+from zoray._core.protocol.suspects import expected_back
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 
@@ -46,12 +50,22 @@ _MOST_SPARE_CHECKS = 10
 _KEPT_DEPARTED = 1024
 """Number of ended replicas whose unchecked work is remembered, in case their machine turns out to be faulty."""
 
-_Agreements = set[frozenset[str]]
-"""The pairs of replicas whose results of a pass agree."""
+_RARELY = 20
+"""Fewest checks between two convictions by bits alone. If bits differ more often, honest machines are the cause."""
+
+
+class _Agreements(NamedTuple):
+    """The pairs of replicas whose results of a pass are within the tolerance, and those whose bits are the same."""
+
+    close: set[frozenset[str]]
+    identical: set[frozenset[str]]
 
 
 def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     """Start or continue the check of a step that has all its results. Return whether the step can be committed."""
+    is_last = bool(state.settings.check_share) and state.may_be_last
+    if is_last and (state.expected or expected_back(state, now)):  # no later check would cover them
+        return False
     if not state.checked:
         state.checked = True
         if _is_due(state):
@@ -59,9 +73,8 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if state.due:
         _pair_up(state, now, actions)
     _replace_lost_checkers(state, now, actions)
-    # The state machine takes an item away from a replica that is overdue, so that no result is awaited forever.
-    awaited = (item in state.members[name].assigned for name, item in state.repeating.items() if name in state.members)
-    if state.due or any(awaited):
+    repeating = (name for name, item in state.repeating.items() if item in state.members[name].assigned)
+    if state.due or any(_is_awaited(state, name, now) for name in repeating):
         return False
     state.repeating = {}
     if state.votes:
@@ -70,6 +83,8 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
         for item, agreements in by_item.items():
             if state.phase is Phase.PROBING and item in state.votes:
                 _settle(state, item, agreements, now, actions)
+    if is_last and state.phase is Phase.PROBING and not state.votes:
+        _check_remaining(state, now, actions)
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
 
 
@@ -89,10 +104,29 @@ def check_while_idle(state: State, now: float, actions: list[Action]) -> None:
 
 def _begin_check(state: State) -> None:
     state.due = frozenset(_authors(state) | state.unchecked.keys())
+    state.owing = state.due.intersection(state.machines)
     if state.has_lost_pass or state.spare_checks:
-        spare = state.spare_checks + 1 - (state.rounds_unchecked + 1) * state.settings.check_share
+        spare = state.spare_checks + 1 - (state.rounds_unchecked + 1) * _share(state)
         state.spare_checks = min(max(0.0, spare), _MOST_SPARE_CHECKS)
     state.rounds_unchecked = 0
+
+
+def _check_remaining(state: State, now: float, actions: list[Action]) -> None:
+    """Have any replica repeat a pass of each author that has found no partner, as when the others have had no pass."""
+    tried = {state.results[item].replica for item in state.asked if item in state.results}
+    passes = {result.replica: item for item, result in state.results.items() if item.kind is Kind.PASS}
+    for name in sorted(state.owing.intersection(passes) - tried):
+        item = passes[name]
+        state.votes[item] = (state.results[item],)
+        state.asked[item] = ()
+        if not _ask_another(state, item, now, actions):
+            del state.votes[item]
+
+
+def _is_awaited(state: State, name: str, now: float) -> bool:
+    """Return whether a check waits for a replica. Only the last one waits for a late replica, until that is ended."""
+    member = state.members.get(name)
+    return member is not None and not member.misses and (not is_late(state, member, now) or state.may_be_last)
 
 
 def _replace_lost_checkers(state: State, now: float, actions: list[Action]) -> None:
@@ -114,6 +148,7 @@ def take_vote(state: State, event: Reply) -> bool:
 
 def note_unchecked(state: State) -> None:
     """Record a committed step as unchecked work of its authors, and count its rounds toward the next check."""
+    state.missed_check = state.owing if state.owing and _lacked_replicas(state) else frozenset()
     if state.settings.check_share:
         for name in _authors(state):
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
@@ -122,8 +157,16 @@ def note_unchecked(state: State) -> None:
         del state.unchecked[name]
     known = state.live.keys() | {result.replica for result in state.early.values()}
     state.machines = {name: nodes for name, nodes in state.machines.items() if name in known}
+    state.platforms = {name: platform for name, platform in state.platforms.items() if name in known}
     processes = sum(member.width for member in state.members.values())
     state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
+
+
+def _lacked_replicas(state: State) -> bool:
+    """Return whether this step's check had to do without a replica that is away, has ended or has failed."""
+    asked = set(chain(*state.asked.values()))
+    has_failing = any(member.misses for member in state.members.values())
+    return has_failing or bool(state.suspects or asked & state.owing or (asked | state.owing) - state.members.keys())
 
 
 def _authors(state: State) -> set[str]:
@@ -131,13 +174,21 @@ def _authors(state: State) -> set[str]:
     return {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
 
 
+def _share(state: State) -> float:
+    """Return the share of the time for checks. All replicas are checked together, so a guest raises it for all."""
+    settings = state.settings
+    if settings.trusted_check_share is None or any(map(replica_guest, state.members)):
+        return settings.check_share
+    return settings.trusted_check_share
+
+
 def _is_due(state: State) -> bool:
     """Return whether it is time for a check.
 
     Checks are 1 / check_share rounds of passes apart on average, and 1.5 / check_share at most. The last step has one.
     """
-    share = state.settings.check_share
-    if not share or len(state.members) < 2:
+    share = _share(state)
+    if not share or len(state.live if state.may_be_last else state.members) < 2:
         return False
     # The n-th root of a uniform number has the mean n / (n + 1). Any gap may come up, so no step is safe for a liar.
     draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
@@ -150,11 +201,11 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
 
     If the two results agree, that clears both the author and the repeater. So each replica needs only one partner.
 
-    A straggler may have no result in this step, and still be busy. The check waits for it until it is overdue. Except
+    A straggler may have no result in this step, and still be busy. The check waits for it until it is late. Except
     in the last step, two kinds of replicas are left to the next check instead: one that is writing a snapshot, and such
     a straggler with a long round trip. Replicas with a short round trip are asked first.
     """
-    due = {name for name in state.due if name in state.members and not state.members[name].misses}
+    due = {name for name in state.due if _is_awaited(state, name, now)}
     if not state.may_be_last:
         due = {name for name in due if not state.members[name].owes(Kind.SNAPSHOT)}
         at_hand = state.idle.keys() | _authors(state)
@@ -226,20 +277,27 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
     """Judge the votes on a pass: clear the voters, convict those that are wrong, or ask one more replica."""
 
     def agree(one: Result, other: Result) -> bool:
-        return one is other or frozenset(_voters((one, other))) in agreements
+        agreeing = agreements.identical if _are_alike(state, one, other) else agreements.close
+        return one is other or frozenset(_voters((one, other))) in agreeing
 
     votes = state.votes[item]
     tolerance = state.settings.tolerance
     independent = _independence(state)
     pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
-    right = next((pair for pair in pairs if agree(*pair)), None)
+    right = max((pair for pair in pairs if agree(*pair)), key=lambda pair: _are_alike(state, *pair), default=None)
     if right is None and _ask_another(state, item, now, actions):
+        return
+    close = (pair for pair in combinations(votes, 2) if frozenset(_voters(pair)) in agreements.close)
+    differing = next((pair for pair in close if not agree(*pair)), None)
+    if differing and not _may_convict_by_bits(state, differing, right, actions):
+        _settle(state, item, agreements, now, actions)
         return
     del state.votes[item]
     # Replicas that were paired on the only machine do not vouch for each other once another machine has joined.
     if right is None and all(agree(votes[0], vote) for vote in votes[1:]):
         return
     state.count("checks")
+    state.owing -= set(_voters(votes))
     if right is None:
         state.count("undecided")
         names = ", ".join(_voters(votes))
@@ -250,7 +308,7 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
     wrong = [vote.replica for vote in votes if not any(agree(vote, other) for other in right)]
     if wrong:
         _convict(state, item, wrong, right, actions)
-    elif isinstance(right[0].payload, PassResult) and tolerance.is_telling(right[0].payload):
+    elif _are_alike(state, *right) or tolerance.is_telling(_result(right[0])):
         state.convictions = 0
         repeated = {state.results[other].replica for other in state.asked if other in state.results}
         for vote in right:
@@ -258,18 +316,44 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
                 _clear(state, vote.replica)
 
 
+def _are_alike(state: State, one: Result, other: Result) -> bool:
+    """Return whether two honest results would have the same bits."""
+    platform = state.platforms.get(one.replica)
+    if not (state.settings.is_repeatable and platform) or platform in state.unrepeatable:
+        return False
+    return platform == state.platforms.get(other.replica) and not (_result(one).is_split or _result(other).is_split)
+
+
+def _may_convict_by_bits(
+    state: State, differing: tuple[Result, Result], right: tuple[Result, Result] | None, actions: list[Action]
+) -> bool:
+    """Return whether two results that differ only slightly show a fault. If not, their platform gets the tolerance.
+
+    They do if a third machine has the bits of one, and that is rare.
+    """
+    is_rare = state.bits_differed_at is None or state.counters.checks - state.bits_differed_at >= _RARELY
+    if right is not None and is_rare and _are_alike(state, *right):
+        state.bits_differed_at = state.counters.checks
+        return True
+    state.unrepeatable |= {state.platforms[differing[0].replica]}
+    text = f"replicas {' and '.join(_voters(differing))} have like machines, and differ slightly in step {state.step}"
+    actions.append(Warn(f"{text}. Unless one is faulty, their kernels are not deterministic: checks now allow that"))
+    return False
+
+
 def _ask_another(state: State, item: Item, now: float, actions: list[Action]) -> bool:
     """Ask for a further result, first on a machine that has not voted. Return whether one can be expected."""
     voters = _voters(state.votes[item])
     asked = {*voters, *state.asked[item]}
-    able = (name for name, member in state.members.items() if not member.draining and not member.misses)
+    able = (name for name, member in state.members.items() if not member.draining and _is_awaited(state, name, now))
     independent = _independence(state)
     independence = {name: sum(independent(name, voter) for voter in voters) for name in able if name not in asked}
     best = max(independence.values(), default=0)
     if best == 0 or len(asked) >= _MAX_ASKED:
         return False
     if idle := [name for name, count in independence.items() if count == best and name in state.idle]:
-        _ask(state, idle[0], item, now, actions)
+        platform = state.platforms.get(voters[0])
+        _ask(state, max(idle, key=lambda name: state.platforms.get(name) == platform), item, now, actions)
     return True
 
 
@@ -279,15 +363,20 @@ def _voters(votes: tuple[Result, ...]) -> list[str]:
 
 def _agreements(tolerance: Tolerance, votes: dict[Item, tuple[Result, ...]]) -> dict[Item, _Agreements]:
     """Compare every two results of each pass."""
-    return {
-        item: {frozenset(_voters(pair)) for pair in combinations(results, 2) if _agree(tolerance, *pair)}
-        for item, results in votes.items()
-    }
+    agreements = {item: _Agreements(set(), set()) for item in votes}
+    for item, results in votes.items():
+        for pair in combinations(results, 2):
+            is_identical = tolerance.are_identical(*map(_result, pair))
+            if is_identical:
+                agreements[item].identical.add(frozenset(_voters(pair)))
+            if is_identical or tolerance.agree(*map(_result, pair)):
+                agreements[item].close.add(frozenset(_voters(pair)))
+    return agreements
 
 
-def _agree(tolerance: Tolerance, one: Result, other: Result) -> bool:
-    assert isinstance(one.payload, PassResult) and isinstance(other.payload, PassResult)
-    return tolerance.agree(one.payload, other.payload)
+def _result(vote: Result) -> PassResult:
+    assert isinstance(vote.payload, PassResult)
+    return vote.payload
 
 
 def _independence(state: State) -> Callable[[str, str], bool]:
@@ -337,6 +426,7 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     for name in sorted(culprits & state.live.keys()):
         release(state, name, "its machine has sent wrong slopes", actions)
     discard_results(state, culprits)
+    state.owing -= culprits
     state.votes = {other: votes for other, votes in state.votes.items() if culprits.isdisjoint(_voters(votes))}
     state.convictions = 0 if avoided else state.convictions + 1
     if state.convictions > _MAX_CONVICTIONS:

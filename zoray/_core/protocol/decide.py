@@ -23,7 +23,8 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_guest,
 )
-from zoray._core.protocol.opening import awaits_snapshot, is_save_step, open_step
+from zoray._core.protocol.nonfinite import repeat_nonfinite
+from zoray._core.protocol.opening import awaits_snapshot, is_save_step, keeps_snapshot, open_step
 from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.protocol.suspects import expected_back
 from zoray._core.records import AWAITED, EncodedGradient, PassesLost, PassResult, Step
@@ -87,6 +88,8 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
 
 def _decide(state: State, now: float, actions: list[Action]) -> None:
     if state.comparing and not compare_digests(state, now, actions):
+        return
+    if state.settings.is_repeatable and repeat_nonfinite(state, state.skipped + 1 == MAX_SKIPPED_STEPS, actions):
         return
     if not check_passes(state, now, actions) or awaits_snapshot(state, now):
         return
@@ -154,6 +157,9 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     state.reached = 0
     state.commit_size = max(state.commit_size, commit.record_size)
     open_step(state, now)
+    if keeps_snapshot(state) and not state.stopping and Item(Kind.SNAPSHOT, state.step) not in state.work:
+        why = "replicas are still being adopted" if state.expected else "an earlier one is still being written"
+        actions.append(Warn(f"the snapshot of step {state.step} is left out: {why}"))
 
 
 def close(state: State, now: float, actions: list[Action]) -> None:
@@ -176,8 +182,18 @@ def close(state: State, now: float, actions: list[Action]) -> None:
         state.end(Finish("stopped", state.step, f"stopped at step {state.step}", digest=record.digest), actions)
     else:
         actions.append(Report(record))
+        _warn_of_missed_checks(state, actions)
         text = "the only step is committed" if state.step == 1 else f"all {state.step} steps are committed"
         state.end(Finish("done", state.step, text, digest=record.digest), actions)
+
+
+def _warn_of_missed_checks(state: State, actions: list[Action]) -> None:
+    for what, names in (("slopes", state.missed_check), ("weights", state.unproven.keys() - state.digests.keys())):
+        if names:
+            text = (
+                f"the last check of {what} has missed {shorten(sorted(names))}, because a replica was away or failing"
+            )
+            actions.append(Warn(f"{text}. A fault there since the check before would not have been found"))
 
 
 def give_up(state: State, actions: list[Action]) -> None:

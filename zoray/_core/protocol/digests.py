@@ -46,7 +46,8 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
                 request_rewind(state, first, "wrong weights", actions)
             _release_wrong(state, state.step, list(state.digests), others, first, actions)
         return False
-    is_only_one = len(awaited(state.members)) == 1 and not state.expected and not expected_back(state, now)
+    working = sum(not member.is_stuck for member in awaited(state.members).values())
+    is_only_one = working == 1 and not state.expected and not expected_back(state, now)
     is_alone = is_only_one and has_trusted_digest(state.members, state.digests)
     if len(right) > 1 or is_alone or state.phase is Phase.CLOSING:
         state.agreed = state.digests[right[0]]
@@ -135,7 +136,7 @@ def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[A
     """Release replicas with wrong weights, and go back to the first step that they may have spoiled."""
     first = min((state.unproven[name] for name in wrong if name in state.unproven), default=state.step)
     request_rewind(state, first, "wrong weights", actions)
-    _release_wrong(state, step, wrong, f"those of {right} other replicas", first, actions)
+    _release_wrong(state, step, wrong, f"those of {right} other replicas", first, actions, is_proven=True)
     for name in wrong:
         state.digests.pop(name, None)
         state.late_digests = {
@@ -146,18 +147,26 @@ def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[A
 
 
 def _release_wrong(
-    state: State, step: int, names: list[str], others: str, last_good: int, actions: list[Action]
+    state: State,
+    step: int,
+    names: list[str],
+    others: str,
+    last_good: int,
+    actions: list[Action],
+    is_proven: bool = False,
 ) -> None:
     """Release replicas with wrong weights, and discard their uncommitted results. End the run if this keeps happening.
 
     Args:
         others: End of the message "its weights differ from ...".
         last_good: Step at which the run would end.
+        is_proven: Whether a majority has other weights.
     """
     for name in names:
         if name in state.live:
             state.count("diverged")
-            release(state, name, f"its weights at step {step} differ from {others}", actions, fault=True)
+            reason = f"its weights at step {step} differ from {others}"
+            release(state, name, reason, actions, fault=True, is_proven=is_proven)
     discard_results(state, names)
     state.disagreements += all(map(may_end_run, names))  # a guest that is wrong again and again is turned away
     if state.disagreements > _MAX_DISAGREEMENTS:

@@ -1,6 +1,6 @@
 """Counts the *workers*: the processes for which `grow: replicas` sizes the batch, so that all get equally many passes.
 
-A process counts while its replica is active and reachable. If the batch had a pass for any other process, the rest
+A process counts while its replica is active and can work. If the batch had a pass for any other process, the rest
 would have to run it in an extra round. For the same reason, very slow processes do not count (`slow_processes`).
 
 There are two exceptions, so that a start, a takeover or a rewind does not change the batch size:
@@ -73,7 +73,7 @@ class Workforce:
 
     def _of_owner(self, members: Membership, owner: str, now: float) -> int:
         everyone = members.staying() | members.guests
-        places = [place for name, place in everyone.items() if replica_owner(name) == owner and place.is_reachable]
+        places = [place for name, place in everyone.items() if replica_owner(name) == owner and place.can_work]
         if self.began is None:
             return _processes(places)
         before = self.workers.get(owner, 0)
@@ -120,5 +120,5 @@ def _best_time(member: Member, now: float) -> float:
     times = member.times.get(Kind.PASS, ())
     if len(times) > 1:
         return min(times)
-    so_far = now - member.asked_at if member.kind is Kind.PASS else 0.0
+    so_far = now - member.since if member.kind is Kind.PASS else 0.0
     return (times[0] if times else so_far) - FIRST_DEADLINE  # a first pass warms the replica up

@@ -11,7 +11,8 @@ import math
 from collections.abc import Iterable, Mapping
 
 from zoray._core.protocol.member import THROUGH_RAY, THROUGH_STORE, Member, RoundTrip
-from zoray._core.protocol.messages import replica_guest
+from zoray._core.protocol.messages import Kind, replica_guest
+from zoray._core.protocol.state import State
 from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
@@ -56,6 +57,16 @@ def has_stand_in(members: Mapping[str, Member], name: str, owner: str) -> bool:
     if not replica_guest(name):
         return False
     return any(owner in ("", member.owner) and not replica_guest(other) for other, member in members.items())
+
+
+def is_believed(state: State, name: str) -> bool:
+    """Return whether it counts if a replica says that it advances. A guest could keep a run from ending that way.
+
+    So its word does not count while the run has others, and waits only for checks, digests or a snapshot.
+    """
+    if not replica_guest(name) or name not in state.members or len(state.members) < 2:
+        return True
+    return any(item.kind is not Kind.SNAPSHOT for item in state.work - state.results.keys())
 
 
 def guest_sent_nonfinite_metrics(name: str, result: PassResult) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
+from zoray._core.protocol.membership import FailingMachine, Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Counters
 from zoray._core.protocol.state import State, Unchecked
 
@@ -16,7 +16,7 @@ class Handover:
     The next coordinator *adopts* these replicas: they keep their processes and their weights.
 
     Attributes:
-        target, launched, avoided: Copies from `Membership`.
+        target, launched, avoided, failing: Copies from `Membership`.
         replicas: For each replica, the machine of each of its processes.
         joining, leaving: Replicas that have not worked yet, and those that were asked to end or were replaced.
         proven: Replicas whose digest has agreed with another's.
@@ -38,6 +38,7 @@ class Handover:
     step: int = 0
     disputed: dict[str, int] = field(default_factory=dict)
     stopping: bool = False
+    failing: dict[str, FailingMachine] = field(default_factory=dict)
 
     def with_members(self, members: Membership) -> Handover:
         """Return a copy with the current replicas. One that has worked and is being adopted is not `joining`."""
@@ -48,6 +49,7 @@ class Handover:
             target=members.target,
             launched=members.launched,
             avoided=tuple(sorted(members.avoided)),
+            failing=members.failing,
             replicas={name: place.nodes for name, place in members.replicas.items()},
             joining=tuple(name for name in starting if name in self.joining or name not in self.replicas),
             leaving=(*leaving, *members.replaced()),
@@ -76,7 +78,10 @@ class Handover:
             for name, nodes in self.replicas.items()
             if name not in self.leaving
         }
-        return Membership(self.target, places, launched=self.launched, shards=shards, avoided=frozenset(self.avoided))
+        failing = {node: record.restarted(now) for node, record in self.failing.items()}
+        return Membership(
+            self.target, places, failing=failing, launched=self.launched, shards=shards, avoided=frozenset(self.avoided)
+        )
 
     def continued(self, state: State) -> State:
         """Return the successor's first state: `state`, which comes from the ledger, with what this handover adds."""

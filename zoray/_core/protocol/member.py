@@ -59,7 +59,7 @@ class Member:
     Attributes:
         held: Last known step of its weights.
         items, since: Its current assignment, and the time when that began. All items are of one step and one kind.
-        misses: Number of assignments in a row that failed or became overdue.
+        misses, failed_kind: Number of its errors since it last ran a pass, or an item of the kind that failed last.
         draining: Whether it was asked to leave.
         proven: Whether its digest has agreed with another replica's since it joined.
         width: Number of its processes. In a *round*, each of them runs one item.
@@ -69,7 +69,7 @@ class Member:
         times: Durations of its recent rounds, for each kind of item.
         sent: Step up to which it has been sent the commits.
         worked: Step of its last result, or the step at which it joined. Catching up does not count.
-        silent_since: Start of its oldest overdue assignment, or None if it has replied since then.
+        is_stuck: Whether it makes no progress with its assignment.
         waiting: Further assignments, which it runs in this order after `items`. Only a run with a delay has any.
         has_waited: Whether the current assignment came from `waiting`. It is then timed from the previous reply.
         swept: For each kind of item that it runs in sweeps, the number of rounds in its longest sweep so far. Its
@@ -91,10 +91,11 @@ class Member:
     times: Mapping[Kind, tuple[float, ...]] = field(default_factory=dict)
     sent: int = 0
     worked: int = 0
-    silent_since: float | None = None
+    is_stuck: bool = False
     waiting: tuple[tuple[Item, ...], ...] = ()
     has_waited: bool = False
     swept: Mapping[int, int] = field(default_factory=dict)
+    failed_kind: Kind | None = None
 
     @property
     def kind(self) -> Kind | None:
@@ -115,9 +116,9 @@ class Member:
         return math.ceil(len(items) / self.width)
 
     @property
-    def asked_at(self) -> float:
-        """Return the time since which the replica has owed a reply."""
-        return self.since if self.silent_since is None else self.silent_since
+    def is_sound(self) -> bool:
+        """Return whether a result can be expected of it: it is not stuck, and has no `misses`."""
+        return not (self.misses or self.is_stuck)
 
     def round_time(self, kind: Kind) -> float | None:
         """Return a cautious estimate of a round's seconds: the second longest recent time, or None if it has none."""

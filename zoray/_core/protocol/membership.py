@@ -1,12 +1,13 @@
 """Which replicas there are, and on which machines: `rebalance(state, event, now) -> (state, actions)`, a pure function.
 
-A replica that fails is replaced at once. If the replacement fails on the same machine, that machine gets one new
-replica at a time, with exponential backoff, until one has worked for a while. The run ends if its replicas die faster
-than they can work: its oldest replica has failed ten times, over three minutes or more, without a step in between.
+A replica that fails is replaced at once. If replicas keep failing on one machine, it gets one new replica at a time,
+and then none for a while (`machine_record`). The run ends if its replicas die faster than they can work: its oldest
+replica has failed ten times, over three minutes or more, without a step in between.
 
 Ray takes about a minute to report a silent machine as dead. So an unreachable replica gets its replacement before that,
 if another machine has room. If the replica replies again, the replacement is ended. The silent replica itself is kept
-until Ray reports its machine, unless it has been silent for long and blocks others (`_abandon_hindrances`).
+until Ray reports its machine, unless it has been silent for long and blocks others (`_abandon_hindrances`). A stuck
+replica gets its replacement in the same way.
 
 Guests start their replicas themselves. These are only listed here, and do not count toward the target.
 """
@@ -14,21 +15,13 @@ Guests start their replicas themselves. These are only listed here, and do not c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from zoray._core.protocol.machine_record import FailingMachine as FailingMachine
 from zoray._core.protocol.messages import Avoid, replica_guest, replica_name, replica_owner
 from zoray.errors import ConfigError
-
-_FIRST_DELAY = 1.0
-"""Seconds of backoff after the second failure in a row on a machine. Each further failure doubles them."""
-
-_LONGEST_DELAY = 60.0
-"""Maximum seconds of backoff."""
-
-_HEALTHY_AFTER = 10.0
-"""Seconds that a replica must work before its machine's failures are forgotten."""
 
 _MAX_FAILURES = 10
 """Failures of the oldest replica, without a step in between, that end the run."""
@@ -58,7 +51,8 @@ class Placement:
     Attributes:
         node, others: Machine of its first process, and those of its other processes.
         started, since: Time when its processes were started, and time when its phase began.
-        is_reachable: False while one of its machines is silent, and from a failed call until the next reply.
+        is_reachable: False while one of its machines is silent.
+        stuck_in: The phase in which it makes no progress, or empty.
     """
 
     node: str
@@ -67,19 +61,16 @@ class Placement:
     since: float
     others: tuple[str, ...] = ()
     is_reachable: bool = True
+    stuck_in: str = ""
+
+    @property
+    def can_work(self) -> bool:
+        return self.is_reachable and not self.stuck_in
 
     @property
     def nodes(self) -> tuple[str, ...]:
         """Return the machine of each process."""
         return (self.node, *self.others)
-
-
-@dataclass(frozen=True, slots=True)
-class FailingMachine:
-    """A machine on which `failures` replicas failed, one after the other; none is started there before `retry_at`."""
-
-    failures: int
-    retry_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +118,42 @@ class ReplicaJoined:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaGone:
-    """A replica has ended. `fault`: it failed, and did not just leave as it was asked to."""
+    """A replica has ended.
+
+    Attributes:
+        fault: Whether it failed, and did not just leave as it was asked to.
+        nodes: The machines at fault, if not all of its machines are.
+        is_proven: Whether other replicas have shown its numbers to be wrong.
+    """
 
     name: str
     reason: str
     fault: bool
+    nodes: tuple[str, ...] = ()
+    is_proven: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Stalled:
+    """A replica makes no progress in a phase. With an empty `phase`, it makes some again."""
+
+    name: str
+    phase: str
+
+
+@dataclass(frozen=True, slots=True)
+class Returning:
+    """An active replica goes back to an earlier step, and joins again."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class MachinesChosen:
+    """The user wants no replicas on some machines, and admits others again. Each is given by its host name."""
+
+    excluded: frozenset[str] = frozenset()
+    admitted: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,8 +192,8 @@ class GuestArrived:
     width: int
 
 
-ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact
-MembershipEvent = NodesSeen | MachinesChecked | ReplicaChange | StepCommitted | ScaleRequested | Avoid
+ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact | Stalled | Returning
+MembershipEvent = NodesSeen | MachinesChecked | ReplicaChange | StepCommitted | ScaleRequested | Avoid | MachinesChosen
 
 
 # Actions
@@ -213,6 +235,7 @@ class Note:
     """A line for the run's log."""
 
     text: str
+    is_warning: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +256,7 @@ class Membership:
         target: Number of replicas that each owner should have.
         replicas: This coordinator's own replicas by name, in the order in which they were started.
         nodes, seen: Live machines, and the time when they were seen.
-        failing: Machines on which the last replica failed.
+        failing: The record of each machine on which replicas have failed.
         launched: Number of replicas started so far. They are named r0, r1, ..., and no name is used twice.
         failures, trying_since: Number of failures of the oldest replica since the last step, and the time of the first.
         over: Whether the run was given up.
@@ -244,6 +267,8 @@ class Membership:
         guests: The guests' replicas by name. All processes of a guest count as being on one machine.
         left_to_guests: Owners whose replicas only guests start.
         silent: Machines that Ray lists and that do not answer, each with the time at which that was noticed.
+        excluded: Names of the machines on which the user wants no replica.
+        steps: Number of steps that this coordinator has seen committed.
     """
 
     target: int
@@ -262,6 +287,22 @@ class Membership:
     guests: dict[str, Placement] = field(default_factory=dict)
     left_to_guests: frozenset[str] = frozenset()
     silent: Mapping[str, float] = field(default_factory=dict)
+    excluded: frozenset[str] = frozenset()
+    steps: int = 0
+
+    @property
+    def forbidden(self) -> frozenset[str]:
+        """Return the machines that get no replica in any case."""
+        return self.avoided | self.nodes_named(self.excluded) if self.excluded else self.avoided
+
+    @property
+    def unusable(self) -> frozenset[str]:
+        """Return the `forbidden` machines, and those that are left out for their faults."""
+        return self.forbidden.union(node for node, record in self.failing.items() if record.left_out_until is not None)
+
+    def nodes_named(self, names: Collection[str]) -> frozenset[str]:
+        """Return the machines whose host name is among these."""
+        return frozenset(node for node, host in self.hosts.items() if host in names)
 
     @property
     def all_owners(self) -> tuple[str, ...]:
@@ -292,10 +333,29 @@ class Membership:
         staying = Counter(map(replica_owner, self.staying()))
         return {owner: self.target - staying[owner] for owner in self.owners if staying[owner] < self.target}
 
+    def lacking(self) -> tuple[dict[str, int], frozenset[str]]:
+        """Return how many replicas of each owner need a new machine, and the machines that are of no use for them."""
+        failing = {node: record.retry_at for node, record in self.failing.items() if record.keeps_failing}
+        lacking = Counter(self.unfilled())
+        for name, place in self.staying().items():
+            if any(place.started >= failing[node] for node in failing.keys() & place.nodes):  # just another attempt
+                lacking[replica_owner(name)] += 1
+        return lacking, self.unusable.union(failing)
+
+    def has_other_machine(self, name: str, nodes: Collection[str]) -> bool:
+        """Return whether a replica like this one runs, or could start, on usable machines other than these."""
+        owner = replica_owner(name)
+        unusable = self.unusable.union(nodes)
+        places = (place for other, place in self.staying().items() if replica_owner(other) == owner)
+        if any(unusable.isdisjoint(place.nodes) for place in places):
+            return True
+        views = (view for view in self.nodes if view.serves(owner) and not view.draining)
+        return sum(view.room for view in views if view.node not in unusable) >= self.shards
+
     def replaced(self) -> list[str]:
-        """Return the unreachable replicas for which a replacement has been started."""
+        """Return the unreachable or stuck replicas for which a replacement has been started."""
         staying = self.staying()
-        unreachable = [name for name, place in staying.items() if not place.is_reachable]
+        unreachable = [name for name, place in staying.items() if not place.can_work]
         return unreachable[: max(0, len(staying) - self.wanted)]
 
     def host(self, node: str) -> str:
@@ -352,15 +412,18 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     actions: list[MembershipAction] = []
     match event:
         case NodesSeen(nodes, at):
+            if nodes:
+                gone = {view.node for view in state.nodes} - {view.node for view in nodes}
+                actions += [Note(f"machine {state.host(node)} has left Ray's cluster") for node in sorted(gone)]
             state.nodes = nodes
             state.seen = at
             in_use = {node: state.host(node) for place in state.everyone.values() for node in place.nodes}
             state.hosts = in_use | {view.node: view.host for view in nodes}
-            state.failing = {node: entry for node, entry in state.failing.items() if _is_failing(state, node, now)}
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
             if nodes:  # an empty list says nothing of the machines
+                _age_records(state, now)
                 _forget_dead(state, now, actions)
                 _abandon_hindrances(state, now, actions)
         case MachinesChecked(answering):
@@ -375,30 +438,39 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             for places in (state.replicas, state.guests):
                 if name in places and places[name].phase is ReplicaPhase.STARTING:
                     places[name] = replace(places[name], phase=ReplicaPhase.ACTIVE, since=now)
-        case ReplicaGone(name, reason, fault):
+        case ReplicaGone(name, _, fault):
             place = state.replicas.pop(name, None)
             # One that was leaving has been replaced already, and may have been killed on purpose.
             if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
-                _record_failure(state, place, reason, now, actions)
+                _record_failure(state, place, event, now, actions)
             state.guests.pop(name, None)
         case Contact(name, is_reachable) if name in state.replicas and not state.silent_nodes_of(name):
             state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
             actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
+        case Stalled(name, phase):
+            for places in (state.replicas, state.guests):
+                if name in places:
+                    places[name] = replace(places[name], stuck_in=phase)
+        case Returning(name):
+            state.replicas[name] = replace(state.replicas[name], phase=ReplicaPhase.STARTING, since=now)
+        case MachinesChosen():
+            _choose(state, event)
+            _clear_machines(state, now, actions)
         case StepCommitted():
+            state.steps += 1
             state.failures = 0
         case ScaleRequested(target, shards):
             state.target = target
             state.failures = 0
-            state.failing = {}
+            for node, record in state.failing.items():
+                state.failing[node] = replace(record, failures=0, retry_at=min(now, record.retry_at))
             state.shards = shards or state.shards
         case Avoid(machines):
             state.avoided |= frozenset(machines)
             for node in machines:
                 text = f"machine {state.host(node)} has sent wrong slopes (projected gradients)"
                 actions.append(Note(f"{text}, and is avoided until the run is resumed"))
-            for name, place in state.staying().items():
-                if state.avoided.intersection(place.nodes):
-                    _end(state, name, now, actions)
+            _clear_machines(state, now, actions)
     if not state.over:
         for owner in state.owners:
             _approach_target(state, owner, now, actions)
@@ -410,14 +482,29 @@ def has_room(state: Membership, now: float) -> bool:
     return not state.unfilled() and all(_choose_machines(state, owner, now) for owner in state.owners)
 
 
-def _is_failing(state: Membership, node: str, now: float) -> bool:
-    """Return whether a machine still counts as failing: no replica since its last failure has worked for long."""
-    worked = any(
-        place.started >= state.failing[node].retry_at and now - place.since >= _HEALTHY_AFTER
-        for place in state.replicas.values()
-        if node in place.nodes and place.phase is ReplicaPhase.ACTIVE
-    )
-    return not worked and any(view.node == node for view in state.nodes)
+def _age_records(state: Membership, now: float) -> None:
+    """Let the records of machines follow the time. That of a machine which is gone, as by a preemption, is dropped."""
+    records = {view.node: state.failing[view.node] for view in state.nodes if view.node in state.failing}
+    working = [place for place in state.replicas.values() if place.phase is ReplicaPhase.ACTIVE and place.can_work]
+    state.failing = {}
+    for node, record in records.items():
+        worked = (now - place.since for place in working if node in place.nodes and place.started >= record.retry_at)
+        if aged := record.aged(now, max(worked, default=0.0)):
+            state.failing[node] = aged
+
+
+def _choose(state: Membership, event: MachinesChosen) -> None:
+    state.excluded = (state.excluded - event.admitted) | event.excluded
+    admitted = state.nodes_named(event.admitted)
+    state.avoided -= admitted
+    state.failing = {node: record for node, record in state.failing.items() if node not in admitted}
+
+
+def _clear_machines(state: Membership, now: float, actions: list[MembershipAction]) -> None:
+    """End the replicas on machines that must have none."""
+    for name, place in state.staying().items():
+        if state.forbidden.intersection(place.nodes):
+            _end(state, name, now, actions)
 
 
 def _leave(state: Membership, node: str, now: float, actions: list[MembershipAction]) -> None:
@@ -461,7 +548,7 @@ def _abandon_hindrances(state: Membership, now: float, actions: list[MembershipA
         broken = [name for name, place in own.items() if gone.intersection(place.nodes)]
         others = sum(place.is_reachable and place.phase is not ReplicaPhase.LEAVING for place in own.values())
         survivors = Counter(name for name in broken for node in own[name].nodes if node not in state.silent)
-        free = len(_free_slots(state, owner, now))
+        free = len(_free_slots(state, owner, now, state.unusable))
         are_needed = others < state.target and free < state.shards <= free + survivors.total()
         is_start = all(place.phase is ReplicaPhase.STARTING for place in own.values())
         for name in broken:
@@ -475,21 +562,29 @@ def _abandon(state: Membership, name: str, now: float, actions: list[MembershipA
     state.replicas[name] = replace(state.replicas[name], phase=ReplicaPhase.LEAVING, since=now)
 
 
+def _blame(state: Membership, node: str, event: ReplicaGone, now: float, actions: list[MembershipAction]) -> None:
+    """Add a failure to a machine's record, and back off or leave the machine out."""
+    before = state.failing.get(node, FailingMachine(0, now))
+    record = before.with_failure(now, state.steps, event.is_proven)
+    host = state.host(node)
+    if record.faults > before.faults and record.ban and state.has_other_machine(event.name, [node]):
+        record = replace(record, left_out_until=now + record.ban)
+        text = f"machine {host} is left out for {record.ban / 60:g} minutes, because replicas keep failing on it"
+        actions.append(Note(f"{text}, the last one with: {event.reason}", is_warning=True))
+    elif record.retry_at > now:
+        text = f"{record.failures} replicas in a row failed on machine {host}, the last one with: {event.reason}"
+        actions.append(Note(f"{text}; the next one is started there in {record.retry_at - now:.0f} s"))
+    state.failing[node] = record
+
+
 def _record_failure(
-    state: Membership, place: Placement, reason: str, now: float, actions: list[MembershipAction]
+    state: Membership, place: Placement, event: ReplicaGone, now: float, actions: list[MembershipAction]
 ) -> None:
-    """Count a replica's failure against its machines and against the run, and back off or give up."""
-    for node in dict.fromkeys(place.nodes):
-        before = state.failing.get(node)
+    """Count a replica's failure against its machines and against the run."""
+    for node in dict.fromkeys(event.nodes or place.nodes):
         # Replicas that were started before the last failure may have had the same cause, and count as one.
-        if before is None or place.started >= before.retry_at:
-            failures = 1 if before is None else before.failures + 1
-            doublings = min(failures - 2, 30)  # no overflow
-            delay = 0.0 if failures == 1 else min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
-            state.failing[node] = FailingMachine(failures, now + delay)
-            if delay:
-                text = f"{failures} replicas in a row failed on machine {state.host(node)}, the last one with: {reason}"
-                actions.append(Note(f"{text}; the next one is started there in {delay:g} s"))
+        if node not in state.failing or place.started >= state.failing[node].retry_at or event.is_proven:
+            _blame(state, node, event, now, actions)
     if all(other.started > place.started for other in state.staying().values()):
         if not state.failures:
             state.trying_since = now
@@ -497,18 +592,20 @@ def _record_failure(
     if state.failures >= _MAX_FAILURES and now - state.trying_since >= _MAX_TRYING:
         state.over = True
         text = f"replicas die before they can finish a step, {state.failures} times in a row"
-        actions.append(GiveUp(f"{text}; the last one with: {reason}"))
+        actions.append(GiveUp(f"{text}; the last one with: {event.reason}"))
 
 
 def _approach_target(state: Membership, owner: str, now: float, actions: list[MembershipAction]) -> None:
     """End replicas beyond the target, and start missing ones as far as machines have room."""
     own = {name: place for name, place in state.staying().items() if replica_owner(name) == owner}
-    staying = {name: place for name, place in own.items() if place.is_reachable}
+    staying = {name: place for name, place in own.items() if place.can_work}
     # Active replicas stay rather than starting ones, and old ones rather than new ones.
     order = sorted(staying, key=lambda name: (staying[name].phase is ReplicaPhase.STARTING, staying[name].since))
     for name in reversed(order[state.target :]):
         _end(state, name, now, actions)
-    for _ in range(state.target - len(staying)):
+    # A stuck replacement gets none itself: the work may be the cause, and would take up all machines.
+    stuck = sum(place.is_reachable and not place.can_work for place in own.values())
+    for _ in range(min(state.target, 2 * state.target - stuck) - len(staying)):
         nodes = _choose_machines(state, owner, now)
         if not nodes:
             return
@@ -520,11 +617,13 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
 
 def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ...]:
     """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all."""
-    slots = _free_slots(state, owner, now)
+    slots = _free_slots(state, owner, now, state.unusable)
+    if len(slots) < state.shards and owner not in map(replica_owner, state.staying()):  # a bad machine beats none
+        slots = _free_slots(state, owner, now, state.forbidden)
     return tuple(slots[: state.shards]) if len(slots) >= state.shards else ()
 
 
-def _free_slots(state: Membership, owner: str, now: float) -> list[str]:
+def _free_slots(state: Membership, owner: str, now: float, without: frozenset[str]) -> list[str]:
     """Return the free places for a new replica's processes, as machine ids, the best machine first.
 
     For example, ["a", "a", "b"] means that two processes fit on a, and one on b. The best machine takes the most of the
@@ -535,15 +634,16 @@ def _free_slots(state: Membership, owner: str, now: float) -> list[str]:
     unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
     starting = {node for place in places if place.phase is ReplicaPhase.STARTING for node in place.nodes}
     cut_off = {place.node for place in places if not place.is_reachable and state.silent.keys().isdisjoint(place.nodes)}
-    unusable = {*state.avoided, *state.silent, *cut_off}
-    ranks: dict[str, tuple[int, int, int, str]] = {}
+    stuck = {node for place in places if place.stuck_in for node in place.nodes}
+    unusable = {*without, *state.silent, *cut_off, *stuck}
+    ranks: dict[str, tuple[int, int, int, int, str]] = {}
     rooms: dict[str, int] = {}
     for view in (view for view in state.nodes if view.serves(owner)):
         machine = state.failing.get(view.node, FailingMachine(0, now))
         must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
         room = view.room - unseen[view.node]
         if room > 0 and not view.draining and not must_wait and view.node not in unusable:
-            ranks[view.node] = machine.failures, -room, ours[view.node], view.node
+            ranks[view.node] = machine.failures, machine.faults, -room, ours[view.node], view.node
             rooms[view.node] = min(room, state.shards)
     best = sorted(ranks, key=lambda node: (-rooms[node], ranks[node]))
     return [node for node in best for _ in range(rooms[node])]

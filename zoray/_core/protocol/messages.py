@@ -81,13 +81,14 @@ def replica_owner(replica: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReady:
-    """A replica has passed the handshake, holds the weights at `step`, and is idle. No name is used twice in a run.
+    """A replica has passed the handshake, holds the weights at `step`, and is idle. No two replicas share a name.
 
     Attributes:
         width: Number of its processes. Each runs one item at a time.
         nodes: Id of each process's machine.
         proven: Whether its digest has agreed with another replica's under an earlier coordinator.
         swept: The kinds of items that it can run in sweeps: several rounds with one transfer of the weights.
+        platform: What its results' bits depend on. Replicas of one platform repeat each other, unless it is empty.
     """
 
     replica: str
@@ -96,6 +97,7 @@ class ReplicaReady:
     nodes: tuple[str, ...] = ()
     proven: bool = False
     swept: tuple[int, ...] = ()
+    platform: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,14 @@ class MachinesSilent:
     """The set of silent machines has changed. `since` has all of them, each with the time when that was noticed."""
 
     since: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaStuck:
+    """A replica makes no progress with its request, or makes some again."""
+
+    replica: str
+    is_stuck: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +145,8 @@ class Failed:
         reason, advice: What went wrong, for the user, and what to do about it if that is known.
         fatal: Whether the configuration is at fault, so that every replica would fail alike.
         lacks_resources: Whether the replica's machine is at fault, as with too little memory.
+        hosts: Names of the replica's machines, if the run is on a cluster.
+        has_other_machine: Whether the item could run elsewhere: another machine has a replica, or room for one.
     """
 
     replica: str
@@ -143,6 +155,8 @@ class Failed:
     advice: str | None = None
     fatal: bool = False
     lacks_resources: bool = False
+    hosts: str = ""
+    has_other_machine: bool = False
 
     @staticmethod
     def of(replica: str, item: Item, error: Exception) -> Failed:
@@ -220,7 +234,7 @@ class Computed:
     error: Exception | None = None
 
 
-ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent
+ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent | ReplicaStuck
 SizeEvent = WorkersCounted | GrowthRequested
 LedgerEvent = CommitDurable | Rewound | Compacted
 Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested | RemoveReplica
@@ -283,7 +297,7 @@ class AppendCommit:
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """Cut the ledger before `step`, then report `Rewound`. All replicas are released after it."""
+    """Cut the ledger before `step`, then report `Rewound`. All replicas are released or go back after it."""
 
     step: int
 
@@ -295,7 +309,7 @@ class Counters:
     Attributes:
         lost: Replicas that died.
         late: Items given to a second replica because the first took too long.
-        overdue: Assignments without any reply.
+        overdue: Times that a replica was stuck in its work.
         duplicates: Second replies to one item.
         stale: Replies that came after their step, or from a replica that had been released.
         failed: Items that raised an error.
@@ -371,11 +385,19 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """End a replica's processes. `fault` is whether it did something wrong, and was not merely asked to leave."""
+    """Take a replica out of the run, and end its processes.
+
+    Attributes:
+        fault: Whether it did something wrong, and was not merely asked to leave.
+        is_proven: Whether other replicas have shown its numbers to be wrong.
+        may_return: Whether it may instead keep its base model, go back to a snapshot, and join again.
+    """
 
     replica: str
     reason: str
     fault: bool = False
+    is_proven: bool = False
+    may_return: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from zoray._core.ledger.commits import Pace
 from zoray._core.lookup.old_names import old_signature
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
-from zoray._core.protocol.assign import deadline
+from zoray._core.protocol.assign import deadline, is_late, timeout
 from zoray._core.protocol.digests import disputing
 from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
@@ -19,6 +19,9 @@ from zoray._core.protocol.suspects import expected_back
 
 _DIGEST_SHARE = 0.002
 """Share of the time that may go into comparing the weights of all replicas. A step waits for the slowest of them."""
+
+_VERY_LATE = 2.0
+"""Multiple of its timeout after which a busy replica no longer counts as a worker."""
 
 _LEAST_REPLAY = 1.0
 """Without `save_steps`, a snapshot is written when it saves a new replica at least this many seconds of replay."""
@@ -92,6 +95,9 @@ def set_out_work(state: State, now: float) -> None:
     state.left_out = frozenset()
     state.results = {}
     state.failures = {}
+    state.fresh = frozenset()
+    state.nonfinite = {}
+    state.owing = frozenset()
     state.doubted = frozenset()
     state.digests = {}
     state.checked = False
@@ -125,10 +131,18 @@ def _fewest_workers(state: State, now: float) -> int:
 
 
 def _hindering(state: State, owner: str, now: float) -> int:
-    """Return the number of an owner's processes that are overdue or slow. The batch gets no passes for them."""
-    members = [member for member in state.members.values() if member.owner == owner]
-    overdue = sum(member.width for member in members if member.silent_since is not None)
-    return overdue + slow_processes([member for member in members if member.silent_since is None], now)
+    """Return the number of an owner's processes that are very late or slow. The batch gets no passes for them."""
+    very_late = 0
+    others = []
+    for member in state.members.values():
+        if member.owner != owner or member.is_stuck:  # a stuck one is no worker anyway
+            continue
+        is_timed = member.kind in state.durations_of(owner)
+        if is_timed and now - member.since > _VERY_LATE * timeout(state, member):
+            very_late += member.width
+        else:
+            others.append(member)
+    return very_late + slow_processes(others, now)
 
 
 def has_newcomers(state: State) -> bool:
@@ -155,24 +169,31 @@ def awaits_snapshot(state: State, now: float) -> bool:
     if not any(interval and interval - state.progress % interval <= settings.delay for interval in intervals):
         return False
     writers = (member for member in state.members.values() if member.owes(Kind.SNAPSHOT))
-    return any(now - member.asked_at <= deadline(state, Kind.PASS, member.owner) for member in writers)
+    return any(now - member.since <= deadline(state, Kind.PASS, member.owner) for member in writers)
+
+
+def keeps_snapshot(state: State) -> bool:
+    """Return whether the user expects a snapshot of the step in progress, which does not only shorten a replay."""
+    settings = state.settings
+    if settings.saves_results and state.step and (state.is_complete or settings.evaluates(state.step, state.pace)):
+        return True
+    return settings.save_steps is not None and completes_interval(state.step, state.pace, settings.save_steps)
 
 
 def _snapshot_is_due(state: State, now: float) -> bool:
-    settings = state.settings
-    members = awaited(state.members).values()
-    writing = any(member.owes(Kind.SNAPSHOT) for member in members)
-    unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
-    if not state.is_complete and (writing or unconfirmed or state.expected):
+    members = [member for member in awaited(state.members).values() if not member.is_stuck]
+    writers = sum(member.owes(Kind.SNAPSHOT) for member in members)
+    if keeps_snapshot(state):  # a single writer that is still busy does not keep two others from the next one
+        return state.is_complete or (not state.expected and writers <= (len(members) > 2))
+    if state.settings.save_steps is not None or state.replay_seconds < _LEAST_REPLAY:
         return False
-    if settings.saves_results and state.step and (state.is_complete or settings.evaluates(state.step, state.pace)):
-        return True
-    if settings.save_steps is not None:
-        return completes_interval(state.step, state.pace, settings.save_steps)
+    confirming = sum(member.is_sound and not is_late(state, member, now) for member in members)
+    if not state.is_complete and (writers or state.expected or confirming < min(2, len(members))):
+        return False
     if len(members) < 2 and expected_back(state, now):  # the step would wait for the suspect's digest
         return False
     saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
-    return state.replay_seconds >= max(_LEAST_REPLAY, min(10 * saving, _LONG_REPLAY), 2 * saving)
+    return state.replay_seconds >= max(min(10 * saving, _LONG_REPLAY), 2 * saving)
 
 
 def _comparison_is_due(state: State, now: float) -> bool:

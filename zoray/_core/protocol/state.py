@@ -80,6 +80,8 @@ class Settings:
         pacing: What decides the size of each step. Without it, all steps have the committer's passes.
         saves_results: Whether the last step and every evaluated step get a snapshot, since any of them may be the best.
         delay: Number of steps after the one in progress whose passes may run already.
+        trusted_check_share: What replaces `check_share` while no guest takes part, if anything does.
+        is_repeatable: Whether a pass gives the same bits on like machines, and repeating it costs only time.
     """
 
     max_steps: int
@@ -104,6 +106,8 @@ class Settings:
     pacing: Pacing | None = None
     saves_results: bool = False
     delay: int = 0
+    trusted_check_share: float | None = None
+    is_repeatable: bool = False
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""
@@ -233,6 +237,15 @@ class State:
         silent_machines: Machines that do not answer, each with the time at which that was noticed.
         suspects: Replicas on silent machines. They are not in `members` meanwhile.
         has_lost_pass: Whether a replica has become a suspect while it ran a pass of this step.
+        fresh: Replicas that have joined since an item of this step has failed.
+        cannot_save: Replicas whose last snapshot has failed.
+        nonfinite: For each pass of this step that was not finite, the replica that ran it first.
+        nonfinite_at: Last step in which a second replica has confirmed such a pass, if there is one.
+        platforms: `ReplicaReady.platform` of the replicas in `machines`.
+        unrepeatable: Platforms whose replicas have turned out not to repeat each other's bits.
+        bits_differed_at: Number of checks when a replica was last convicted by its bits alone, if one was.
+        owing: Replicas whose work this step's check should cover, and has not covered yet.
+        missed_check: Replicas that the check of the last step has not covered, because one was away.
     """
 
     settings: Settings
@@ -300,6 +313,15 @@ class State:
     suspects: dict[str, Member] = field(default_factory=dict)
     has_lost_pass: bool = False
     spare_checks: float = 0.0
+    fresh: frozenset[str] = frozenset()
+    cannot_save: frozenset[str] = frozenset()
+    nonfinite: dict[Item, str] = field(default_factory=dict)
+    nonfinite_at: int | None = None
+    platforms: dict[str, str] = field(default_factory=dict)
+    unrepeatable: frozenset[str] = frozenset()
+    bits_differed_at: int | None = None
+    owing: frozenset[str] = frozenset()
+    missed_check: frozenset[str] = frozenset()
 
     @property
     def live(self) -> Mapping[str, Member]:
@@ -400,7 +422,7 @@ class State:
         """Return the number of results that the step still waits for. Only the end of a run waits for a snapshot."""
         snapshot = Item(Kind.SNAPSHOT, self.step)
         optional = self.phase is not Phase.CLOSING and snapshot in self.work and snapshot not in self.results
-        if optional and self.settings.delay:  # the passes may all be done before the snapshot has even begun
+        if optional and (self.settings.delay or self.cannot_save):  # the passes may all be done before it has begun
             optional = snapshot not in self.queue
         return len(self.work) - len(self.results) - int(optional)
 

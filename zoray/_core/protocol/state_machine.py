@@ -15,11 +15,11 @@ from dataclasses import replace
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages
-from zoray._core.protocol.ahead import put_off
 from zoray._core.protocol.checks import check_while_idle, take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
 from zoray._core.protocol.digests import compare_late_digests
-from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, may_end_run, round_trip_of, trusted
+from zoray._core.protocol.failures import handle_failure
+from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
@@ -27,32 +27,11 @@ from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.protocol.suspects import follow_silence, stranded_slices, take_back
 from zoray._core.records import PassesLost, PassResult
 
-_OVERDUE_FACTOR = 2.0
-"""Multiple of its timeout after which an assignment is overdue. It doubles with each miss of the replica in a row."""
-
-_FIRST_TIMEOUT = 1800.0
-"""Minimum seconds until the first item of a kind is overdue. The model may be large, or the reward slow."""
-
-_COMPILING_TIMEOUT = 600.0
-"""Minimum seconds until a pass of a compiled run is overdue. A pass of a new shape is compiled first."""
-
-_MAX_MISSES = 5
-"""Assignments in a row without a result after which a replica is released."""
-
-_FINAL_MISSES = 2
-"""The same limit at the end of a run, when only digests are missing."""
-
-_FINAL_TIMEOUT = 30.0
-"""Minimum seconds until one of those last digests is overdue. It may be the one that reveals wrong weights."""
-
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
 
 _RECENT = 5
 """Number of recent durations from which a replica's speed is estimated."""
-
-_MAX_FAILURES = 3
-"""Number of errors of one item that end the run, if they come from that many replicas, or from all that can run it."""
 
 
 def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
@@ -103,8 +82,10 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
         case messages.MachinesSilent(since):
             state.silent_machines = since
+        case messages.ReplicaStuck(name, is_stuck) if name in state.live:
+            _note_stuck(state, name, is_stuck)
         case messages.Failed():
-            _failed(state, event, now, actions)
+            handle_failure(state, event, now, actions)
         case messages.StopRequested():
             _stop(state, now, actions)
         case messages.RemoveReplica(name) if name in state.members:
@@ -166,7 +147,7 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
         _note_work(state, name, item, now)
     member = state.members[name]
     held = max(member.held, item.needed_step(state.settings.delay))
-    state.members[name] = replace(member, held=held, silent_since=None)
+    state.members[name] = replace(member, held=held)
     if item in member.assigned:
         assign.end_item(state, name, item, now, actions)
 
@@ -182,11 +163,11 @@ def _note_work(state: State, name: str, item: messages.Item, now: float) -> None
     if last:
         times = {**times, item.kind: (*times.get(item.kind, ()), seconds)[-_RECENT:]}
         assign.note_duration(state, item.kind, seconds, member.owner)
-    elif member.silent_since is not None and item.kind not in times:
-        # Otherwise a replica that is always overdue would never be timed.
-        times = {**times, item.kind: (now - member.silent_since,)}
+    if item.kind is Kind.SNAPSHOT:
+        state.cannot_save -= {name}
     worked = max(member.worked, item.step)
-    state.members[name] = replace(member, worked=worked, misses=0, pass_seconds=pass_seconds, times=times)
+    misses = 0 if item.kind in (Kind.PASS, member.failed_kind) else member.misses  # a digest says little of passes
+    state.members[name] = replace(member, worked=worked, misses=misses, pass_seconds=pass_seconds, times=times)
 
 
 def _defect(state: State, reply: messages.Reply) -> str | None:
@@ -266,100 +247,32 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
     )
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
+    state.platforms[name] = event.platform
+    if state.failures:
+        state.fresh |= {name}
     state.idle[name] = None
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
-def _failed(state: State, event: messages.Failed, now: float, actions: list[Action]) -> None:
-    """Handle an item's error: try the item again, release the replica, or end the run."""
-    name = event.replica
-    item = event.item
-    member = state.members.get(name)
-    if member is None or item not in member.assigned:
-        return
-    state.count("failed")
-    if item.kind in member.swept and item in member.items:  # a sweep fails as a whole
-        assign.end_items(state, name, [other for other in member.items if other != item], actions)
-        member = state.members[name]
-    remedy = f" ({event.advice})" if event.advice else ""
-    warning = Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}")
-    if item.step > state.step and may_end_run(name):
-        # The steps before it must still be committed. If it fails again once its step is open, that counts.
-        actions.append(warning)
-        put_off(state, item, name)
-        assign.end_item(state, name, item, now, actions)
-        return
-    why = event.reason.partition("\n")[0]
-    advice = f"{event.advice or 'remove the cause'}; then resume: nothing is lost"
-    if event.fatal and not may_end_run(name):
-        assign.release(state, name, f"it cannot run the {item}: {why}", actions, fault=True)
-        return
-    if event.fatal:
-        state.end(Finish("failed", state.step, why, advice), actions)
-        return
-    actions.append(warning)
-    if item.kind is Kind.SNAPSHOT and assign.is_open(state, item):
-        # A snapshot only shortens replay: the next one will do.
-        state.results[item] = Result(name, None)
-    elif item.step == state.step and _is_wanted(state, item) and may_end_run(name):
-        failed = (*state.failures.get(item, ()), name)
-        state.failures[item] = failed
-        # One bad machine must not end the run.
-        able = {other for other in trusted(state.live) if state.settings.may_run(state.live[other], item)}
-        everywhere = len(set(failed)) >= _MAX_FAILURES or able <= set(failed)
-        if len(failed) >= _MAX_FAILURES and everywhere:
-            text = f"the {item} failed {len(failed)} times, on every replica that had it: {why}"
-            state.end(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources), actions)
-            return
-    state.members[name] = replace(member, misses=member.misses + 1, silent_since=None)
-    if member.misses + 1 >= _MAX_MISSES:
-        what = f"it failed {member.misses + 1} times in a row, last in the {item}: {event.reason}"
-        assign.release(state, name, what, actions, fault=True)
-    else:
-        assign.end_item(state, name, item, now, actions)
-
-
-def _is_wanted(state: State, item: messages.Item) -> bool:
-    """Return whether the step in progress still needs an item's result. Digests are never listed in `State.work`."""
-    return item.kind is Kind.DIGEST or assign.is_open(state, item)
+def _note_stuck(state: State, name: str, is_stuck: bool) -> None:
+    members = state.members if name in state.members else state.suspects
+    members[name] = replace(members[name], is_stuck=is_stuck)
+    if is_stuck:
+        state.count("overdue")
 
 
 def _tick(state: State, now: float, actions: list[Action]) -> None:
-    """Take overdue assignments back, since the request or the reply may be lost. Let others cover for stragglers."""
-    ending = state.phase is Phase.CLOSING and state.missing == 0
-    for name, member in tuple(state.members.items()):
-        if ending and state.stopping and member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT:
-            text = f"the run stops without the {member.items[0]}, which {name} has not finished writing"
+    """Let idle replicas cover for stragglers. A run that is stopped waits for no stuck replica and no slow snapshot."""
+    for name, member in tuple(state.members.items()) if state.stopping else ():
+        is_slow_writer = member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT
+        if is_slow_writer or (member.is_stuck and member.items):
+            text = f"the run stops without the {member.items[0]}, which {name} has not finished"
             actions.append(Warn(f"{text}; the weights of {name} are not compared with the others"))
             assign.release(state, name, "the run stops", actions)
-            continue
-        if not assign.is_late(state, member, now) or now - member.since <= _overdue_after(state, member, ending):
-            continue
-        state.count("overdue")
-        state.members[name] = replace(member, misses=member.misses + 1, silent_since=member.asked_at)
-        if member.misses + 1 >= (_FINAL_MISSES if ending else _MAX_MISSES):
-            what = f"it has not replied to {member.misses + 1} requests in a row, the last for the {member.items[0]}"
-            assign.release(state, name, what, actions, fault=True)
-        else:
-            assign.end_items(state, name, member.assigned, actions)
     if state.takes_results:
         assign.catch_up(state, now, actions)
         assign.assign_work(state, now, actions)
         assign.assign_late_items(state, now, actions)
-
-
-def _overdue_after(state: State, member: Member, ending: bool) -> float:
-    """Return the seconds after which a busy replica's request or reply counts as lost."""
-    seconds = _OVERDUE_FACTOR * assign.timeout(state, member)
-    is_known = member.kind in state.durations_of(member.owner) or assign.is_catch_up(member.items[0])
-    if ending and is_known and member.kind is not Kind.SNAPSHOT:
-        return max(seconds, _FINAL_TIMEOUT)
-    seconds *= 2.0**member.misses
-    if not is_known:
-        return max(seconds, _FIRST_TIMEOUT)
-    if state.settings.compiles and member.kind is Kind.PASS:
-        return max(seconds, _COMPILING_TIMEOUT)
-    return seconds
 
 
 def _stop(state: State, now: float, actions: list[Action]) -> None:
@@ -382,5 +295,6 @@ def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.replay_seconds = 0.0
     state.late_digests = {}
     state.early = {}
+    state.unproven = {name: since for name, since in state.unproven.items() if name in state.expected}
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}
     open_step(state, now)

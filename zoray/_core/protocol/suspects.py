@@ -20,7 +20,7 @@ from zoray._core.records import EncodedGradient, PassResult, SplitSketches
 def follow_silence(state: State, now: float) -> None:
     """Set aside the replicas on silent machines, and take back those whose machines answer again."""
     for name in [name for name in state.suspects if not _is_silent(state, name)]:
-        state.suspects[name] = replace(state.suspects[name], since=now)  # the silence does not make its items overdue
+        state.suspects[name] = replace(state.suspects[name], since=now)  # the silence does not make its items late
         take_back(state, name)
     for name in [name for name in state.members if _is_silent(state, name)]:
         state.suspects[name] = state.members.pop(name)

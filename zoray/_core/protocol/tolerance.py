@@ -49,6 +49,17 @@ class Tolerance:
             return True
         return self.decoder.distance(one.sketches, other.sketches) <= self.decoder.rounded_error(self._share(one))
 
+    def are_identical(self, one: PassResult, other: PassResult) -> bool:
+        """Return whether two results of a pass have the same loss and the same gradient, bit for bit."""
+        numbers = [(result.loss, result.scale, result.curvature) for result in (one, other)]
+        if one.slopes != other.slopes or not np.array_equal(numbers[0], numbers[1], equal_nan=True):
+            return False
+        if one.sketches is None or other.sketches is None or self.decoder is None or not one.sketches.has_slopes:
+            return one.sketches == other.sketches
+        if one.sketches.targets != other.sketches.targets or one.sketches.sizes != other.sketches.sizes:
+            return False
+        return self.decoder.distance(one.sketches, other.sketches) == 0  # their bytes may be on other machines
+
     def is_telling(self, result: PassResult) -> bool:
         """Return whether agreement with this result proves anything: zero or negated slopes would not agree with it."""
         if result.sketches is not None:

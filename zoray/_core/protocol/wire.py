@@ -13,6 +13,7 @@ An indented line describes a variant of the request or reply above it.
                            first byte if `scale` holds the gradient's RMS, and 16 if `noise` holds the spread
         with statistics:   u16 count; f32 each statistic; then the reply without them
         with an epsilon:   the same, with one number
+        of a split pass:   u8 6; then the reply
         evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores
         with classes:      then u32 count of confusion cells; for each i32 true class, i32 predicted class, u32 examples
         snapshot, digest:  u64 digest
@@ -50,7 +51,7 @@ CLASS_COUNT = struct.Struct("<2iI")
 _DIGEST = struct.Struct("<Q")
 _LONGEST_REASON = 4096
 
-_RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON, _SWEEP = range(6)
+_RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON, _SWEEP, _SPLIT = range(7)
 _HAS_RMS = 8
 _HAS_SPREAD = 16
 _HAS_FURTHER = 64
@@ -203,7 +204,7 @@ def _decode_evaluation(data: bytes) -> Evaluation:
 
 
 def _encode_pass(result: PassResult) -> bytes:
-    parts = []
+    parts = [bytes((_SPLIT,))] if result.is_split else []
     epsilons = () if result.epsilon is None else (result.epsilon,)
     for form, numbers in ((_EPSILON, epsilons), (_STATISTICS, result.statistics)):
         if numbers:
@@ -228,7 +229,8 @@ def _encode_pass(result: PassResult) -> bytes:
 
 
 def _decode_pass(data: bytes) -> PassResult:
-    epsilons, at = _decode_numbers(data, 0, _EPSILON)
+    is_split = data[0] == _SPLIT
+    epsilons, at = _decode_numbers(data, int(is_split), _EPSILON)
     statistics, at = _decode_numbers(data, at, _STATISTICS)
     form = data[at]
     at += 1
@@ -242,7 +244,9 @@ def _decode_pass(data: bytes) -> PassResult:
         raise ValueError
     scale, loss, noise, curvature, applying, probing = _PASS.unpack_from(data, at)
     slopes = struct.unpack_from(f"{len(data) - at - _PASS.size}b", data, at + _PASS.size)
-    result = PassResult(slopes, scale, loss, noise, curvature, applying, probing, sketches, statistics)
+    result = PassResult(
+        slopes, scale, loss, noise, curvature, applying, probing, sketches, statistics, is_split=is_split
+    )
     if form & _HAS_RMS:
         result = replace(result, scale=0.0, gradient_rms=scale)
     if form & _HAS_SPREAD:

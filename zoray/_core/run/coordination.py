@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from zoray._core.codecs.columns import Columns
@@ -17,6 +18,8 @@ from zoray._core.run.retention import SLOWEST_RATE
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer
 from zoray._core.system.files import timeouts_of
+
+_TRUSTED_CHECK_SHARE = 0.01
 
 _SNAPSHOT_BYTES_PER_WEIGHT = 12
 """The most without a delay: the weight and its two moments, in float32."""
@@ -59,5 +62,14 @@ def protocol_settings(
         pacing=Pacing.of(config),
         saves_results=True,
         delay=config.delay,
+        trusted_check_share=_trusted_check_share(config, header),
+        is_repeatable=config.minimizes_loss and not config.privacy,
     )
     return with_sites(settings, committer, config, header)
+
+
+def _trusted_check_share(config: RunConfig, header: Header) -> float | None:
+    """Return the default share for the cluster's own replicas. A run that has begun before 0.8 keeps its share."""
+    identity: Mapping[str, object] = header.get("identity", {})
+    is_older = re.match(r"0\.[0-7]\.", str(identity.get("version")))
+    return None if is_older or config.check_share is not None else min(config.checked_share, _TRUSTED_CHECK_SHARE)

@@ -38,6 +38,7 @@ ONLY_IF_SET = (
     "sites",
     "site",
     "site_timeout",
+    "stall_timeout",
     "grow",
     "max_batch_size",
     "delay",
@@ -371,9 +372,16 @@ class TopLevelKeys(Section):
     check_share: float | None = key(
         None,
         "Share of the time in which replicas repeat each other's passes, to find one with wrong gradients. Default: "
-        "0.03; 0 with rewards, other objectives than the loss, and a linear probe (docs/faults.md).",
+        "0.01, or 0.03 with guests; 0 with rewards, other objectives than the loss, and a linear probe "
+        "(docs/faults.md).",
         ge=0,
         le=1,
+    )
+    stall_timeout: float | None = key(
+        None,
+        "Seconds without any progress after which a replica is replaced. A slow one may take any time. Default: the "
+        "larger of 120 and the time of ten usual steps.",
+        ge=10,
     )
     eval_steps: int | None = key(
         None,

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum
 from functools import partial
-from itertools import chain, cycle
+from itertools import chain, count, cycle
 from typing import Any, ClassVar
 
 from zoray._core.codecs.slices import Cut
@@ -48,8 +48,8 @@ ORPHAN_TIMEOUT = 120
 _START_TIMEOUT = 360.0
 """Seconds for a process to start."""
 
-_STAGE_TIMEOUT = 3600.0
-"""Seconds for each later stage of joining. Each line of progress renews them."""
+_RETRY_INTERVAL = 0.5
+"""Seconds after which a process that could not be reached is called again."""
 
 _PROGRESS_INTERVAL = 2.0
 """Seconds between two looks at the progress of a replica that joins, or evaluates in a sweep."""
@@ -80,11 +80,12 @@ class Stage(Enum):
 
 
 class ProcessFailed(Exception):
-    """One process of a sharded replica failed, so the others would wait for it forever."""
+    """One process of a sharded replica failed, so the others would wait for it forever. It is on `nodes`."""
 
-    def __init__(self, outcome: Failed) -> None:
+    def __init__(self, outcome: Failed, nodes: Sequence[str] = ()) -> None:
         super().__init__(f"one of its processes failed: {outcome.reason.splitlines()[0]}")
         self.outcome = outcome
+        self.nodes = nodes
 
 
 class RoomTaken(Exception):
@@ -157,6 +158,7 @@ class Link(ABC):
     reported: ClassVar[tuple[type[Exception], ...]] = ()
     round_trip: ClassVar[RoundTrip] = THROUGH_RAY
     may_found = True
+    has_ended = False
     reason = ""
     run = ""
     stores_tokens = True
@@ -172,6 +174,8 @@ class Link(ABC):
         self.stage = Stage.STARTING
         self._ranks = range(len(nodes))
         self._term = term
+        self._call_numbers = count(1)
+        self._beats: dict[int, int] = {}
         self._tenant = f"zoray-{term.job}-{name}"
 
     @property
@@ -227,6 +231,34 @@ class Link(ABC):
         """Return what the processes have said of their progress since the last call, while they join."""
         return []
 
+    async def pulses(self) -> list[records.Pulse | None]:
+        """Return what each process says of its request, without waiting for that. None stands for no answer."""
+        return [None] * len(self.nodes)
+
+    async def standstill(self) -> list[str] | None:
+        """Return None if a process has advanced since the last call. Otherwise say where each process is."""
+        pulses = await self.pulses()
+        beats = self._beats | {rank: pulse.beats for rank, pulse in enumerate(pulses) if pulse}
+        if beats != self._beats:
+            self._beats = beats
+            return None
+        silent = "says nothing: it is stopped, holds Python's interpreter lock, or does not have the request"
+        return [f"stands in `{one.request}`, at {one.stacks}" if one and one.stacks else silent for one in pulses]
+
+    async def until_reached(self, call: Callable[[int], Awaitable[Result]]) -> Result:
+        """Repeat a call to a process while that cannot be reached. Its argument is the `number` for `serve`.
+
+        By that number, a process runs a request only once. So shards stay in step, whichever of them it had reached.
+        """
+        number = next(self._call_numbers)
+        while True:
+            try:
+                return await call(number)
+            except self.unreachable:
+                await asyncio.sleep(_RETRY_INTERVAL)
+                if self.has_ended:
+                    raise
+
     async def ask(self, request: Request[Result]) -> list[Result]:
         """Return the reply of each process.
 
@@ -272,15 +304,16 @@ class Link(ABC):
         """Set the stage, and wait for the call that does it. Raise `ResourceError` if that takes too long.
 
         Args:
+            timeout: By default only the start of the processes has one. Afterward they can be asked for their `pulses`.
             on_progress: Function that gets the replica's lines of progress. Each of them then renews the timeout.
         """
         self.stage = stage
         self._latest_progress = Link._latest_progress
-        timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
+        timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else None)
         following: asyncio.Task[None] | None = None
 
         def note(say: Callable[[str], None], line: str) -> None:
-            if not deadline.expired():
+            if timeout and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time() + timeout)
             self._latest_progress = (line, time.monotonic())
             say(line)
@@ -291,6 +324,8 @@ class Link(ABC):
                     following = asyncio.create_task(self._follow_progress(partial(note, on_progress)))
                 return await call
         except TimeoutError:
+            if not deadline.expired():
+                raise
             what = f"it hangs: {stage.value} has taken {timeout:g} s"
             raise ResourceError(what, advice="look at its machine and at the storage it reads from") from None
         finally:
@@ -385,7 +420,7 @@ class Link(ABC):
             first = outcomes[0]
             # If a snapshot cannot be written, all processes fail together, and none waits.
             if isinstance(first, Failed) and width > 1 and first.item.kind is not Kind.SNAPSHOT:
-                raise ProcessFailed(first)
+                raise ProcessFailed(first, [self.nodes[rank]])
             return outcomes
 
         if width == 1:
@@ -410,6 +445,7 @@ class Link(ABC):
 
     def end(self, *, healthy: bool) -> None:
         """Stop joining, and release the processes, unless another coordinator has taken them over."""
+        self.has_ended = True
         if self.joining is not None:
             self.joining.cancel()
         if not self._term.supervised or self._term.holds():

@@ -136,6 +136,7 @@ class Outbox:
         replicas: Number of processes of each of its replicas.
         farewell: Why the guest has left, or empty while it stays.
         progress: For the replicas that load, the number of their lines of progress so far, and the latest.
+        standing: For the replicas that make no progress, where each of their processes is.
     """
 
     sequence: _Count
@@ -143,6 +144,7 @@ class Outbox:
     answers: tuple[Answer, ...] = ()
     farewell: str = ""
     progress: dict[_ReplicaName, tuple[_Count, str]] = field(default_factory=dict)
+    standing: dict[_ReplicaName, list[str]] = field(default_factory=dict)
 
 
 class AskDtype(records.Request[str], method="choose_dtype"):

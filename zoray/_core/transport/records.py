@@ -62,6 +62,7 @@ class HandshakeReply:
         is_quantized: Whether the loaded model has layers of bitsandbytes, whose products round by the device.
         swept: Kinds of items of which a request to a process may have several.
         self_check: The replica's platform, and the JSON of its `Findings`. None unless it has run the whole check.
+        platform: Digest of all that the bits of its passes depend on, or empty if they are not repeatable.
     """
 
     identity: Identity
@@ -79,6 +80,7 @@ class HandshakeReply:
     is_quantized: bool = False
     swept: tuple[int, ...] = ()
     self_check: tuple[str, str] | None = None
+    platform: str = ""
 
 
 class JoinReply(NamedTuple):
@@ -93,6 +95,14 @@ class Position(NamedTuple):
 
     step: int
     head: bytes
+
+
+class Pulse(NamedTuple):
+    """The request that a process serves, a count that grows while it advances, and its stacks while it does not."""
+
+    request: str
+    beats: int
+    stacks: str = ""
 
 
 class ProcessReport(NamedTuple):
@@ -185,6 +195,13 @@ class Join(Request[JoinReply], method="join"):
 
     header: _ExactHeader
     genesis: bytes
+    agreed: Mapping[int, tuple[str, bytes]]
+    floor: str = ""
+
+
+class GoBack(Request[bool], method="go_back"):
+    """Returns to weights from before a rewind, and asks whether that has worked. The fields are those of `Join`."""
+
     agreed: Mapping[int, tuple[str, bytes]]
     floor: str = ""
 

@@ -45,7 +45,7 @@ def summing_machines(members: Membership) -> dict[str, int]:
         processes = Counter(view.node for view in members.nodes if not view.sites)
     else:
         processes = Counter(node for place in places for node in place.nodes)
-    unfit = members.avoided | set(members.silent) | {view.node for view in members.nodes if view.draining}
+    unfit = members.unusable | set(members.silent) | {view.node for view in members.nodes if view.draining}
     return {machine: count for machine, count in processes.items() if machine not in unfit}
 
 

@@ -77,7 +77,12 @@ def summary(status: RunStatus) -> Row:
         "value": None if progress.loss is None else progress.metric.value(progress.loss),
         "epsilon": progress.epsilon,
         "wanted": status.target,
-        "working": sum(replica.state == "active" and not replica.is_silent for replica in status.replicas),
+        "working": sum(
+            replica.state == "active" and not (replica.is_silent or replica.stuck_in) for replica in status.replicas
+        ),
+        "stuck": [
+            f"{one.name} on {', '.join(one.hosts)}, in {one.stuck_in}" for one in status.replicas if one.stuck_in
+        ],
         "silent": [f"{replica.name} on {', '.join(replica.hosts)}" for replica in status.replicas if replica.is_silent],
         "starting": status.count("starting"),
         "speed": progress.step_examples * progress.steps_per_second,

@@ -61,6 +61,7 @@ function tiles(run) {
   if (run.live && run.wanted) {
     add("Replicas working", `${run.working} of ${run.wanted}`, run.starting ? `${run.starting} starting` : "");
   }
+  if (run.live && run.stuck?.length) add("Replicas stuck", run.stuck.length, run.stuck.slice(0, 3).join("; "));
   if (run.live && run.silent?.length) add("Replicas silent", run.silent.length, run.silent.slice(0, 3).join("; "));
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
   if (run.forwards) add("Forwards in a step", run.forwards.toLocaleString("en-US"), "each of one example");

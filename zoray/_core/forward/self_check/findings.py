@@ -172,6 +172,12 @@ def platform_key(model: nn.Module, memory: Sweeps, device: str, settings: str) -
     Args:
         settings: What can change the trials, and can differ among the replicas of a run.
     """
+    own = process_platform(model, device, settings)
+    return hashlib.sha256(repr(sorted(set(memory.from_all(own)))).encode()).hexdigest()[:16]
+
+
+def process_platform(model: nn.Module, device: str, settings: str) -> str:
+    """Describe the hardware and the software of this process."""
     if device == "cuda":
         hardware = [torch.cuda.get_device_name(), torch.version.cuda]
     else:
@@ -179,8 +185,7 @@ def platform_key(model: nn.Module, memory: Sweeps, device: str, settings: str) -
     # The modules of a model's own code have a digest of that code in their names.
     classes = sorted({f"{type(module).__module__}.{type(module).__name__}" for module in model.modules()})
     attention = getattr(getattr(model, "config", None), "_attn_implementation", None)
-    own = repr([hardware, list(map(_version, _LIBRARIES)), code_digest(), classes, attention, settings])
-    return hashlib.sha256(repr(sorted(set(memory.from_all(own)))).encode()).hexdigest()[:16]
+    return repr([hardware, list(map(_version, _LIBRARIES)), code_digest(), classes, attention, settings])
 
 
 def _version(package: str) -> str | None:
