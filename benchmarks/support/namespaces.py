@@ -54,7 +54,7 @@ def traffic() -> dict[int, tuple[int, int]]:
 @contextmanager
 def python_on(host: int, module: str, *arguments: str) -> Iterator[psutil.Popen]:
     """Run a module on a host, with its output in a pipe. It and its children end with the block."""
-    command = _on(host, sys.executable, "-u", "-m", module, *arguments)
+    command = on_host(host, sys.executable, "-u", "-m", module, *arguments)
     with psutil.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -88,13 +88,14 @@ def _name(host: int) -> str:
     return f"zoray-{os.getpid()}-{host}"
 
 
-def _on(host: int, *command: str) -> list[str]:
+def on_host(host: int, *command: str) -> list[str]:
+    """Return the command that runs another on a host."""
     return ["ip", "netns", "exec", _name(host), *command]
 
 
 def _run(host: int, *lines: str) -> None:
     for line in lines:
-        subprocess.run(_on(host, *line.split()), check=True)
+        subprocess.run(on_host(host, *line.split()), check=True)
 
 
 def _start_node() -> None:

@@ -13,7 +13,9 @@ import yaml
 
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch.control import Run
+from tests.cluster.sickness import switch
 from tests.support.bad_link import BadLink
+from tests.support.hold import HOOK
 from tests.support.processes import ended
 from tests.support.ray_nodes import ENDLESS, TIMEOUT, Cluster, free_port, until
 
@@ -195,9 +197,8 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
     assert cluster.ledger("pods") == undisturbed
 
 
-@pytest.mark.release
-def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbed: Ledger) -> None:
-    """With Ray's own autoscaler, whose machines are processes here."""
+def start_autoscaling(cluster):
+    """Start a head with Ray's own autoscaler, whose machines are processes here."""
     port = free_port()
     provider = {
         "type": "fake_multinode",
@@ -227,6 +228,20 @@ def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbe
     path.write_text(json.dumps(settings))
     cluster.env |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
     cluster.start_head(**{"port": str(port), "num-cpus": "0", "autoscaling-config": str(path)})
+
+
+@pytest.mark.release
+def test_the_autoscaler_replaces_a_machine_on_which_no_replica_loads(cluster, undisturbed):
+    cluster.env[HOOK] = "tests.cluster.sickness.install"
+    switch(cluster, "first.load", "raise")
+    start_autoscaling(cluster)
+    assert "no GPU is usable" in cluster.run("train", "run.yaml", "run_name=a")
+    assert cluster.ledger("a") == undisturbed
+
+
+@pytest.mark.release
+def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbed: Ledger) -> None:
+    start_autoscaling(cluster)
     assert "waiting" in cluster.run("train", "run.yaml", "run_name=a", "replicas=2")
     assert cluster.ledger("a") == undisturbed
 

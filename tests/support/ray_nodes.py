@@ -85,6 +85,7 @@ class Cluster:
         self.model = model
         self._hold = folder / "hold"
         self.whole_nodes = False
+        self.zoray = list(ZORAY)
         (folder / "slow_objective.py").write_text(SLOW)
         (folder / "train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in SENTENCES * 9))
         task = {"kind": "causal_lm", "train": "train.jsonl", "max_length": 16}
@@ -164,7 +165,7 @@ class Cluster:
         """Start a `zoray` command; `output` returns what it prints."""
         with (self.folder / f"{words[0]}.txt").open("wb") as output:
             command = subprocess.Popen(
-                [*ZORAY, *words],
+                [*self.zoray, *words],
                 cwd=self.folder,
                 env=self.env,
                 stdin=subprocess.DEVNULL,
