@@ -19,7 +19,7 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 
 | TRAINER | is | Ray's health checks |
 |---|---|---|
-| `zoray` | AdamW with the default checks of slopes, which take up to 3 % | at their defaults |
+| `zoray` | AdamW with the default checks of slopes, which take up to 1 % | at their defaults |
 | `zoray-unchecked` | the same with `check_share: 0`, since the peers check nothing | short |
 | `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
 | `ray-train`, `torchft` | see benchmarks/support/spot_peers.py | short |
