@@ -120,7 +120,9 @@ class Coordinator:
         pool = pool or ReplicaPool(keep=False, embedded=embedded, run=self.folder.name)
         transport = RayTransport(pool, self.journal)
         self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, transport)
-        self.fleet.stalls.is_believed = lambda name: self.state is None or is_believed(self.state, name)
+        self.fleet.stalls.is_believed = lambda name: (
+            self.state is None or is_believed(self.state, name, time.monotonic())
+        )
         self._is_local = transport.is_local
         self.ledger: Ledger | None = None
         self.state: State | None = None

@@ -46,8 +46,9 @@ class ClaimedReplicaActor(ReplicaServer):
             text = "replicas on %s start slowly, because its fork server cannot be reached: %s"
             logging.getLogger("zoray").warning(text, os.uname().nodename, why)
         self._watchdog = Watchdog()
-        key = _pulse_key(str(ray.get_runtime_context().get_actor_id()))
-        threading.Thread(target=self._publish_pulse, args=(key,), daemon=True, name="watchdog").start()
+        if ray.is_initialized():
+            key = _pulse_key(str(ray.get_runtime_context().get_actor_id()))
+            threading.Thread(target=self._publish_pulse, args=(key,), daemon=True, name="watchdog").start()
         if orphan_timeout is not None:
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
 
@@ -72,10 +73,10 @@ class ClaimedReplicaActor(ReplicaServer):
         while True:
             time.sleep(INTERVAL)
             config = getattr(self, "config", None)
-            pulse = self._watchdog.look(shows_stacks=not (config and (config.sites or config.privacy)))
-            if pulse == published:
-                continue
-            with suppress(RayError):  # the head is out of reach
+            with suppress(RayError, MemoryError):  # the head may be out of reach, or a pass at the limit of memory
+                pulse = self._watchdog.look(shows_stacks=not (config and (config.sites or config.privacy)))
+                if pulse == published:
+                    continue
                 if pulse is None:
                     internal_kv._internal_kv_del(key)
                 else:

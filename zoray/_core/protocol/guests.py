@@ -59,12 +59,14 @@ def has_stand_in(members: Mapping[str, Member], name: str, owner: str) -> bool:
     return any(owner in ("", member.owner) and not replica_guest(other) for other, member in members.items())
 
 
-def is_believed(state: State, name: str) -> bool:
+def is_believed(state: State, name: str, now: float) -> bool:
     """Return whether it counts if a replica says that it advances. A guest could keep a run from ending that way.
 
-    So its word does not count while the run has others, and waits only for checks, digests or a snapshot.
+    So the word of a late guest does not count while the run has other replicas, and waits only for checks, digests or
+    a snapshot.
     """
-    if not replica_guest(name) or name not in state.members or len(state.members) < 2:
+    member = state.members.get(name)
+    if member is None or not replica_guest(name) or len(state.members) < 2 or now - member.since <= member.timeout:
         return True
     return any(item.kind is not Kind.SNAPSHOT for item in state.work - state.results.keys())
 

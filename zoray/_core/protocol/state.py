@@ -70,7 +70,7 @@ class Settings:
         keeps_batches: Whether all steps have the same batches, and replicas cache their features, as for a linear
             probe. The replica that has cached a batch, its *reader*, runs it again much faster than any other.
         metric: What the loss stands for in messages, such as a reward.
-        compiles: Whether replicas compile a pass once for each shape, which takes minutes.
+        compiles: Without effect: a replica says itself when it compiles.
         check_share: Share of the time that may go into repeating passes to check them.
         sites, site_timeout: Names of the sites, and the longest wait for one that is away. `attend` uses both.
         owners: For passes and for eval items, the owner of each `part`. All other items have the unnamed owner.

@@ -56,7 +56,6 @@ def protocol_settings(
         snapshot_timeout=max(timeouts_of(config.snapshot_dir or config.output_dir).write, upload_seconds),
         keeps_batches=config.trainable_rule.is_linear_probe,
         metric=config.task.metric,
-        compiles=config.compiled,
         check_share=config.checked_share,
         tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
         pacing=Pacing.of(config),
