@@ -10,9 +10,10 @@ from tests.support.protocol import of
 from tests.support.simulation.model import spsa
 from zoray._core.codecs.sketches import add_sketches, aggregate
 from zoray._core.optimizers.muon import Muon
+from zoray._core.protocol import checks
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings
+from zoray._core.protocol.state import Settings, Unchecked
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.protocol.wire import decode_reply, encode_reply
@@ -83,6 +84,14 @@ def test_only_the_own_replicas_of_a_new_run_get_the_smaller_default_share(versio
     config = RunConfig.model_validate({**keys, "learning_rate": 0.1, "check_share": given})
     settings = protocol_settings(config, 0, {"identity": {"version": version}})
     assert (settings.check_share, settings.trusted_check_share) == shares
+
+
+def test_a_good_neighbor_does_not_clear_a_replica_whose_vote_is_still_open():
+    state = initial_state(Settings(9, spsa(2), lambda step: 0.01), 0, bytes(32))
+    state.machines = dict.fromkeys(["good", "just left"], ("a",))
+    state.unchecked = dict.fromkeys(["good", "just left", "long gone"], Unchecked(0, ("a",)))
+    checks._clear(state, "good")
+    assert list(state.unchecked) == ["just left"]
 
 
 def checked_steps(actions):

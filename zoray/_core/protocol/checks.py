@@ -398,12 +398,15 @@ def _independence(state: State) -> Callable[[str, str], bool]:
 
 
 def _clear(state: State, name: str) -> None:
-    """Mark a replica's work as checked, and likewise that of ended replicas which ran on its machines."""
+    """Mark a replica's work as checked, and likewise that of ended replicas which ran on its machines.
+
+    One that has ended in this step is not marked, because another vote may still convict it.
+    """
     nodes = set(state.machines.get(name, ()))
     state.unchecked = {
         other: entry
         for other, entry in state.unchecked.items()
-        if other != name and (other in state.live or not nodes.issuperset(entry.nodes))
+        if other != name and (other in state.machines or not nodes.issuperset(entry.nodes))
     }
 
 
