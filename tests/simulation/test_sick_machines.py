@@ -84,6 +84,14 @@ def test_a_hang_pauses_the_others_for_less_than_four_steps_though_every_step_is_
     assert said(world, "r1", "stuck")[0] - world.times[5] <= max(30, 4 * seconds)
 
 
+def test_a_long_first_sweep_does_not_make_the_others_wait_longer_for_a_hang():
+    world = steady(6, 16, Faults(1, 2, slots=2))
+    world.at(10.0, lambda: world.coordinator.scale(3))
+    after_step(world, 10, 0.0, lambda: setattr(world.replicas["r0"], "hangs_in", "pass"))
+    steps = step_seconds(world.run())
+    assert steps[9] < 1.1 and max(steps[:-1]) - steps[9] <= 4
+
+
 def test_a_stuck_writer_holds_up_no_other_snapshot_and_the_end_only_until_the_limit():
     world = steady(6, 40, Faults(3, 2, slots=2), save_steps=10, check_share=0.03)
 

@@ -261,8 +261,9 @@ def _running(state: State, name: str, items: tuple[Item, ...], now: float) -> Me
     is_unusual = must_read or _joins(state, items[0])  # the time of other passes says nothing of it
     rounds = member.rounds_of(items)
     kind = items[0].kind
-    swept = {**member.swept, kind: max(rounds, member.swept[kind])} if kind in member.swept else member.swept
-    least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, kind, swept.get(kind, rounds)))
+    swept = {**member.swept, kind: rounds} if kind in member.swept else member.swept
+    allowed_rounds = max(rounds, member.swept.get(kind, 0))
+    least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, kind, allowed_rounds))
     return replace(member, items=items, since=now, timeout=least, rounds=rounds, has_waited=False, swept=swept)
 
 

@@ -72,7 +72,7 @@ class Member:
         is_stuck: Whether it makes no progress with its assignment.
         waiting: Further assignments, which it runs in this order after `items`. Only a run with a delay has any.
         has_waited: Whether the current assignment came from `waiting`. It is then timed from the previous reply.
-        swept: For each kind of item that it runs in sweeps, the number of rounds in its longest sweep so far. Its
+        swept: For each kind of item that it runs in sweeps, the number of rounds in its last sweep. Its next
             timeout allows for that many, because a shorter sweep transfers the same weights.
     """
 
