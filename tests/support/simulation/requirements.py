@@ -173,6 +173,7 @@ class Work:
     """Replicas compute the passes of the commits and of the checks, and beyond those at most:
 
     - for each fault, and each guest whose speed must be measured, the passes of the steps that can be in progress
+    - the passes of a sweep that was planned while other replicas were starting, which then help with it
     - for each request that takes over 1.5 times as long for a pass as the fastest has, its passes twice more
 
     Attributes:
@@ -200,6 +201,8 @@ class Work:
         if is_resent and link.name not in state.repeating:
             self.world.fail(f"passes are repeated on {link.name}, which still has the {items[0]}")
         self.step_size = max([self.step_size, *(item.part + 1 for _, item, _ in passes)])
+        if len(passes) > len(link.nodes) and len(link.process.members.everyone) > len(state.members):
+            self.needed += len(passes)
         self._open.update(passes)
         began = self.world.now
         seconds = NEVER
