@@ -116,7 +116,9 @@ def test_a_full_disk_costs_no_snapshot(hosts):
 
 def test_workers_that_lose_each_other_cost_no_replica_and_no_pass(hosts):
     run = Run(hosts, "apart", 3)
-    run.reach(12)
+    run.reach(10)
     with hosts.cut(WORKERS, WORKERS):
-        run.finish()
+        run.reach(15)
+    until(lambda: run.logged("summers", "work again"), "the summers' test of their links")
+    run.finish()
     assert len(run.logged("reach each other")) == 1 and not run.logged("run again") and not run.events("lost")

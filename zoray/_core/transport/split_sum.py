@@ -279,8 +279,9 @@ class SplitSum:
                 self._hosts.start(machine)
             self._started = set(wanted)
             usable = {machine: size for machine, size in wanted.items() if self._hosts.has_started(machine)}
-            if self._needs_test and usable and len(usable) == len(wanted):
-                self._needs_test = not self._hosts.reach_each_other(usable)
+            if self._needs_test and usable and len(usable) == len(wanted) and self._hosts.reach_each_other(usable):
+                self._needs_test = False
+                self.warnings.append("the gradient reducers (summers) have passed their test, and work again")
             if self._needs_test:
                 usable = {}
             self._shares = share_blocks(usable, self._columns.blocks, self._passes)
