@@ -394,14 +394,14 @@ def fault_panels() -> list[Panel]:
     gpu_memory = of_gpus("sum", "gpu_memory_bytes", "gram_used", 1 << 20)
     by_use = latest("machine_seconds", "use")
     return [
-        stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
-        bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
+        stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))).span(6),
+        bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))).span(6),
         stairs(
             "Stuck replicas, and machines left out",
             ("{{replica}} on {{host}} is stuck", latest("replica_stuck", "replica, host")),
             ("{{host}} is left out", latest("machine_left_out", "host")),
-        ),
-        graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))),
+        ).span(6),
+        graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))).span(6),
         # Totals, because `increase` misses the first value of a coordinator in another pod.
         stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),
         stairs(

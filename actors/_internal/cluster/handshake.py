@@ -176,11 +176,13 @@ class Handshake:
             stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
             self._makers[replica.name] = asyncio.get_running_loop().create_future()
             try:
-                made = await self._ask(replica, stage, records.MakeTrainableFile())
-                self.trainable_file = self.trainable_file or made  # the first one counts
-                self._has_asked_for_file = True
+                self._take_file(await self._ask(replica, stage, records.MakeTrainableFile()))
             finally:
                 self._makers.pop(replica.name).set_result(None)
+
+    def _take_file(self, made: bytes) -> None:
+        self.trainable_file = self.trainable_file or made  # a stuck replica may deliver after its stand-in
+        self._has_asked_for_file = True
 
     async def _compare(self, replica: Link, config: RunConfig) -> None:
         """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""

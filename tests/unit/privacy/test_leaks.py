@@ -40,6 +40,7 @@ from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
+from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Member, Settings
@@ -115,7 +116,7 @@ def test_the_first_passes_give_no_estimate_of_the_time_left():
     state = replace(
         initial_state(settings, 0, bytes(32)), members={"r0": Member(held=0)}, durations={Kind.PASS: (9, 1)}
     )
-    members = SimpleNamespace(staying=list, replaced=list, guests=())
+    members = Membership(1)
     public, private = (describe_progress(Progress(0, 100, hides_times=on), members, state, "") for on in (False, True))
     assert public.remaining > 0 and private.remaining is None
 
