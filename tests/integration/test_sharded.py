@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 import pytest
 
+from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG, task
 from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, until_active
 from zoray._core.protocol.messages import RemoveReplica
@@ -141,3 +142,20 @@ def test_a_replica_without_room_is_refused_with_the_numbers(inputs: Inputs, laun
     with pytest.raises(ResourceError, match="64 GPU") as caught:
         launch(inputs.config(replicas=1, gpus_per_replica=1, memory={"kind": "zero3", "shards": 64}))
     assert "memory.shards" in str(caught.value.where)
+
+
+@pytest.mark.release
+def test_shards_keep_their_base_model_in_a_rewind(undisturbed, inputs, launch):
+    async def join(coordinator):
+        await until_active(coordinator, 2)
+        coordinator.scale(3, "{kind: zero3, shards: 2}")
+        await until_active(coordinator, 3)
+
+    async def lie(coordinator):
+        (actor,) = coordinator.fleet._replicas["r1"].actors
+        await actor.__ray_call__.remote(negate_slopes)
+
+    config = inputs.config(replicas=2, check_share=1e-6, **LONG)
+    ran = launch(config, at=after({1: join, 8: lie}))
+    assert_same_result(ran, undisturbed)
+    assert ran.logged("r2", "keeps its base model")

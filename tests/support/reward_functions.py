@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import threading
+import time
 from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
@@ -125,3 +127,13 @@ def some_prompts(answers: Sequence[str], prompts: Sequence[str]) -> Any:
     return [
         reward * (len(prompt) % 2 or prompt[0] == "a") for reward, prompt in zip(variety(answers), prompts, strict=True)
     ]
+
+
+@functools.cache
+def _wait_once():
+    time.sleep(15)
+
+
+def slow_at_first(answers):
+    _wait_once()
+    return variety(answers)

@@ -80,6 +80,7 @@ VALUES = {
     "task.response_template": [{"fields": {"content": {}}}],
     "task.engine_args": [["--enforce-eager"]],
     "max_batch_size": [64],
+    "stall_timeout": [60],
     "accelerator_type": ["A100"],
     "task.kind": ["causal_lm"],
     "task.train": ["eval.jsonl"],
