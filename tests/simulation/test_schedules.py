@@ -26,6 +26,10 @@ def test_a_schedule_meets_the_requirements(seed):
     assert any_schedule(seed).run().ends
 
 
+def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
+    assert any_schedule(135716292).run().happened["wrong results with a warning"]
+
+
 @pytest.mark.slow
 def test_many_schedules_do_and_every_fault_happens():
     happened = sum((any_schedule(seed).run().happened for seed in range(8, 100)), Counter())

@@ -148,7 +148,9 @@ def take_vote(state: State, event: Reply) -> bool:
 
 def note_unchecked(state: State) -> None:
     """Record a committed step as unchecked work of its authors, and count its rounds toward the next check."""
-    state.missed_check = state.owing if state.owing and _lacked_replicas(state) else frozenset()
+    repeated = (state.results[item] for item in state.asked if item in state.results)
+    was_blind = not all(math.isfinite(_result(result).loss) for result in repeated)
+    state.missed_check = state.owing if state.owing and (was_blind or _lacked_replicas(state)) else frozenset()
     if state.settings.check_share:
         for name in _authors(state):
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
@@ -297,6 +299,8 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
     if right is None and all(agree(votes[0], vote) for vote in votes[1:]):
         return
     state.count("checks")
+    if not any(math.isfinite(_result(vote).loss) for vote in votes):  # a faulty machine gives the same NaN
+        return
     state.owing -= set(_voters(votes))
     if right is None:
         state.count("undecided")

@@ -190,9 +190,7 @@ def close(state: State, now: float, actions: list[Action]) -> None:
 def _warn_of_missed_checks(state: State, actions: list[Action]) -> None:
     for what, names in (("slopes", state.missed_check), ("weights", state.unproven.keys() - state.digests.keys())):
         if names:
-            text = (
-                f"the last check of {what} has missed {shorten(sorted(names))}, because a replica was away or failing"
-            )
+            text = f"the last check of {what} has missed {shorten(sorted(names))}, for lack of a second valid result"
             actions.append(Warn(f"{text}. A fault there since the check before would not have been found"))
 
 

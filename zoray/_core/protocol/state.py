@@ -245,7 +245,7 @@ class State:
         unrepeatable: Platforms whose replicas have turned out not to repeat each other's bits.
         bits_differed_at: Number of checks when a replica was last convicted by its bits alone, if one was.
         owing: Replicas whose work this step's check should cover, and has not covered yet.
-        missed_check: Replicas that the check of the last step has not covered, because one was away.
+        missed_check: Replicas that the check of the last step has not covered, for lack of a second result.
     """
 
     settings: Settings
