@@ -26,6 +26,11 @@ def test_a_schedule_meets_the_requirements(seed):
     assert any_schedule(seed).run().ends
 
 
+@pytest.mark.slow
+def test_a_pass_that_is_not_finite_does_not_wait_for_a_machine_that_always_fails():
+    assert any_schedule(813057631).run().ends
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
     assert any_schedule(135716292).run().happened["wrong results with a warning"]
 

@@ -56,6 +56,9 @@ _EARLIEST_DEADLINE = 1.0
 _WITNESSES = 2
 """Number of proven replicas whose digests a newcomer's is compared with."""
 
+_ATTEMPTS = 3
+"""Errors of an item on one machine after which that machine is no witness for it."""
+
 _step_of = attrgetter("step")
 
 
@@ -213,10 +216,14 @@ def _may_take(state: State, name: str, item: Item) -> bool:
 
 
 def witnesses(state: State, author: str, item: Item) -> list[str]:
-    """Return the lead's replicas that can repeat another's item: those on other machines, if there are any."""
+    """Return the lead's replicas that can repeat another's item: those on other machines, if there are any.
+
+    Machines on which the item keeps failing are left out, or the step would wait for them forever.
+    """
     members = state.members
     able = [name for name in trusted(members) if name != author and state.settings.may_run(members[name], item)]
-    able = [name for name in able if not members[name].is_stuck]
+    failures = Counter(state.machines.get(name) for name in state.failures.get(item, ()))
+    able = [name for name in able if not members[name].is_stuck and failures[state.machines.get(name, ())] < _ATTEMPTS]
     nodes = set(state.machines.get(author, ()))
     return [name for name in able if nodes.isdisjoint(state.machines.get(name, ()))] or able
 
