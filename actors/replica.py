@@ -47,7 +47,7 @@ from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.system.progress import expect_forwards
 from zoray._core.transport.base import EVALUATING, Stage
 from zoray._core.transport.comparison import check_training_data, is_here
-from zoray._core.transport.records import GATHERED, HandshakeReply, JoinReply, Position, ProcessReport
+from zoray._core.transport.records import GATHERED, NO_RESULTS, HandshakeReply, JoinReply, Position, ProcessReport
 from zoray._core.user_code.copies import keep_code
 from zoray.errors import EngineEnded, ResourceError, RunError
 
@@ -69,8 +69,8 @@ _LOOK_TIMEOUT = 10.0
 class ReplicaActor:
     """One process of a replica: the whole replica, or one shard. `zoray._core.transport.records` lists its requests.
 
-    The processes of a sharded replica get the same requests in the same order, because they gather weights together.
-    They differ only in which passes and eval batches they run.
+    The processes of a sharded replica get the same requests in the same order, because they run forwards together.
+    Those of ZeRO-3 differ only in which passes and eval batches they run, and those of a pipeline not at all.
     """
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class ReplicaActor:
         from zoray._core.data.parts.with_run import RunTokens
         from zoray._core.data.preparation import Preparation
         from zoray._core.loading.check import Reference
-        from zoray._core.loading.load import load_placed
+        from zoray._core.loading.load import load_placed, unneeded_files, uses_nccl
         from zoray._core.memory.process_group import join_process_group
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
@@ -206,11 +206,11 @@ class ReplicaActor:
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
-                join_process_group(rendezvous, rank, shards, accelerator=config.device == "cuda")
+                join_process_group(rendezvous, rank, shards, accelerator=uses_nccl(config))
             if config.sites:
                 config = self.config = with_confined_models(config)
             with self._reading_model():
-                wait_for_download = background.enter_context(downloading(config.model_keys))
+                wait_for_download = background.enter_context(downloading(config.model_keys, unneeded_files(config)))
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
@@ -286,7 +286,7 @@ class ReplicaActor:
             facts = self._redaction.data_facts(self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         self.replica.memory.free_copies()
-        checksum = base_checksum(self.replica.model)
+        checksum = "" if replica.memory.runs_jointly else base_checksum(replica.model)
         identity = identify(self.replica, facts.digest, self.config, (base_digests or {}).get(checksum))
         with self._starting("checking the loaded model"):
             expect_forwards(2)
@@ -311,6 +311,7 @@ class ReplicaActor:
             swept=tuple(map(int, self.worker.swept)),
             self_check=self_check,
             platform=self._platform(),
+            runs_jointly=replica.memory.runs_jointly,
         )
 
     @property
@@ -435,6 +436,8 @@ class ReplicaActor:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
                 items = items_of(request)
                 payloads = self._run_items(items, applied, extent_of(request))
+                if not self.replica.memory.has_results:
+                    return NO_RESULTS
                 return encode_replies([Reply(self.name, *pair) for pair in zip(items, payloads, strict=True)])
         except Exception as error:
             logging.getLogger(__name__).exception("%s", item)
@@ -448,7 +451,7 @@ class ReplicaActor:
 
     def report(self) -> ProcessReport:
         """Return the memory in use, and what is new since the last call: bytes gathered, completions and warnings."""
-        completions = self.task.objective.report() if self.replica is not None else None
+        completions = self.task.objective.report() if self.replica and self.replica.memory.has_results else None
         if completions is not None:
             completions = self._redaction.completions(completions)
         sizes = self._memory()

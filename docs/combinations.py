@@ -45,6 +45,7 @@ _TASKS: dict[str, _Keys] = {
 }
 _OPTIONS: dict[str, _Keys] = {
     "`zero3`": {"memory": {"kind": "zero3", "shards": 2}},
+    "`pipeline`": {"memory": {"kind": "pipeline", "shards": 2}},
     "`streamed`": {"memory": {"kind": "streamed"}},
     "`quantization`": {"quantization": {"bits": 4}},
     "`delay`": {"delay": 1},

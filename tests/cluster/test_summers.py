@@ -33,3 +33,12 @@ def test_with_a_delay_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_
     assert "has not replied" in runs.log and cluster.state("disturbed")["epoch"] == 2
     until(lambda: ended(runs.summers), "the end of the summers")
     assert ledger == runs.alone()
+
+
+@pytest.mark.release
+def test_pipelines_leave_their_gradients_for_the_summers_also_after_a_takeover(cluster):
+    runs = Runs(cluster, memory={"kind": "pipeline", "shards": 2})
+    for _ in range(2):
+        cluster.add()
+    assert runs.disturbed(Fault("r1", 3, "coordinator")) == runs.alone()
+    assert cluster.state("disturbed")["epoch"] == 2 and runs.summers

@@ -1,11 +1,13 @@
 """One process of a replica from its loading to its snapshot, without Ray and without a coordinator."""
 
+import hashlib
 from functools import cache
 from itertools import chain
 from types import SimpleNamespace
 
 from actors.replica import ReplicaActor
 from tests.support.local_run import run_steps
+from zoray._core.memory.process_group import processes_of
 from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.step import Committer
@@ -17,6 +19,7 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     actor.load("r0", config, str(snapshots), rank)
     on_loaded(actor._model)
     file = actor.make_trainable_file()
+    file = processes_of(actor._model).from_all(file)[0]
     reply = actor.handshake(file)
     actor.join(reply.header, bytes(32), {})
     memory = actor.replica.memory
@@ -26,7 +29,7 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     def run(kind, step, count):
         """Return the results of a step's items. Shards divide them, unless they must all run the same one."""
         items = [Item(kind, step, part) for part in range(count)]
-        if kind is not Kind.PASS or config.privacy or count % memory.size:
+        if kind is not Kind.PASS or config.privacy or memory.runs_jointly or count % memory.size:
             return memory.from_all(actor._run_items(items, 0.0, None))[0]
         shares = memory.from_all(actor._run_items(items[rank :: memory.size], 0.0, None))
         return list(chain(*zip(*shares, strict=True)))
@@ -39,8 +42,11 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     run(Kind.SNAPSHOT, len(updates), 1)
     return {
         "losses": [update.commit.loss for update in updates],
+        "commits": [update.commit.hash.hex() for update in updates],
+        "identity": repr([reply.identity, reply.weights]),
+        "file": hashlib.sha256(file).hexdigest(),
         "held_out": [part.loss for part in held_out],
         "digests": [before, actor.replica.digest()],
         "findings": reply.self_check,
-        "devices": {parameter.device.type for parameter in actor.replica.model.parameters()},
+        "devices": {parameter.device.type for parameter in actor.replica.model.parameters()} - {"meta"},
     }

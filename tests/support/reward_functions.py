@@ -137,3 +137,10 @@ def _wait_once():
 def slow_at_first(answers):
     _wait_once()
     return variety(answers)
+
+
+def counted(answers: Sequence[str], judge: Sequence[str]) -> list[float]:
+    """`variety`, which adds a character for each answer to the file in the column `judge`."""
+    with open(judge[0], "a") as file:
+        file.write("x" * len(answers))
+    return variety(answers)

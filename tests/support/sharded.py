@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -28,22 +29,25 @@ def start(*words: object, env: Mapping[str, str] | None = None) -> subprocess.Po
 def outputs(processes: list[subprocess.Popen[str]]) -> list[str]:
     """What processes print until they end."""
     try:
-        return [process.communicate(timeout=240)[0] for process in processes]
+        with ThreadPoolExecutor(len(processes)) as threads:  # one that has filled its pipe would hold up the others
+            return list(threads.map(lambda process: process.communicate(timeout=600)[0], processes))
     finally:
         for process in processes:
             process.kill()
             process.wait()
 
 
-def run_on_two(program: str, run_files: list[Path], of_second: Mapping[str, str] | None = None) -> list[list[Any]]:
-    """Run one of `programs` as ranks 0 and 1. Return what its processes have saved beside each run file.
+def run_on_shards(
+    program: str, run_files: list[Path], size: int = 2, of_second: Mapping[str, str] | None = None
+) -> list[list[Any]]:
+    """Run one of `programs` as each rank. Return what its processes have saved beside each run file.
 
     Args:
         of_second: Environment variables of rank 1.
     """
     rendezvous = Rendezvous("127.0.0.1")
     command = ("-m", f"tests.support.programs.{program}")
-    ranks = enumerate((None, of_second))
+    ranks = [(rank, of_second if rank == 1 else None) for rank in range(size)]
     texts = outputs([start(*command, rank, rendezvous.address, *run_files, env=env) for rank, env in ranks])
     assert all(text.endswith("done\n") for text in texts), "\n\n".join(text[-5000:] for text in texts)
     return [[torch.load(saved) for saved in sorted(path.parent.glob("*.pt"))] for path in run_files]

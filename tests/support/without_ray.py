@@ -27,7 +27,7 @@ class InProcess(Transport):
         return NodesSeen((NodeView("here", 2),), time.monotonic())
 
     def link(self, name, nodes, config, term):
-        return (ShardsLink if config.memory.kind == "zero3" else ThreadLink)(name, nodes, config, term)
+        return (ShardsLink if config.memory.is_sharded else ThreadLink)(name, nodes, config, term)
 
 
 class ThreadLink(Link):

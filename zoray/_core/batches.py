@@ -64,9 +64,9 @@ class Batches:
 
     def _on_device(self, batch: Batch) -> Batch:
         memory = self._config.memory
-        # A `Divisible` batch is split and run again if memory runs out. A ZeRO-3 process cannot retry alone, because
-        # the other processes take part in each of its gathers.
-        if isinstance(batch, Divisible) and memory.kind != "zero3":
+        # A `Divisible` batch is split and run again if memory runs out. A shard cannot retry alone, because the other
+        # shards take part in each of its forwards.
+        if isinstance(batch, Divisible) and not memory.is_sharded:
             return batch.place(self.device, memory.max_tokens)
         return moved(batch, self.device)
 

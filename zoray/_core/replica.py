@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -359,14 +360,27 @@ class Replica:
 
         Every process has a copy of the moments. Equal copies count once, and a copy that differs changes the result.
         """
-        own = moments_digest(moments)
-        of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
-        return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
+        if self.memory.runs_jointly:
+            return self._total(0, of_shards + moments_digest(moments))
+        return self._total(of_shards, moments_digest(moments))
+
+    def _total(self, of_part: int, of_copy: int) -> int:
+        of_first_rank = self.memory.total(of_copy if self.memory.rank == 0 else 0)
+        return (self.memory.total(of_part + of_copy - of_first_rank) + of_first_rank) % 2**64
 
     def base_digest(self) -> int:
         """Return a checksum of all current parameters and persistent buffers, trained or frozen."""
-        self.memory.free_copies()
-        return self.memory.total(base_digest(self.model, self._digest_rules))
+        memory = self.memory
+        memory.free_copies()
+        if not memory.runs_jointly:
+            return memory.total(base_digest(self.model, self._digest_rules))
+        owners = {name: memory.owner_of(module) for name, module in self.model.named_modules(remove_duplicate=False)}
+        by_owner = Counter[int | None]()
+        for name, digest in _base_digests(self.model, self._digest_rules):
+            while name not in owners:
+                name = name.rpartition(".")[0]
+            by_owner[owners[name]] += digest
+        return self._total(by_owner[memory.rank], by_owner[None])
 
     def recorded_base_digest(self, model_rules: int) -> int:
         """Return `base_digest` with the hash function of a run's `model_rules`. Rules 6 and later use a faster one."""
@@ -467,13 +481,15 @@ def base_digest(model: nn.Module, model_rules: int = 1) -> int:
     For a sharded model, return the digest of this process's shards; those of all processes add up modulo 2^64. It reads
     the weights in memory and not their files, so that it also covers changes after loading.
     """
+    return sum(digest for _, digest in _base_digests(model, model_rules))
+
+
+def _base_digests(model: nn.Module, model_rules: int) -> Iterator[tuple[str, int]]:
     tensors = list(_base_tensors(model))
     ticker = Ticker()
-    digest = 0
     for number, (name, tensor) in enumerate(tensors, start=1):
-        digest += base_tensor_digest(name, *own_part(tensor), model_rules)
+        yield name, base_tensor_digest(name, *own_part(tensor), model_rules)
         ticker.say("{}", share_line("hashing the weights", number / len(tensors)))
-    return digest
 
 
 def base_checksum(model: nn.Module) -> str:

@@ -200,6 +200,7 @@ class Handshake:
         if not self.first.done() and not self.comparison.missing:
             self.first.set_result(self.comparison.of_run())
         self.replies[replica.name] = kept
+        replica.runs_jointly = kept.runs_jointly
         if kept.self_check and not replica_guest(replica.name):  # a stranger tells no other replica how to compute
             self._self_checks.add(*kept.self_check)
         if kept.base_checksum:

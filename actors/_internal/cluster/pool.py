@@ -91,7 +91,7 @@ class ReplicaPool:
     def give_back(self, node: str, config: RunConfig, actor: Any, *, healthy: bool) -> None:
         """Keep a healthy process for the next run, or kill it."""
         # DeepSpeed takes one model per process.
-        if self.keep and healthy and config.memory.kind != "zero3":
+        if self.keep and healthy and not config.memory.is_sharded:
             self._idle[self._slot(node, config)].append(actor)
         else:
             ray.kill(actor)

@@ -121,17 +121,21 @@ class ReplicaProcesses(Link):
         """Send large commits through the object store, and let the processes leave their gradients there."""
         references = self.commits.references(commits, self.config.delay)
         cut = cut if items[0].kind is Kind.PASS and len(items) <= len(self.nodes) else None  # a sweep has no gradient
+        shares = self.deal(items)
+        if cut and len(shares) < len(items):  # a reply leaves only one gradient behind
+            outcomes, size = await self.run_items(items[:1], commits, extent, cut)
+            further, more = await self.run_items(items[1:], b"", extent, cut)
+            return outcomes + further, size + more
         if cut is None and not references:
             return await super().run_items(items, commits, extent)
-
-        shares = self.deal(items)
 
         async def exchange(rank: int, number: int) -> tuple[list[Outcome], int]:
             first, *further = shares[number]
             request = encode_request(first, b"" if references else commits, extent, further)
-            call = partial(self.actors[rank].serve_large.remote, self._term.epoch, request, cut, *references)
+            own_cut = cut if rank == number else None  # the results of any further process are not used
+            call = partial(self.actors[rank].serve_large.remote, self._term.epoch, request, own_cut, *references)
             data, summary, place = await self.until_reached(lambda call_number: call(number=call_number))
-            outcomes = read_outcomes(self.name, shares[number], data)
+            outcomes = read_outcomes(self.name, shares[number], data, rank)
             if not summary:
                 return outcomes, len(data)
             held = sum(cut.sizes) if cut else 0

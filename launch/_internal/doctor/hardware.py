@@ -20,6 +20,7 @@ from zoray._core.directions import Directions, make_layout
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
 from zoray._core.memory.zero3 import Zero3
+from zoray._core.protocol.messages import Kind
 from zoray._core.records import PassResult, Step
 from zoray._core.replica import Replica
 from zoray._core.step import Committer, Worker
@@ -176,8 +177,11 @@ def time_worker(worker: Worker, learning_rate: float) -> str:
         raise NumericsError("The loss of the first step is not finite.", advice="try dtype bfloat16 or float32")
     update()  # the first one compiles the kernels
     update_seconds = _seconds(replica, update)
-    # Each process of a sharded replica runs passes of its own.
-    scale = math.ceil(len(committer.passes) / replica.memory.size) / len(results)
+    memory = replica.memory
+    rounds: float = math.ceil(len(committer.passes) / memory.lanes)
+    if memory.runs_jointly and Kind.PASS in worker.swept:  # the shards work on consecutive passes
+        rounds = (rounds + memory.size - 1) / memory.size
+    scale = rounds / len(results)
     step = scale * passes + update_seconds
     ratio = step / (scale * plain)
     return f"{step:.3g} s on one replica, {ratio:.2f} times its plain {kinds[0]} ({scale * plain:.3g} s)"

@@ -149,13 +149,18 @@ class _TrialReplica:
             for process in self._processes:
                 ray.kill(process)
 
+    @property
+    def _is_pipeline(self) -> bool:
+        return self._config.memory.kind == "pipeline"
+
     def _checks(self, is_alone: bool) -> list[_Check]:
         no_gpu = None
         if not self._config.gpus_per_replica:
             no_gpu = "it needs a GPU, and gpus_per_replica is 0"
         elif self._device == "cpu":
             no_gpu = f"only {self._config.engine_rule.title} uses the GPU, and the self-check starts it"
-        no_shards = None if self._config.memory.kind == "zero3" else "a replica is one process"
+        no_shards = None if self._config.memory.is_sharded else "a replica is one process"
+        no_gathering = "a pipeline gathers no weights" if self._is_pipeline else no_shards
         return [
             _Check("driver", self._check_driver, no_gpu),
             _Check("device", lambda: self._on_hardware("check_device", self._device)),
@@ -165,7 +170,7 @@ class _TrialReplica:
             _Check("model", self._load),
             _Check("self-check", self._self_check),
             _Check("same files", self._compare_identity, "there is one replica" if is_alone else None, is_needed=False),
-            _Check("prefetch", self._check_prefetch, no_shards, is_needed=False),
+            _Check("prefetch", self._check_prefetch, no_gathering, is_needed=False),
             _Check("step", self._time_step),
         ]
 
@@ -182,7 +187,8 @@ class _TrialReplica:
     async def _check_collective(self) -> str:
         address = await await_reply(self._processes[0].call.remote("open_rendezvous"), _TIMEOUT, self._name)
         size = len(self._processes)
-        calls = [("check_collective", address, rank, size, self._device) for rank in range(size)]
+        device = "cpu" if self._is_pipeline else self._device  # it sends through the host's memory
+        calls = [("check_collective", address, rank, size, device) for rank in range(size)]
         try:
             return str((await self._call_each(calls))[0])
         except ZorayError as error:

@@ -182,10 +182,10 @@ def test_unknown_formats_and_damaged_files_get_advice(tmp_path: Path) -> None:
 def test_a_model_on_two_fake_gpus_looks_like_a_model_on_one(tmp_path: Path) -> None:
     model = make_model("llama", tmp_path, **SIZES, tie_word_embeddings=True)
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:  # a fake GPU changes torch for good
-        pool.submit(run_on_two_fake_gpus, model).result()
+        pool.submit(run_on_shards_fake_gpus, model).result()
 
 
-def run_on_two_fake_gpus(folder: Path) -> None:
+def run_on_shards_fake_gpus(folder: Path) -> None:
     """Fake tensors compute nothing, but refuse an operation on tensors of two devices."""
     from benchmarks.support.fake_gpu import FakeGPU
 

@@ -8,7 +8,7 @@ import torch
 
 from tests.support.replica_life import live
 from tests.support.run_builder import write_config
-from tests.support.sharded import run_on_two
+from tests.support.sharded import run_on_shards
 from tests.support.tiny_models import make_model
 from zoray._core.config.load import load
 
@@ -19,6 +19,7 @@ STORES = {
     "streamed": {"kind": "streamed"},
     "sharded": {"kind": "zero3", "shards": 2},
     "offloaded": {"kind": "zero3", "shards": 2, "offload": "cpu"},
+    "pipeline": {"kind": "pipeline", "shards": 2},
 }
 LABELS = {"prompt": "{text}", "label_words": {"bad": "a", "good": "the"}, "max_length": 32}
 CLASSES = {"method": None, "kind": "classification", "task": LABELS}
@@ -43,7 +44,7 @@ def write(folder, method, store, name="tiny"):
 
 def run(folder, cases):
     """Return the results of each case's processes. A case is the arguments of `write`."""
-    return dict(zip(cases, run_on_two("imitated_stores", [write(folder, *case) for case in cases]), strict=True))
+    return dict(zip(cases, run_on_shards("imitated_stores", [write(folder, *case) for case in cases]), strict=True))
 
 
 def check(folder, method, results):
@@ -87,8 +88,9 @@ def test_a_gather_without_its_wait_stream_is_a_race(usual):
 
 @pytest.mark.release
 @pytest.mark.parametrize("method", METHODS)
-def test_more_methods_and_offloaded_shards(method, tmp_path):
-    by_store = run(tmp_path, [(method, store) for store in STORES])
+def test_more_methods_and_stores(method, tmp_path):
+    refused = {("spsa-on-all-weights", "pipeline")}
+    by_store = run(tmp_path, [(method, store) for store in STORES if (method, store) not in refused])
     check(tmp_path, method, [result for results in by_store.values() for result in results])
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_config
-from tests.support.sharded import run_on_two
+from tests.support.sharded import run_on_shards
 from tests.support.tiny_models import SENTENCES
 from zoray._core.privacy.key import make_key
 
@@ -55,7 +55,7 @@ def test_unlike_shards_stay_in_step(runs, tiny_model, tmp_path):
     model = tiny_model("llama", tmp_path, max_position_embeddings=128)
     common = {"base": str(model), "max_steps": 1, "threads_per_replica": 1, "memory": {"kind": "zero3", "shards": 2}}
     paths = [write_config(tmp_path / name, run_name=name, **(common | keys)) for name, keys in runs.items()]
-    for name, (one, other) in zip(runs, run_on_two("unlike_shards", paths, OTHER_KERNELS), strict=True):
+    for name, (one, other) in zip(runs, run_on_shards("unlike_shards", paths, of_second=OTHER_KERNELS), strict=True):
         assert one.pop("kernels") != other.pop("kernels") or platform.machine() != "x86_64"
         assert one["digests"] == other["digests"] and len(set(one["digests"])) == 2, name
         assert one["findings"] == other["findings"], name

@@ -76,7 +76,9 @@ class FusedLayers:
         """
         adapted = self._adapted if self.merged_bytes else {}
         return {
-            layer: adapter.merged_forward() if keep else adapter.merge_and_run for layer, adapter in adapted.items()
+            layer: adapter.merged_forward() if keep else adapter.merge_and_run
+            for layer, adapter in adapted.items()
+            if not adapter.weight.is_meta  # another shard of a pipeline runs it
         }
 
     def is_lean(self, block: nn.Module) -> bool:

@@ -139,7 +139,7 @@ class BackwardRunner:
         losses_of = self._loss_function(checkpointing)
         saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
         objective = self._objective
-        with torch.enable_grad(), self._running(taps, checkpointing), saving:
+        with torch.enable_grad(), self._running(taps, checkpointing), saving, self._memory.backpropagating(taps):
             yield (lambda batch: objective.weighted(objective.by_example(losses_of(batch), batch), batch)), taps
 
     def evaluate(self, batch: Batch) -> RowLosses:

@@ -69,6 +69,7 @@ class Taps(dict[nn.Parameter, Tap]):
         products: Pending terms of linear layers. The sketches are complete when it is flushed.
         anchor: Scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
         will_recompute: Whether the backward pass repeats the running forward, so that nothing that it saves is read.
+        has_loss: Whether the gradient begins at this process's loss. In a pipeline, that holds only for rank 0.
     """
 
     def __init__(self, layout: SketchLayout, parameters: Mapping[str, nn.Parameter], signs: torch.Tensor) -> None:
@@ -76,11 +77,12 @@ class Taps(dict[nn.Parameter, Tap]):
         self.products = Products(batched=signs.device.type != "cpu")
         self.anchor = torch.zeros((), device=signs.device, requires_grad=True)
         self.will_recompute = False
+        self.has_loss = True
         super().__init__({parameters[name]: Tap(spec, signs, self.sketches) for name, spec in layout.specs.items()})
 
     def backward(self, loss: torch.Tensor) -> None:
         """Add the gradient of a scalar to the sketches."""
-        loss.backward(inputs=[self.anchor])  # type: ignore[no-untyped-call]
+        loss.backward(None if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
         self.products.flush()
 
     @contextmanager

@@ -31,6 +31,7 @@ from zoray._core.forward.frozen_head import FrozenLogits
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.token_rows import Logits, TokenRows
+from zoray._core.memory.sweeps import is_discarded
 from zoray.errors import ModelError
 
 _SHORT_ANSWER = 8
@@ -86,6 +87,8 @@ class ModelLoss:
             hidden = self.logits(self.run(batch))
         if hidden.shape[:2] != batch["labels"].shape:
             raise ModelError("The head is not called with all tokens at once.", advice=OWN_LOSS)
+        if is_discarded():
+            return token_losses(batch, self.shifted, partial(logits_of_tokens, hidden), vocabulary=1)
 
         def forward(hidden: torch.Tensor) -> torch.Tensor:
             def logits_at(row: torch.Tensor, place: torch.Tensor) -> Logits:

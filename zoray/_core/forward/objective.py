@@ -21,6 +21,7 @@ from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.lookup.old_names import old_arguments, old_members
+from zoray._core.memory.sweeps import Sweeps, is_discarded
 from zoray._core.user_code.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
@@ -56,6 +57,9 @@ class Objective:
     def has_own_evaluation(self) -> bool:
         """Return whether an evaluation does more with the model than compute its losses, such as generating."""
         return type(self).evaluate is not Objective.evaluate
+
+    def use_store(self, store: Sweeps) -> None:
+        """Take note of the processes that run the model."""
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Run the model for a probe."""
@@ -111,6 +115,8 @@ class Objective:
         if score.function is None:
             assert by_example.correct is not None
             return by_example.correct.to("cpu", torch.float64)
+        if is_discarded():
+            return torch.zeros(len(by_example.sums), dtype=torch.float64)
         return score.values(by_example.outputs, self.score_batch(batch), len(by_example.sums))
 
 

@@ -17,7 +17,7 @@ from zoray._core.forward.attention import as_one_row, attend, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss, identity_forward
 from zoray._core.forward.modules import replaced_forwards
-from zoray._core.forward.self_check.questions import on_all_shards, sweep_alike
+from zoray._core.forward.self_check.questions import on_all_shards
 from zoray._core.memory.blocks import text_modules
 from zoray._core.memory.process_group import peer_failed
 from zoray._core.memory.sweeps import Sweeps
@@ -80,7 +80,7 @@ def keeps_rows_apart(losses: object, batch: Batch, memory: Sweeps | None = None)
     forwards = [partial(last_row, losses, [2]), *(partial(last_row, packing, [first, 2]) for first in (0, 1))]
     with torch.no_grad(), replaced_forwards({losses.head: identity_forward}):
         try:
-            alone, one, other = sweep_alike(memory, forwards)
+            alone, one, other = memory.sweep_alike(forwards)
         except Exception as error:  # whatever a model may do with inputs that it does not expect
             if device_failed(error) or peer_failed(error):
                 raise

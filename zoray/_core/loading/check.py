@@ -59,7 +59,7 @@ class Reference:
             _RecordedWeight(name, parameter, is_partitioned(parameter), _sample_digest(parameter))
             for name, parameter in model.named_parameters()
         ]
-        if self._config.memory.kind == "zero3":
+        if self._config.memory.is_sharded:
             return
         with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
             self._batch = sample_batch(self._config, self._tokenizer, model)

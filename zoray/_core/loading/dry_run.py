@@ -51,6 +51,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
 
     from zoray._core.directions import make_layout, trainable_parameters
     from zoray._core.memory.partitioning import require_dimensions
+    from zoray._core.models.own_blocks import cut_model
     from zoray._core.models.quiet import quiet
     from zoray._core.trainables import make_trainable
     from zoray._core.trainables.linear_probe import head_of
@@ -64,6 +65,8 @@ def dry_run(config: RunConfig) -> ModelShapes:
         _require_quantizable(keys, model)
     if config.memory.kind == "zero3":
         require_dimensions(model)
+    if config.memory.kind == "pipeline":
+        cut_model(config, model)
     if config.trainable_rule.is_linear_probe:
         head_of(model)
     trainable = make_trainable(config)

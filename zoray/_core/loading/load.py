@@ -25,11 +25,15 @@ from zoray._core.loading.check import Reference
 from zoray._core.memory.arrival import loading_to_device, loading_to_host, noting_progress, reserving_nothing
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.disk import loading_to_disk
+from zoray._core.memory.pipeline.store import Pipeline
+from zoray._core.memory.process_group import Shards
 from zoray._core.memory.streamed import Streamed
 from zoray._core.models.adapter_source import require_no_adapter
 from zoray._core.models.bnb_layers import freeze_scales, is_quantized_part, scales_as_parameters
-from zoray._core.models.checkpoint import Checkpoint, align
+from zoray._core.models.bucket import skipping_files
+from zoray._core.models.checkpoint import Checkpoint, align, meta_model
 from zoray._core.models.hub_kernels import DEQUANTIZED
+from zoray._core.models.own_blocks import OwnBlocks
 from zoray._core.models.prequantized import is_finished_matrix
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import require_scales
@@ -37,6 +41,8 @@ from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGER
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray._core.schema.conflicts import check_model_conflicts
+from zoray._core.schema.features import LINKED_BLOCKS
 from zoray._core.system.devices import Dtype, best_dtype, prepare_gpu
 from zoray._core.trainables import make_trainable
 
@@ -88,7 +94,7 @@ def load_placed(
 ) -> tuple[nn.Module, MakeMemory]:
     """Load a model to the place that `memory` names: a device, a disk, or several processes.
 
-    With `memory.kind: zero3`, all processes of the replica must call this, after `join_process_group`. Weights that
+    With shards, all processes of the replica must call this, after `join_process_group`. Weights that
     are left out or newly made are named in warnings.
 
     Args:
@@ -104,7 +110,8 @@ def load_placed(
         ResourceError: torch cannot use the GPU.
     """
     config = _with_own_dtype(config)
-    labels = {"num_labels": num_labels, "id2label": id2label}
+    own = _own_blocks(config)
+    labels = {"num_labels": num_labels, "id2label": id2label} | ({"own": own} if own else {})
     memory = config.memory
 
     def on_loaded(checkpoint: Checkpoint) -> None:
@@ -114,19 +121,24 @@ def load_placed(
             return
         if memory.kind != "zero3":
             # Buffers and new weights follow the others. transformers' own `to` refuses some quantized models.
-            nn.Module.to(checkpoint.model, config.device if memory.kind == "resident" else "cpu")
+            nn.Module.to(checkpoint.model, "cpu" if memory.kind == "streamed" else config.device)
         if reference is not None:
             reference.record(checkpoint.model)
+        if own:
+            own.fill(checkpoint.model)
 
     if config.device == "cuda":
         prepare_gpu(config.dtype)
     if config.device == "cuda" and config.gpus_per_replica > 1:
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
         _log.warning(text, config.gpus_per_replica)
-    with ExitStack() as stack:
+    with skipping_files(own.unneeded_files if own else frozenset()), ExitStack() as stack:
         for placing in _placings(config, loaded_format(config.model_keys)):
             stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
+    if own:
+        own.share_adapters(config.device)
+        return model, _made_once(partial(_checked_pipeline, config, model, own))
     if memory.kind == "zero3":
         from zoray._core.memory.zero3 import Zero3
 
@@ -134,6 +146,32 @@ def load_placed(
     if memory.kind == "streamed":
         return model, _made_once(partial(Streamed, device=config.device))
     return model if config.device == "cpu" else model.to(config.device), Resident
+
+
+def uses_nccl(config: RunConfig) -> bool:
+    """Return whether a replica's shards connect through NCCL. Those of a pipeline use gloo, also from GPUs."""
+    return config.device == "cuda" and config.memory.kind == "zero3"
+
+
+def unneeded_files(config: RunConfig) -> frozenset[str] | None:
+    """Return the weight files that this shard of a pipeline does without, or None for a process of another store."""
+    own = _own_blocks(config)
+    return own.unneeded_files if own else None
+
+
+def _own_blocks(config: RunConfig) -> OwnBlocks | None:
+    return OwnBlocks(config, meta_model(config.model_keys), Shards()) if config.memory.kind == "pipeline" else None
+
+
+def _checked_pipeline(
+    config: RunConfig, loaded: nn.Module, own: OwnBlocks, model: nn.Module, directions: Directions
+) -> WeightStore:
+    """Return the store of a pipeline, after its self-check. `model` is the `loaded` one, or a linear probe on it."""
+    store = Pipeline(loaded, directions, own.blocks, own.cuts)
+    store.adopt(model, directions)
+    if obstacle := store.survey.obstacle(loaded, config.task.generates):
+        check_model_conflicts(config, LINKED_BLOCKS, obstacle)
+    return store
 
 
 def _made_once(make: MakeMemory) -> MakeMemory:
@@ -199,6 +237,8 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
     needs_store = trainable.needs_store and config.memory.kind != "resident"
     with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext() as store:
         trainable.store = store
+        if store:
+            task.objective.use_store(store)
         file = trainable.make_file(lambda: engine.runnable_model(model), task)
     if file:
         # An external engine starts next, and needs the memory.
@@ -239,6 +279,7 @@ def make_replica(
         delay=config.delay,
     )
     trainable.use_store(model, replica.memory)
+    replica.objective.use_store(replica.memory)
     return replica
 
 

@@ -36,9 +36,13 @@ class WeightStore(Sweeps):
 
     Attributes:
         gathered_bytes: Bytes of weights that this process has received from the replica's other processes so far.
+        activation_bytes: Likewise, bytes of hidden states and of gradients.
+        waited_seconds: Time for which this process has waited for weights or hidden states so far.
     """
 
     gathered_bytes = 0
+    activation_bytes = 0
+    waited_seconds = 0.0
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
         self.directions = directions
@@ -55,7 +59,7 @@ class WeightStore(Sweeps):
     def shards(self) -> Iterator[Shard]:
         """Yield the weights this process holds: views of a part of each parameter, in the order of the layout.
 
-        The parts of all of the replica's processes are disjoint and make up the parameters.
+        The parts of all of the replica's processes are disjoint and make up the parameters, unless they run jointly.
         """
         self.free_copies()
         for spec in self.directions.layout.specs:
@@ -73,10 +77,14 @@ class WeightStore(Sweeps):
         """Return the context, within `forwards`, for a forward and a backward pass that runs no block again."""
         return nullcontext()
 
+    def backpropagating(self, taps: Any) -> AbstractContextManager[None]:
+        """Return the context for a forward and a backward pass into these `Taps`, which are complete after it."""
+        return nullcontext()
+
     def whole(self, beside: int) -> AbstractContextManager[bool]:
         """Hold all weights during many forwards, if they fit beside this number of bytes. Yield whether it does.
 
-        All of the replica's processes must call it. If it yields True, each can run the model without the others.
+        All of the replica's processes must call it. If it yields True, none needs to gather weights from the others.
         """
         return nullcontext(False)
 

@@ -25,6 +25,9 @@ _CONNECT_TIMEOUT = timedelta(minutes=10)
 _COLLECTIVE_TIMEOUT = timedelta(minutes=30)
 """Wait in a collective, while another process may be uploading its part of a snapshot."""
 
+PROCESSES = "zoray_processes"
+"""Name of the attribute in which a module of a pipeline's model has the weight store."""
+
 _TCPStore: Any = distributed.TCPStore  # type: ignore[attr-defined]  # missing in torch's stubs
 
 
@@ -33,7 +36,8 @@ class Rendezvous:
     """The TCP store through which processes find each other. Rank 0 keeps it open at `address`, on its own `host`."""
 
     def __init__(self, host: str) -> None:
-        listener = socket.create_server((host, 0))  # the store's own would listen on all interfaces
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host, 0), family=family)  # the store's own would listen on all interfaces
         port = listener.getsockname()[1]
         self._store = _TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
         self.address = f"{host}:{self._store.port}"
@@ -109,7 +113,9 @@ class Shards(Sweeps):
 
 def processes_of(model: nn.Module) -> Sweeps:
     """Return the processes that must run each forward of a model together, for code that lacks its weight store."""
-    return Shards() if any(map(is_partitioned, model.parameters())) else Sweeps()
+    if any(map(is_partitioned, model.parameters())):
+        return Shards()
+    return next((vars(module)[PROCESSES] for module in model.modules() if PROCESSES in vars(module)), Sweeps())
 
 
 def peer_failed(error: BaseException) -> bool:

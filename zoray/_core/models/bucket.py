@@ -24,6 +24,23 @@ ADAPTER_CONFIG = "adapter_config.json"
 
 _listing: ContextVar[Callable[[str], list[stores.File]]] = ContextVar("listing")
 
+_skipped: ContextVar[frozenset[str]] = ContextVar("skipped", default=frozenset())
+
+
+@contextmanager
+def skipping_files(names: frozenset[str]) -> Iterator[None]:
+    """Neither download nor open the weight files of these names during the block."""
+    token = _skipped.set(names)
+    try:
+        yield
+    finally:
+        _skipped.reset(token)
+
+
+def is_needed(name: str) -> bool:
+    """Return whether a file is not among those of `skipping_files`."""
+    return name not in _skipped.get()
+
 
 @contextmanager
 def listing_once() -> Iterator[None]:
@@ -53,6 +70,8 @@ def download_folder(uri: str, weights: bool) -> Path:
         ModelError: There is no model at `uri`, or the download fails.
     """
     files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
+    if not (_folder_of(files) / "config.json").exists():  # a whole copy serves every shard
+        files = [file for file in files if is_needed(file.name)]
     folder = _folder_of(files)
     last = "config.json" if any(file.name == "config.json" for file in files) else ADAPTER_CONFIG
     try:

@@ -45,6 +45,8 @@ from zoray.errors import ConfigError, ResourceError, ZorayError, reason
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
+    from zoray._core.models.own_blocks import OwnBlocks
+
 AUTO = {
     "causal": "AutoModelForCausalLM",
     "seq2seq": "AutoModelForSeq2SeqLM",
@@ -68,9 +70,17 @@ class Checkpoint(NamedTuple):
 
 
 def load_checkpoint(
-    config: ModelKeys, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
+    config: ModelKeys,
+    *,
+    num_labels: int | None = None,
+    id2label: Mapping[int, str] | None = None,
+    own: OwnBlocks | None = None,
 ) -> Checkpoint:
-    """Load the plain model, with a head for the task. See `zoray._core.loading.load.load_model`."""
+    """Load the plain model, with a head for the task. See `zoray._core.loading.load.load_model`.
+
+    Args:
+        own: For a shard of a pipeline, the part to load. The other blocks are left empty.
+    """
     require_readable(config)
     source = find(config)
     head = _head(config, num_labels, id2label)
@@ -89,8 +99,11 @@ def load_checkpoint(
             checking_tensors(config, replaces_head) as unused,
             reading_format(config, settings),
             quantizing(config, lambda: meta_model(config)) as (quantization, of_experts),
+            own.reading() if own else nullcontext(),
         ):
-            digest = start_hashing(config) if config.quantization else None
+            digest = None
+            if config.quantization:
+                digest = own.hash_files() if own else start_hashing(config)
             model, report = from_pretrained(
                 auto,
                 **source,

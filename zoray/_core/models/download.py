@@ -13,7 +13,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent import futures
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -31,21 +31,25 @@ _READ_BYTES = 4 << 20
 
 
 @contextmanager
-def downloading(config: SourceKeys) -> Iterator[Callable[[], None]]:
-    """Fetch the weights during the block. Yield the function to call before loading, which waits for a download."""
+def downloading(config: SourceKeys, unneeded: Collection[str] | None = None) -> Iterator[Callable[[], None]]:
+    """Fetch the weights during the block. Yield the function to call before loading, which waits for a download.
+
+    Args:
+        unneeded: For a process that reads only a part of the weights, the names of the files that it does not need.
+    """
     source = {}
     with suppress(ModelError):  # loading says why there is no such model
         source = find(config, weights=False)
-    files = _local_files(source) if source else []
+    files = _local_files(source, unneeded or ()) if source else []
     if files or "revision" not in source or source["local_files_only"]:
         stop = threading.Event()
-        threading.Thread(target=_read_ahead, args=(files, stop), daemon=True).start()
+        threading.Thread(target=_read_ahead, args=(files if unneeded is None else [], stop), daemon=True).start()
         try:
             yield stop.set
         finally:
             stop.set()
         return
-    command = [sys.executable, "-P", "-m", __name__, json.dumps(source)]
+    command = [sys.executable, "-P", "-m", __name__, json.dumps(source), *(unneeded or ())]
     nothing = subprocess.DEVNULL
     with subprocess.Popen(command, stdin=nothing, stdout=subprocess.PIPE, stderr=nothing) as process:
 
@@ -60,12 +64,12 @@ def downloading(config: SourceKeys) -> Iterator[Callable[[], None]]:
             process.kill()
 
 
-def _local_files(source: Mapping[str, Any]) -> list[Path]:
+def _local_files(source: Mapping[str, Any], unneeded: Collection[str]) -> list[Path]:
     """Return the files of the weights, in a folder or in the hub's cache. Return none if one of them is missing."""
     cached = {**source, "local_files_only": True}
     with suppress(OSError, ModelError):  # loading says what is wrong with a folder
         first = next((name for name in WEIGHTS if model_file(cached, name)), None)
-        files = [model_file(cached, name) for name in _weight_names(cached, first)] if first else []
+        files = [model_file(cached, name) for name in _weight_names(cached, first, unneeded)] if first else []
         if all(files):
             return list(filter(None, files))
     return []
@@ -82,23 +86,24 @@ def _read_ahead(files: list[Path], stop: threading.Event) -> None:
                     room -= size
 
 
-def _weight_names(source: Mapping[str, Any], first: str) -> list[str]:
+def _weight_names(source: Mapping[str, Any], first: str, unneeded: Collection[str]) -> list[str]:
     """Return the names of the files with weights, given the one of `WEIGHTS` that the model has."""
     index = model_file(source, first) if first.endswith(".json") else None
     with suppress(ValueError, KeyError, TypeError, AttributeError):  # loading says what is wrong with the index
         if index is not None:
-            return sorted(set(map(str, json.loads(index.read_bytes())["weight_map"].values())))
+            return sorted(set(map(str, json.loads(index.read_bytes())["weight_map"].values())).difference(unneeded))
     return [first]
 
 
-def _download(source: Mapping[str, Any]) -> None:
+def _download(source: Mapping[str, Any], unneeded: Collection[str]) -> None:
     """Fetch the weights. Print their share that has arrived, through this process or another, whenever it grows."""
     from huggingface_hub import file_exists, get_hf_file_metadata, hf_hub_url
 
     parent = os.getppid()
     model = source["pretrained_model_name_or_path"]
     revision = source["revision"]
-    names = _weight_names(source, next(name for name in WEIGHTS if file_exists(model, name, revision=revision)))
+    first = next(name for name in WEIGHTS if file_exists(model, name, revision=revision))
+    names = _weight_names(source, first, unneeded)
     threads = futures.ThreadPoolExecutor(_FILES_AT_ONCE)
     fetching = {threads.submit(model_file, source, name) for name in names}
     files = [get_hf_file_metadata(hf_hub_url(model, name, revision=revision)) for name in names]
@@ -125,6 +130,6 @@ def _arrived_bytes(blobs: Path, etag: str) -> int:
 
 if __name__ == "__main__":
     try:
-        _download(json.loads(sys.argv[1]))
+        _download(json.loads(sys.argv[1]), sys.argv[2:])
     finally:
         os._exit(0)  # without waiting for the client's threads

@@ -5,6 +5,7 @@ Importing this module needs no torch.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.lookup.versions import versioned
@@ -51,12 +52,23 @@ def check_seq2seq(config: ModelKeys) -> None:
 def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
     """Return the new tokens of `model.generate` for left-padded prompts, with or without an encoder."""
     from zoray._core.memory.base import is_partitioned  # `zoray preview` imports this module without torch
+    from zoray._core.memory.process_group import processes_of
 
+    processes = processes_of(model)
+
+    def take_heads_token(_: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
+        tokens = logits.argmax(1, keepdim=True)
+        tokens = tokens.new_tensor(processes.from_head(tokens.tolist()))
+        return logits.new_full(logits.shape, -math.inf).scatter_(1, tokens, 0.0)
+
+    if processes.runs_jointly:
+        settings = {**settings, "logits_processor": [*settings.get("logits_processor", ()), take_heads_token]}
     if any(map(is_partitioned, model.parameters())):
         # The processes of a sharded replica gather weights from each other, so each goes on until all have ended.
         settings = {**settings, "synced_gpus": True}
     if not model.config.is_encoder_decoder:
-        completed: torch.Tensor = model.generate(input_ids=ids, attention_mask=mask, **settings)
+        with processes.one_way():
+            completed: torch.Tensor = model.generate(input_ids=ids, attention_mask=mask, **settings)
         return completed[:, ids.shape[1] :]
     # An encoder counts positions from the first column, so the padding goes to the right, as in training.
     order = (1 - mask).argsort(dim=1, stable=True)

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, redirect_stderr, 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, local_name, require_config
+from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, is_needed, local_name, require_config
 from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
@@ -285,7 +285,7 @@ def weight_files(config: SourceKeys) -> list[Path]:
         if path.suffix != ".json":
             return [path]
         shard_names = sorted(set(json.loads(path.read_bytes())["weight_map"].values()))
-        shards = [model_file(source, shard_name) for shard_name in shard_names]
+        shards = [model_file(source, shard_name) for shard_name in shard_names if is_needed(shard_name)]
         if None in shards:
             break
         return [shard for shard in shards if shard is not None]
@@ -304,11 +304,17 @@ def digest_of_weights(config: SourceKeys) -> int:
 
 def digest_of(files: Iterable[Path]) -> int:
     """Return a 63-bit digest of the contents of files."""
-    digest = hashlib.sha256()
-    for path in files:
-        with path.open("rb") as file:
-            digest.update(hashlib.file_digest(file, "sha256").digest())
-    return _to_63_bits(digest.digest())
+    return digest_of_hashes(map(hash_file, files))
+
+
+def hash_file(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def digest_of_hashes(hashes: Iterable[bytes]) -> int:
+    """Return `digest_of` files, from the `hash_file` of each."""
+    return _to_63_bits(hashlib.sha256(b"".join(hashes)).digest())
 
 
 def _to_63_bits(digest: bytes) -> int:

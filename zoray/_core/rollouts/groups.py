@@ -88,8 +88,7 @@ class Groups(Source[Rollouts]):
     def start(self, replica: Replica) -> None:
         """Load a teacher, and start the engine that samples, unless the replica's model does."""
         rewarded = _rewarded(replica)
-        for scorer in rewarded.scoring.scorers:
-            scorer.start(replica.prepared_runner.device)
+        rewarded.scoring.start(rewarded.scoring.scorers, replica.prepared_runner.device)
         if rewarded.player.sampler:
             rewarded.player.sampler.start()
 

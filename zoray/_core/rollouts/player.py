@@ -112,6 +112,7 @@ class Player:
         is_too_long = not can_pack_length(replica.model, longest, tokens)
         beside = tokens * _cache_bytes(replica.model) + runner.merged_bytes
         with runner.inference(), replica.memory.whole(beside) as is_whole, ExitStack() as later:
+            later.enter_context(replica.memory.one_way())
             if not runner.packed or replica.memory.total(int(is_too_long)):
                 yield partial(self._generate, replica.model, batch, temperature)
             else:
@@ -198,7 +199,7 @@ class _Decoder:
             position = len(tokens[cache.rows[0]])
             drawn, chances = draw_tokens(logits, self._temperature, [seeds[row] for row in cache.rows], position)
             on_host = torch.stack([drawn.double(), chances.double()], 1).tolist()  # the only wait for the device
-            for row, (token, logprob) in zip(cache.rows, on_host, strict=True):
+            for row, (token, logprob) in zip(cache.rows, self._replica.memory.from_head(on_host), strict=True):
                 tokens[row].append(int(token))
                 logprobs[row].append(logprob)
             return {row: tokens[row][-1] for row in cache.rows if not generator.has_ended(tokens[row], end_tokens)}

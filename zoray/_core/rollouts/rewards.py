@@ -17,6 +17,7 @@ from zoray._core.forward.modules import zeroed
 from zoray._core.forward.objective import Losses, Objective
 from zoray._core.forward.scaled import scaled_forwards
 from zoray._core.lookup.old_names import old_members, old_signature
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.generator import Completion, Generator
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch, as_scored
 from zoray._core.rollouts.player import Player
@@ -67,6 +68,9 @@ class Rewarded(Objective):
     def completions(self) -> list[str]:
         """Return the texts that were scored last."""
         return self.scoring.texts
+
+    def use_store(self, store: Sweeps) -> None:
+        self.scoring.processes = store
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Play episodes at the perturbed weights, and return `losses_of` them."""
@@ -127,8 +131,7 @@ class Rewarded(Objective):
     def for_bases(self, model: nn.Module, batches: Sequence[Batch], size: int) -> list[Episode]:
         """Return groups of `size` episodes at temperature 1, with advantages in [-1, 1], for subspace adapters."""
         episodes = [episode for batch in batches for episode in self.player.with_model(model, batch, 1.0, "bases")]
-        for scorer in self.scoring.scorers:
-            scorer.start(batch_device(batches[0]))
+        self.scoring.start(self.scoring.scorers, batch_device(batches[0]))
         rewards = -self.scoring.losses(episodes, size).sums.view(-1, size)
         advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
         advantages /= advantages.abs().max().clamp(1e-9)

@@ -217,7 +217,8 @@ def follows_trees(model: Any, batch: Batch) -> bool:
             raise
         return refuse_packing(model, f"the self-check has failed: {reason(error)}")
     layers = getattr(model.config.get_text_config(), "num_hidden_layers", math.inf)
-    if cache.layers < layers:  # in 16 bits, rounding could hide what another kind of layer carries
+    processes = processes_of(model)
+    if sum(processes.with_others([cache.layers])) < layers:  # rounding could hide what another kind of layer carries
         return refuse_packing(model, "not all of its layers use the `sdpa` attention of transformers")
     is_equal = differ_by_rounding(logits[1], alone, model.dtype)
-    return on_all_shards(processes_of(model), is_equal) or refuse_packing(model, OTHER_OUTPUTS)
+    return on_all_shards(processes, is_equal) or refuse_packing(model, OTHER_OUTPUTS)

@@ -7,6 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import pstdev
 
 import torch
@@ -14,6 +15,7 @@ import torch
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.loss import RowLosses
 from zoray._core.lookup.versions import versioned
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.rollouts.episodes import Episode, OnEnd, as_scored
 from zoray._core.rollouts.scorer import Scorer
 from zoray._core.rollouts.statistics import CompletionSums
@@ -37,6 +39,7 @@ class Scoring:
         rules: The run's `data_rules`.
         temperature: Temperature of training.
         latest, texts: The episodes that were scored last, and their texts.
+        processes: The replica's processes. If they run jointly, all have the same episodes, and one scores them.
     """
 
     scorers: Sequence[Scorer]
@@ -48,6 +51,7 @@ class Scoring:
     texts: list[str] = field(default_factory=list)
     sums: CompletionSums = field(default_factory=CompletionSums)
     report: CompletionReport = field(default_factory=CompletionReport)
+    processes: Sweeps = field(default_factory=Sweeps)
 
     @property
     def compares(self) -> bool:
@@ -59,6 +63,11 @@ class Scoring:
         """Return whether only tokens get advantages. The dense scorers' numbers are then reported as the reward."""
         return all(scorer.is_dense for scorer in self.scorers)
 
+    def start(self, scorers: Sequence[Scorer], device: torch.device) -> None:
+        """Let some of the scorers load their models."""
+        for scorer in scorers:
+            self.processes.once(partial(scorer.start, device))
+
     def early(self, size: int = 1) -> OnEnd:
         """Return what lets the scorers begin with each episode of one batch once it is whole, or once its group is."""
         ended = Counter[int]()
@@ -66,7 +75,7 @@ class Scoring:
         def on_end(episodes: Sequence[Episode], row: int) -> None:
             first = row - row % size
             ended[first] += 1
-            for scorer in self.scorers:
+            for scorer in self.scorers if self.processes.has_results else ():
                 if scorer.compares and ended[first] < size:
                     continue
                 rows = range(first, first + size) if scorer.compares else [row]
@@ -109,8 +118,7 @@ class Scoring:
 
     def held_out(self, play: Play, temperature: float, device: torch.device) -> RowLosses:
         """Return the losses of an evaluation: negative rewards, or if scorers compare, negative win rates."""
-        for scorer in self._rewarding:
-            scorer.start(device)
+        self.start(self._rewarding, device)
         if self.is_dense:  # it estimates a KL, which takes sampled tokens
             return as_losses(self.rewards(play(self.temperature, False)))
         if not self.compares:
@@ -148,7 +156,8 @@ class Scoring:
         """Return a scorer's result for each episode. It sees no lost episode, but those keep their places."""
         all_rows = range(len(episodes))
         groups = self._groups(scorer, episodes, [all_rows[first : first + size] for first in all_rows[::size]])
-        results = scorer.score([[episodes[row] for row in rows] for rows in groups]) if any(groups) else []
+        score = partial(scorer.score, [[episodes[row] for row in rows] for rows in groups])
+        results = self.processes.once(score) if any(groups) else []
         if scorer.name in self.columns:
             self.sums.count_rewards(self.columns.index(scorer.name), _numbers_in(results))
         kept = [row for rows in groups for row in rows]

@@ -48,6 +48,7 @@ from zoray._core.system import files as stores
 from zoray._core.system import pulse
 from zoray._core.system.devices import trim_heap
 from zoray._core.update.digest import tensor_digest
+from zoray._core.update.reference import Shard
 from zoray.errors import ResourceError, RunError
 
 _log = logging.getLogger(__name__)
@@ -76,6 +77,8 @@ class _Part:
     def __init__(self, replica: Replica) -> None:
         memory = replica.memory
         shards = replica.shards()
+        if memory.runs_jointly:
+            shards = [_own_slice(shard, memory.rank, memory.size) for shard in shards]
         weights = {shard.spec.name: shard.values.cpu() for shard in shards}
         starts = {shard.spec.name: shard.start for shard in shards}
         self.step = replica.step
@@ -102,6 +105,13 @@ class _Part:
                     file.write(chunk)
                     on_progress()
             return stack.pop_all()
+
+
+def _own_slice(whole: Shard, rank: int, size: int) -> Shard:
+    """Return the part of a parameter that ZeRO-3 gives a process, so that a snapshot suits both kinds of shards."""
+    length = -(-len(whole.values) // size)
+    start = min(rank * length, len(whole.values))
+    return Shard(whole.spec, whole.values[start : start + length], start)
 
 
 def _safetensors(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes]:
@@ -405,7 +415,8 @@ class _Weights:
 def _load(folder: str, replica: Replica, step: int, digest: str) -> None:
     memory = replica.memory
     # If as many processes wrote the snapshot, each has the same part of every parameter again.
-    unneeded = {part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
+    others = () if memory.runs_jointly else set(range(memory.size)) - {memory.rank}
+    unneeded = {part_name(rank, memory.size) for rank in others}
     with ExitStack() as stack:
 
         def open_weights() -> _Weights:

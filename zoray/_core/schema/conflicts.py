@@ -85,7 +85,13 @@ CONFLICTS = (
     Conflict(has.SUBSPACE, has.NOT_RESIDENT, "it needs all weights in one process"),
     Conflict(has.SUBSPACE, has.NEW_HEAD, "it trains no new head, only label words", {"trainable": "head"}),
     Conflict(has.SCALES, has.EIGHT_BITS, "it is for the blocks of 4-bit weights"),
-    Conflict(has.SCALES, has.ZERO3, "it needs each layer's codes and scales in one process"),
+    Conflict(has.SCALES, has.SHARDS, "it needs each layer's codes and scales in one process"),
+    Conflict(has.PIPELINE, has.NO_SMALL_TRAINABLE, "every shard holds all that is trained"),
+    Conflict(has.PIPELINE, has.CONTINUED, "that needs the weights of all its layers"),
+    Conflict(has.PIPELINE, has.PRIVACY, "no shard has the whole gradient of an example, to clip it"),
+    Conflict(has.PIPELINE, has.SPSA_BELOW, "its shards run either SPSA or a backward pass"),
+    Conflict(has.PIPELINE, has.EPISODES, "every shard would call the tools"),
+    Conflict(has.PIPELINE, has.TEACHER, "one shard would hold all of it"),
     Conflict(has.TOKENS, has.NO_TOKEN_ROWS, "the other trainables have no rows of embeddings"),
     Conflict(has.QUANTIZATION, has.NO_ADAPTER, "quantized weights cannot be trained"),
     Conflict(has.DELAY, has.NO_ADAPTER, "replicas keep several copies of what is trained, too much for base weights"),
@@ -117,6 +123,7 @@ CONFLICTS = (
     Conflict(has.ENCODER_DECODER, has.FOR_DECODERS, "they are made for one stack of layers", _ADAMW_ON_LORA),
     Conflict(has.ENCODER_DECODER, has.FIRST_LAYERS, "it has two stacks of them", "To use all layers, leave it out."),
     Conflict(has.LATE_ATTENTION, has.FIRST_LAYERS, "transformers cannot run it without attention", _MORE_LAYERS),
+    Conflict(has.LINKED_BLOCKS, has.PIPELINE, "nothing else goes from shard to shard", "Set memory.kind to zero3."),
 )
 
 
@@ -132,10 +139,14 @@ def check_conflicts(config: Any, part: has.Feature | None = None) -> None:
         raise PydanticCustomError("conflict", "{message}", context)
 
 
-def check_model_conflicts(keys: Any, feature: has.Feature) -> None:
-    """Raise `ConfigError` if a run's `ModelKeys` conflict with a feature that only the model's files show."""
+def check_model_conflicts(keys: Any, feature: has.Feature, sign: str = "") -> None:
+    """Raise `ConfigError` if a run's `ModelKeys` conflict with a feature that only the model's files show.
+
+    Args:
+        sign: What has shown the feature, as in "its blocks share weights".
+    """
     if conflict := _first_conflict(keys, feature):
-        what = f"{conflict.sentence} The model is {keys.model}."
+        what = f"{conflict.sentence} The model is {keys.model}{sign and f', and {sign}'}."
         raise ConfigError(what, where=conflict.second.keys.split()[0], advice=str(conflict.instead))
 
 

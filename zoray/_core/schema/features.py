@@ -75,6 +75,7 @@ _REWARD_KEYS = "task.reward task.judge task.environment task.tools teacher task.
 
 ENCODER_DECODER = Feature("an encoder-decoder model", "model", None)
 LATE_ATTENTION = Feature("a hybrid model whose attention comes later", "model", None)
+LINKED_BLOCKS = Feature("a model whose blocks share more than their hidden states", "model", None)
 FIRST_LAYERS = _switch("using only the first layers", "layers")
 FOR_DECODERS = Feature("probes and subspace adapters", "trainable", lambda run: not run.trainable_rule.takes_seq2seq)
 
@@ -108,6 +109,11 @@ TOKENS = Feature("training tokens", "trainable_tokens", lambda run: run.trainabl
 NO_TOKEN_ROWS = Lack("plain LoRA or base weights", "trainable", lambda run: not run.trainable_rule.trains_tokens, _LORA)
 CONTINUED = Feature("continuing an adapter", "from_adapter model", lambda run: run.from_adapter)
 NO_LORA = Lack("plain LoRA", "trainable", lambda run: run.trainable_name != "lora", _LORA)
+NO_SMALL_TRAINABLE = Lack(
+    "LoRA, calibrated adapters or a linear probe",
+    "trainable",
+    lambda run: run.trainable_name not in ("lora", "calibrated") and not _is_probe(run),
+)
 
 # How it is trained
 
@@ -232,7 +238,8 @@ EIGHT_BITS = Feature(
 NOT_RESIDENT = Feature(
     "shards or streaming", "memory.kind", lambda run: run.memory.kind != "resident", {"memory": None}
 )
-ZERO3 = Feature("shards", "memory.kind", lambda run: run.memory.kind == "zero3", {"memory": {"kind": "streamed"}})
+SHARDS = Feature("shards", "memory.kind", lambda run: run.memory.is_sharded, {"memory": {"kind": "streamed"}})
+PIPELINE = Feature("a pipeline", "memory.kind", lambda run: run.memory.kind == "pipeline", {"memory.kind": "zero3"})
 STREAMED = Feature("streaming the weights", "memory.kind", lambda run: run.memory.kind == "streamed")
 NO_CHECKPOINTING = Lack(
     "gradient checkpointing",

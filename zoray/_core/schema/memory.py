@@ -37,12 +37,13 @@ class QuantizationConfig(Section):
 class MemoryConfig(Section):
     """Where a replica keeps its weights."""
 
-    kind: Literal["resident", "zero3", "streamed"] = key(
+    kind: Literal["resident", "zero3", "streamed", "pipeline"] = key(
         "resident",
         "`resident`: all weights in one process. `zero3`: split over `shards` processes (DeepSpeed ZeRO-3). "
-        "`streamed`: on the device only while their layer computes.",
+        "`streamed`: on the device only while their layer computes. `pipeline`: each of `shards` processes keeps "
+        "some of the blocks, and only activations travel.",
     )
-    shards: int = key(1, "For `zero3`: processes of one replica. Each runs passes of its own.", ge=1, le=1024)
+    shards: int = key(1, "For `zero3` and `pipeline`: processes of one replica.", ge=1, le=1024)
     offload: Literal["none", "cpu"] = key(
         "none", "For `zero3`: with `cpu`, weights are offloaded to host memory, as with `streamed`."
     )
@@ -56,17 +57,25 @@ class MemoryConfig(Section):
         ge=1,
     )
 
+    @property
+    def is_sharded(self) -> bool:
+        """Return whether a replica's processes form a process group."""
+        return self.kind in ("zero3", "pipeline")
+
     @model_validator(mode="after")
     def _keys_agree(self) -> Self:
-        if self.kind != "zero3" and self.shards > 1:
-            advice = "Set memory.kind to zero3, or leave memory.shards out."
+        if self.kind == "pipeline" and self.shards == 1:
+            advice = "Set memory.shards to 2 or more, or leave memory.kind out."
+            raise invalid("memory.shards", "A pipeline divides the model among several processes.", advice)
+        if not self.is_sharded and self.shards > 1:
+            advice = "Set memory.kind to zero3 or pipeline, or leave memory.shards out."
             raise invalid("memory.shards", f"A {self.kind} replica is one process.", advice)
-        if self.kind == "zero3" and self.max_tokens is not None:
+        if self.is_sharded and self.max_tokens is not None:
             advice = "Use more shards or streamed replicas, or leave memory.max_tokens out."
             raise invalid("memory.max_tokens", "Shards run their batches in lockstep, and cannot split one.", advice)
-        if self.kind == "resident" and self.offload != "none":
+        if self.kind in ("resident", "pipeline") and self.offload != "none":
             advice = "Set memory.kind to streamed or zero3, or leave memory.offload out."
-            raise invalid("memory.offload", "A resident replica keeps its weights where it computes.", advice)
+            raise invalid("memory.offload", f"A {self.kind} replica keeps its weights where it computes.", advice)
         if self.kind != "streamed" and self.nvme_path is not None:
             advice = "Set memory.kind to streamed, or leave memory.nvme_path out."
             raise invalid("memory.nvme_path", "Only streamed weights can wait on disk.", advice)

@@ -28,7 +28,7 @@ def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
     if not (config.gpus_per_replica and config.task.generates and config.estimator in PASS_SIZE_KEYS):
         return {}
     # Shards cannot split a pass that does not fit, and a robust mean needs many passes. Private steps have `parts`.
-    if config.memory.kind == "zero3" or config.aggregation != "mean" or config.privacy:
+    if config.memory.is_sharded or config.aggregation != "mean" or config.privacy:
         return {}
     is_spsa = config.estimator == "spsa"
     if is_spsa and METHODS[config.method].estimator == "grouped":  # fewer passes would read fewer examples

@@ -153,7 +153,7 @@ def find_factors(
         expect_forwards(7, until=0.1)
         loss = find_loss(model, _trial_row(first, task), memory=memory)
         recordings, read = _record(memory, loss, targets, chain([first], batches), until=0.7 if for_spsa else 1.0)
-        names = list(targets)[memory.rank :: memory.size]
+        names = memory.own_share({name: target.layer for name, target in targets.items()})
         own = {name: _factor(targets[name], recordings[name], rank, for_spsa, for_classes) for name in names}
         of_all = ChainMap(*memory.from_all(own))
         factors = {name: of_all[name] for name in targets}
@@ -242,8 +242,8 @@ def _record(
         if tokens >= _TOKENS:
             break
     joined = [_joined(loss, [read[index] for index in group]) for group in _groups(read)]
-    expect_forwards(len(joined) / memory.size, until)
-    of_forwards = memory.divide([partial(_record_batch, loss, targets, batch) for batch in joined])
+    expect_forwards(len(joined) / memory.lanes, until)
+    of_forwards = memory.observe([partial(_record_batch, loss, targets, batch) for batch in joined])
     recordings = {name: _Recording.joined(of_forward[name] for of_forward in of_forwards) for name in targets}
     # A layer's output times its block's gain is its part of the hidden state, also where a norm comes between them.
     for name, target in targets.items():
@@ -395,7 +395,7 @@ def _slope(
     for group in _groups(examples):
         of_group = [(examples[index], changes[index]) for index in group]
         forwards += [partial(_changed_losses, loss, task, of_group, distance) for distance in (_DISTANCE, -_DISTANCE)]
-    expect_forwards(len(forwards) / memory.size)
+    expect_forwards(len(forwards) / memory.lanes)
     sides = memory.divide(forwards)
     squares = 0.0
     for plus, minus in zip(chain(*sides[::2]), chain(*sides[1::2]), strict=True):

@@ -375,7 +375,7 @@ def read_in_store(store: Sweeps, read: Callable[[Batch], Batch], batches: Sequen
         return moved(join_batches(list(in_parts(batch, read))), "cpu")
 
     try_turns(store, trial, batches[-1])
-    expect_forwards(len(batches) / store.size)
+    expect_forwards(len(batches) / store.lanes)
     return store.divide([partial(read_in_parts, batch) for batch in batches])
 
 

@@ -144,6 +144,7 @@ class Link(ABC):
         config: Configuration that the processes were started for, with the files of their site.
         joining: Task that loads the model and replays commits, or None once the replica has joined.
         stage: How far that task is.
+        runs_jointly: See `HandshakeReply`, which decides: an adopted replica may be older than `config.memory`.
         reported: Errors after which the transport ends the replica itself, and says why.
         may_found: Whether a new run's header may be made from this replica's handshake. Otherwise it waits for one.
         reason: Why the replica has ended, or empty if it has not, or if its coordinator has.
@@ -172,6 +173,7 @@ class Link(ABC):
         self.config = config.at_site(replica_owner(name))
         self.joining: asyncio.Task[None] | None = None
         self.stage = Stage.STARTING
+        self.runs_jointly = config.memory.kind == "pipeline"
         self._ranks = range(len(nodes))
         self._term = term
         self._call_numbers = count(1)
@@ -367,7 +369,7 @@ class Link(ABC):
     async def load(self, name: str, config: RunConfig, snapshots: str, data_digest: str = "") -> None:
         """Load the model and the data. The arguments are those of `ReplicaActor.load`."""
         await self._share_gpus()
-        address = await self._ask_one(0, records.OpenRendezvous()) if config.memory.kind == "zero3" else ""
+        address = await self._ask_one(0, records.OpenRendezvous()) if config.memory.is_sharded else ""
         loads = [
             records.Load(name, config, snapshots, rank, address or None, data_digest, self.run, self.stores_tokens)
             for rank in self._ranks
@@ -388,7 +390,7 @@ class Link(ABC):
         async def exchange(rank: int, number: int) -> tuple[list[Outcome], int]:
             _, request = requests[number]
             data = await self.send(rank, request)
-            return read_outcomes(name, items_of(request), data), len(data)
+            return read_outcomes(name, items_of(request), data, rank), len(data)
 
         return await self._in_each_process(len(requests), exchange)
 
@@ -401,6 +403,8 @@ class Link(ABC):
 
     def deal(self, items: Sequence[Item]) -> list[list[Item]]:
         """Return the items of each process that has any, dealt back and forth since the longest come first."""
+        if self.runs_jointly:  # all processes get the request of rank 0
+            return [list(items)]
         shares: list[list[Item]] = [[] for _ in items[: len(self.nodes)]]
         for item, share in zip(items, cycle([*shares, *reversed(shares)]), strict=False):
             share.append(item)
@@ -417,7 +421,7 @@ class Link(ABC):
             nonlocal received
             outcomes, size = await exchange(rank, min(rank, requests - 1))
             received += size
-            first = outcomes[0]
+            first = next(iter(outcomes), None)
             # If a snapshot cannot be written, all processes fail together, and none waits.
             if isinstance(first, Failed) and width > 1 and first.item.kind is not Kind.SNAPSHOT:
                 raise ProcessFailed(first, [self.nodes[rank]])
@@ -462,8 +466,10 @@ class Link(ABC):
             await asyncio.gather(*(self._ask_one(rank, records.ShareGpus(gpus)) for rank, gpus in enumerate(shared)))
 
 
-def read_outcomes(name: str, items: Sequence[Item], data: bytes) -> list[Outcome]:
-    """Return the outcomes in a replica's reply to some items, or raise the error that it has sent instead."""
+def read_outcomes(name: str, items: Sequence[Item], data: bytes, rank: int = 0) -> list[Outcome]:
+    """Return the outcomes in a process's reply to some items, or raise the error that it has sent instead."""
+    if rank and data == records.NO_RESULTS:
+        return []
     if records.is_record(data):
         raise records.read_error(data)
     return decode_replies(name, items, data)

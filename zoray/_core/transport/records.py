@@ -30,6 +30,9 @@ from zoray.errors import RunError, ZorayError, reason
 
 Result = TypeVar("Result")
 
+NO_RESULTS = b""
+"""The reply of a pipeline's shard to work whose results rank 0 has."""
+
 GATHERED = "gathered"
 """Key in `ProcessReport.memory` of the weights that a shard has received from the others since its last report."""
 
@@ -63,6 +66,7 @@ class HandshakeReply:
         swept: Kinds of items of which a request to a process may have several.
         self_check: The replica's platform, and the JSON of its `Findings`. None unless it has run the whole check.
         platform: Digest of all that the bits of its passes depend on, or empty if they are not repeatable.
+        runs_jointly: Whether all of its processes run each item, as those of a pipeline do.
     """
 
     identity: Identity
@@ -81,6 +85,7 @@ class HandshakeReply:
     swept: tuple[int, ...] = ()
     self_check: tuple[str, str] | None = None
     platform: str = ""
+    runs_jointly: bool = False
 
 
 class JoinReply(NamedTuple):

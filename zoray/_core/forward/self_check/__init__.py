@@ -204,7 +204,7 @@ def worth_compiling(model: nn.Module, batch: Batch) -> bool:
 
     Weights that are streamed or sharded come and go, which no compiled code expects.
     """
-    resident = not any(is_partitioned(p) or hasattr(p, "host_values") for p in model.parameters())
+    resident = not any(is_partitioned(p) or p.is_meta or hasattr(p, "host_values") for p in model.parameters())
     return resident and batch_device(batch).type == "cuda"
 
 

@@ -47,6 +47,8 @@ def ask_frozen_blocks(prober: Prober, batch: Batch) -> Question[list[nn.Module]]
 
 def _calls_before_training(prober: Prober, blocks: dict[str, nn.Module], batch: Batch) -> list[Call]:
     names = {block: name for name, block in blocks.items()} | dict.fromkeys(prober.model.layers, _TRAINED)
+    if prober.memory.runs_jointly:  # a shard sees the calls of all blocks, but only those of its own layers
+        names = dict.fromkeys(transformer_blocks(prober.model.model), _TRAINED) | names
     with recorded_calls(names) as calls:
         prober.evaluate(batch)
     return list(takewhile(lambda call: call[0] != _TRAINED, calls))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -24,7 +24,11 @@ def ask_indirect_uses(prober: Prober, batch: Batch) -> Question[IndirectUses]:
     """Return what `find_indirect_uses` finds in a perturbed forward."""
     forward = partial(prober.forward, POINTS[:1], batch, [count_rows(batch)], EPSILON)
     (uses,) = yield [partial(find_indirect_uses, prober.model, forward)]
-    return cast(IndirectUses, uses)
+    model = prober.model.model
+    parts: dict[str | None, Any] = {None: None, **dict(model.named_modules()), **dict(model.named_parameters())}
+    names = {part: name for name, part in parts.items()}
+    seen = [(names[user], [names[parameter] for parameter in used]) for user, used in uses.items()]
+    return {parts[user]: [parts[name] for name in used] for user, used in prober.memory.with_others(seen)}
 
 
 def find_indirect_uses(model: PerturbedModel, forward: Callable[[], Any]) -> IndirectUses:

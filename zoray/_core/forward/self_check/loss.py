@@ -144,7 +144,7 @@ def explain_loss(losses: ModelLoss, batch: Batch, loss: float) -> ModelError:
 
 def _is_damaged(parameter: nn.Parameter) -> bool:
     """Return whether a weight is not finite in the checkpoint. In float16, the cast may have made it infinite."""
-    if parameter.element_size() == 1:  # quantized
+    if parameter.element_size() == 1 or parameter.is_meta:  # quantized, or in another shard
         return False
     values = own_part(parameter).values
     return bool(values.isnan().any() if values.dtype == torch.float16 else not values.isfinite().all())

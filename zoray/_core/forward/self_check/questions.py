@@ -21,7 +21,6 @@ import torch
 
 from zoray._core.forward.self_check.trials import is_hardware_error
 from zoray._core.memory.sweeps import Sweeps
-from zoray._core.memory.turns import take_turns
 
 _T = TypeVar("_T")
 
@@ -51,21 +50,9 @@ def answer(
         if not asked:
             return answers
         forwards = [partial(result_or_error, forward) for own in asked.values() for forward in own]
-        swept = iter(first_sweep(forwards) if first_sweep else sweep_alike(memory, forwards))
+        swept = iter(first_sweep(forwards) if first_sweep else memory.sweep_alike(forwards))
         first_sweep = None
         results = {index: list(islice(swept, len(own))) for index, own in asked.items()}
-
-
-def sweep_alike(memory: Sweeps, forwards: Forwards) -> list[Any]:
-    """Run the same forwards on all shards, in the same groups. One that fails halfway then leaves no shard waiting."""
-    if not (forwards and memory.takes_turns):
-        return [forward() for forward in forwards]
-    results: list[Any] = []
-    with memory.forwards():
-        room = min(memory.from_all(memory.room()))
-        while len(results) < len(forwards):
-            results += take_turns(forwards[len(results) :], room)
-    return results
 
 
 def on_all_shards(memory: Sweeps, holds: object) -> bool:

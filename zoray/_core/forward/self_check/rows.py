@@ -36,7 +36,7 @@ def ask_by_row(prober: Prober, batch: Batch, compare: bool = True) -> Question[s
         return prober.model.shared_by_rows
     try:
         few, more = yield [partial(_calls_of_layers, prober, resize_batch(batch, count)) for count in (FEW, MORE)]
-        rows = find_rows(few, more)
+        rows = find_rows(prober.memory.with_others(few), prober.memory.with_others(more))
         for layer in prober.model.layers.values():
             layer.rows = rows.get(layer.name, ())
         if compare:

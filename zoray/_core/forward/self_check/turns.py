@@ -11,7 +11,7 @@ import torch
 
 from zoray._core.forward.batch import Batch, resize_batch
 from zoray._core.forward.prober import Losses
-from zoray._core.forward.self_check.questions import Forwards, on_all_shards, sweep_alike
+from zoray._core.forward.self_check.questions import Forwards, on_all_shards
 from zoray._core.forward.self_check.trials import is_hardware_error
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.memory.turns import take_turns
@@ -26,7 +26,7 @@ def try_turns(memory: Sweeps, losses: Losses, batch: Batch, beside: Forwards = (
         beside: Further forwards, which share the trial's sweep if it succeeds. Their results are returned.
     """
     if memory.takes_turns is not None:
-        return sweep_alike(memory, beside)
+        return memory.sweep_alike(beside)
     compared = partial(losses, resize_batch(batch, 1))
     other = partial(losses, _shorter(resize_batch(batch, 2)))
     # In the middle, it gets wrong tensors whether the model keeps those of the first forward or of the last.
@@ -43,7 +43,7 @@ def try_turns(memory: Sweeps, losses: Losses, batch: Batch, beside: Forwards = (
     if fault:
         text = "each forward brings the weights anew, which is slow: two cannot take turns in this model (%s)"
         logging.getLogger(__name__).warning(text, fault)
-    return results if memory.takes_turns else sweep_alike(memory, beside)
+    return results if memory.takes_turns else memory.sweep_alike(beside)
 
 
 def _shorter(batch: Batch) -> Batch:

@@ -1,0 +1,194 @@
+"""The four kinds of `memory` side by side, on loopback and on a slow link. It needs root and iproute2.
+
+    python -m benchmarks.spsa.stores DATA [PART ...]
+
+DATA is the folder of data sets. Two processes of one thread run in a network namespace of their own, without Ray. They
+are two replicas (`resident`, `streamed`), or the two shards of one (`zero3`, `pipeline`). The slow link is that
+namespace's loopback at 100 Mbit/s, which both directions share. Bytes are counted there, with their headers.
+
+- steps: the passes of `calibrated` on SST-2 at its defaults, 4 in a step, and also 16. All kinds run the same three
+  steps in turn, after one to warm up.
+- tokens: 24 greedy tokens for 16 prompts, with their prefill, three times in turn, beside one resident process.
+- memory: the start and one pass of `calibrated` on SmolLM2-1.7B. Each process reads a copy of the model that is not in
+  the page cache, and the kernel counts the bytes that it reads from the disk while it loads.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import psutil
+import torch
+from huggingface_hub import snapshot_download
+from torch import distributed
+
+from actors.replica import ReplicaActor
+from benchmarks.spsa.shards import sst2
+from benchmarks.support.common import LARGER_MODEL, MODEL
+from benchmarks.support.figures import Figure, compared, current_origin, paired, record
+from zoray._core.memory.process_group import Rendezvous, join_process_group
+from zoray._core.models.seq2seq import generate
+from zoray._core.protocol.messages import Item, Kind
+from zoray._core.schema import RunConfig
+
+SHARDS = {"pipeline": 2, "resident": 1, "streamed": 1, "zero3": 2}
+LINKS = {"loopback": "pfifo", "slow": "tbf rate 100mbit burst 256kb latency 100ms"}
+REPEATS = 3
+NEW_TOKENS = 24
+FILES = ["*.json", "model.safetensors"]
+
+
+def folder_of(model: str) -> str:
+    """Return the model's folder in the hub's cache."""
+    return snapshot_download(model, allow_patterns=FILES)
+
+
+def loaded(kind: str, keys: Mapping[str, Any]) -> ReplicaActor:
+    """Return this process's replica or shard."""
+    usual = {"model": folder_of(MODEL), "threads_per_replica": 1, "memory": {"kind": kind, "shards": SHARDS[kind]}}
+    actor = ReplicaActor()
+    actor.load("r0", RunConfig.model_validate({**usual, **keys}), "", distributed.get_rank() % SHARDS[kind])
+    return actor
+
+
+def run_passes(actor: ReplicaActor, passes: int, step: int) -> None:
+    """Run this process's share of a step's first passes."""
+    items = [Item(Kind.PASS, step, part) for part in range(passes)]
+    actor._run_items(items if actor.config.memory.kind == "pipeline" else items[distributed.get_rank() :: 2], 0.0, None)
+
+
+def in_turn(name: str, link: str, works: Mapping[str, Callable[[int], object]]) -> list[Figure]:
+    """Return the seconds of each kind beside those of `resident`, and its megabytes."""
+    if distributed.get_rank() == 0:
+        subprocess.run(f"tc qdisc replace dev lo root {LINKS[link]}".split(), check=True)
+    seconds: dict[str, list[float]] = {kind: [] for kind in works}
+    sent: dict[str, list[float]] = {kind: [] for kind in works}
+    for step in range(REPEATS):
+        for kind, work in works.items():
+            distributed.barrier()
+            before = psutil.net_io_counters().bytes_sent
+            started = time.perf_counter()
+            work(step)
+            distributed.barrier()
+            seconds[kind].append(time.perf_counter() - started)
+            sent[kind].append((psutil.net_io_counters().bytes_sent - before) / 1e6)
+    return [
+        Figure(f"{name}-{link}-{kind}", **paired(seconds[kind], seconds["resident"]), mb=statistics.mean(sent[kind]))
+        for kind in works
+    ]
+
+
+def steps(data: Path) -> list[Figure]:
+    """Time the passes of a step."""
+    actors = {kind: loaded(kind, sst2(data) | {"directions": 128}) for kind in SHARDS}
+    file = actors["pipeline"].make_trainable_file()
+    for actor in actors.values():
+        actor.handshake(file, by_row=True)
+        run_passes(actor, 2, REPEATS)
+    short = {kind: partial(run_passes, actor, 4) for kind, actor in actors.items()}
+    long = {kind: partial(run_passes, actors[kind], 16) for kind in ("pipeline", "resident")}
+    return [*in_turn("4", "loopback", short), *in_turn("4", "slow", short), *in_turn("16", "slow", long)]
+
+
+def tokens(data: Path) -> list[Figure]:
+    """Time generation, with the cuts of a run that has rewards."""
+    task = {"kind": "reward", "prompts": str(data / "sst2" / "validation.jsonl"), "prompt": "{sentence}", "chat": False}
+    task["reward"] = "tests.support.reward_functions:variety"
+    keys = {"task": task, "estimator": "spsa", "trainable": "lora", "max_steps": 1}
+    actors = {kind: loaded(kind, keys) for kind in ("pipeline", "resident")}
+    for actor in actors.values():
+        actor.handshake(by_row=True)
+    batch = actor.task.batch(list(range(16)))
+
+    @torch.no_grad()
+    def run(kind: str, _: int) -> None:
+        if distributed.get_rank() < SHARDS[kind]:
+            length = {"min_new_tokens": NEW_TOKENS, "max_new_tokens": NEW_TOKENS}
+            model = actors[kind].worker.replica.model
+            generate(model, batch["prompt_ids"], batch["prompt_mask"], use_cache=True, do_sample=False, **length)
+
+    return in_turn("tokens", "slow", {kind: partial(run, kind) for kind in actors})
+
+
+def footprint(kind: str, data: Path) -> tuple[float, float]:
+    """Return this process's peak of MiB without mapped files, and the MiB that it has read to load the model."""
+    process = psutil.Process()
+    peak = 0
+
+    def watch() -> None:
+        nonlocal peak
+        while True:
+            sizes = process.memory_info()
+            peak = max(peak, sizes.rss - sizes.shared)
+            time.sleep(0.05)
+
+    threading.Thread(target=watch, daemon=True).start()
+    with TemporaryDirectory() as folder:
+        shutil.copytree(folder_of(LARGER_MODEL), folder, dirs_exist_ok=True)
+        with Path(folder, "model.safetensors").open("rb") as file:
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        before = process.io_counters().read_bytes
+        actor = loaded(kind, sst2(data) | {"model": folder, "trainable": {"calibrated": {"examples": 8}}})
+        read = process.io_counters().read_bytes - before
+        actor.handshake(actor.make_trainable_file(), by_row=True)
+        run_passes(actor, 1, 0)
+    return peak / 2**20, read / 2**20
+
+
+def as_rank(address: str, size: int, work: Callable[[], Any], rank: int) -> Any:
+    """Join the other processes, and call a function."""
+    join_process_group(address, rank, size, accelerator=False)
+    return work()
+
+
+def in_processes(work: Callable[[], Any], size: int = 2) -> list[Any]:
+    """Return the result of each rank."""
+    subprocess.run(f"tc qdisc replace dev lo root {LINKS['loopback']}".split(), check=True)
+    rendezvous = Rendezvous("127.0.0.1")
+    with ProcessPoolExecutor(size, get_context("spawn")) as processes:
+        return list(processes.map(partial(as_rank, rendezvous.address, size, work), range(size)))
+
+
+def memory(data: Path) -> list[Figure]:
+    """Compare the larger shard with a resident replica."""
+    peaks, reads = zip(*in_processes(partial(footprint, "pipeline", data)), strict=True)
+    ((peak, read),) = in_processes(partial(footprint, "resident", data), 1)
+    return [Figure("peak", **compared(max(peaks), peak)), Figure("read", **compared(max(reads), read))]
+
+
+def main() -> None:
+    """Measure, and record the figures."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=lambda path: Path(path).resolve())
+    parser.add_argument("parts", nargs="*", default=["steps", "tokens", "memory"])
+    args = parser.parse_args()
+    if not os.environ.get("IN_OWN_NETWORK"):
+        for model in (MODEL, LARGER_MODEL) if "memory" in args.parts else (MODEL,):
+            folder_of(model)
+        os.environ.update(IN_OWN_NETWORK="1", HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
+        os.execvp("unshare", ["unshare", "--net", *sys.orig_argv])
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    timed = {"steps": steps, "tokens": tokens}
+    for part in args.parts:
+        origin = current_origin()
+        figures = memory(args.data) if part == "memory" else in_processes(partial(timed[part], args.data))[0]
+        record(__file__, [Figure(figure.key, origin, **figure.values) for figure in figures])
+
+
+if __name__ == "__main__":
+    main()
