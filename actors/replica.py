@@ -18,13 +18,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
 from actors._internal.worker.redaction import Redaction, redaction_for
+from actors._internal.worker.transfer_meter import TransferMeter
 from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
@@ -47,7 +48,15 @@ from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.system.progress import expect_forwards
 from zoray._core.transport.base import EVALUATING, Stage
 from zoray._core.transport.comparison import check_training_data, is_here
-from zoray._core.transport.records import GATHERED, NO_RESULTS, HandshakeReply, JoinReply, Position, ProcessReport
+from zoray._core.transport.records import (
+    GATHERED,
+    NO_RESULTS,
+    HandshakeReply,
+    JoinReply,
+    Position,
+    ProcessReport,
+    Transfers,
+)
 from zoray._core.user_code.copies import keep_code
 from zoray.errors import EngineEnded, ResourceError, RunError
 
@@ -89,7 +98,7 @@ class ReplicaActor:
         self._first_weights: FirstWeights | None = None
         self._model: Any = None
         self._reference: Any = None
-        self._reported_gathered = 0
+        self._meter = TransferMeter()
 
     @property
     def worker(self) -> Worker:
@@ -186,6 +195,7 @@ class ReplicaActor:
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
         from zoray._core.models.download import downloading
+        from zoray._core.models.own_blocks import why_no_cuts
         from zoray._core.models.source import load_tokenizer
 
         rendezvous = meeting or rendezvous
@@ -234,6 +244,8 @@ class ReplicaActor:
                 check_tokens(self.task, model)
             self._model = model
             self._make_memory = memory
+            if config.memory.kind != "resident":
+                self._meter = TransferMeter(Transfers(config.memory.kind, can_be_cut=why_no_cuts(model) is None))
 
     def make_trainable_file(self) -> bytes:
         """Compute the run's core.safetensors: tensors that all replicas must share, such as calibrated bases.
@@ -435,9 +447,13 @@ class ReplicaActor:
                 if not item.needed_step(self.config.delay) <= step <= item.step:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
                 items = items_of(request)
-                payloads = self._run_items(items, applied, extent_of(request))
-                if not self.replica.memory.has_results:
+                memory = self.replica.memory
+                with self._meter.timing(memory) if item.kind is Kind.PASS else nullcontext():
+                    payloads = self._run_items(items, applied, extent_of(request))
+                if not memory.has_results:
                     return NO_RESULTS
+                if memory.runs_jointly:
+                    payloads = [_in_processes(payload, memory.size) for payload in payloads]
                 return encode_replies([Reply(self.name, *pair) for pair in zip(items, payloads, strict=True)])
         except Exception as error:
             logging.getLogger(__name__).exception("%s", item)
@@ -450,15 +466,17 @@ class ReplicaActor:
             return encode_reply(Failed.of(self.name, item, self._redaction.error(error)))
 
     def report(self) -> ProcessReport:
-        """Return the memory in use, and what is new since the last call: bytes gathered, completions and warnings."""
+        """Return the memory in use, and what is new since the last call: transfers, completions and warnings."""
         completions = self.task.objective.report() if self.replica and self.replica.memory.has_results else None
         if completions is not None:
             completions = self._redaction.completions(completions)
         sizes = self._memory()
-        if self.replica is not None and self.replica.memory.gathered_bytes:
-            sizes[GATHERED] = self.replica.memory.gathered_bytes - self._reported_gathered
-            self._reported_gathered += sizes[GATHERED]
-        return ProcessReport(self._redaction.memory(sizes), completions, self._warnings.take())
+        transfers = None
+        if self.replica is not None:
+            if self.replica.memory.gathered_bytes:
+                sizes[GATHERED] = self._meter.take_gathered(self.replica.memory)
+            transfers = self._redaction.transfers(self._meter.take(self.replica.memory))
+        return ProcessReport(self._redaction.memory(sizes), completions, self._warnings.take(), transfers)
 
     def _redact_output(self) -> None:
         """Keep hidden data out of what this process prints. Only the subclass for Ray must, as Ray collects output."""
@@ -575,6 +593,14 @@ class ReplicaActor:
                 advice = "the log of the one that died says why"
                 raise ResourceError(what, where="memory", advice=advice) from cause
             raise
+
+
+def _in_processes(payload: Payload, processes: int) -> Payload:
+    """Return a pass's result with the times of all processes that ran it together. A run adds up those of each."""
+    if not isinstance(payload, PassResult):
+        return payload
+    applying = processes * payload.apply_seconds
+    return replace(payload, apply_seconds=applying, probe_seconds=processes * payload.probe_seconds)
 
 
 @functools.cache

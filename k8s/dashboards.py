@@ -352,10 +352,12 @@ def speed_panels() -> list[Panel]:
     phases = rate("step_phase_seconds_total", "run, phase")
     steps = rate("step_duration_seconds_count", "run")
     by_phase = ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}")
+    transfers = ("share of the passes' time", latest("transfer_wait_ratio"))
     return [
-        stack("Time of a step, per replica", by_phase, unit="s"),
-        graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s"),
-        graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s"),
+        stack("Time of a step, per replica", by_phase, unit="s").span(6),
+        graph("Waiting for weights or activations", transfers, unit="percentunit").span(6),
+        graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s").span(6),
+        graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s").span(6),
         logarithmic(
             "Throughput",
             ("tokens per second", rate("tokens_total")),
@@ -365,6 +367,7 @@ def speed_panels() -> list[Panel]:
             "Bytes per second",
             ("between replicas, {{flow}}", rate("exchanged_bytes_total", "flow")),
             ("inside replicas", rate("gathered_bytes_total")),
+            ("inside pipelines", rate("activation_bytes_total")),
             ("data-parallel training", rate("data_parallel_bytes_total")),
             unit="Bps",
         ),

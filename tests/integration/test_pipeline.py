@@ -34,6 +34,9 @@ def test_a_pipeline_joins_loses_a_shard_and_is_replaced(inputs, launch):
     assert_same_result(ran, resident)
     assert list(ran.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
     assert ran.snapshots_loaded and ran.coordinator.state.counters.diverged == 0
+    progress = ran.coordinator.journal.progress
+    assert progress.activations and not progress.gathered and 0 < progress.transfer_share < 1
+    assert resident.coordinator.journal.progress.transfer_share is None
 
 
 @pytest.mark.release

@@ -48,5 +48,6 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         "held_out": [part.loss for part in held_out],
         "digests": [before, actor.replica.digest()],
         "findings": reply.self_check,
+        "waited": memory.waited_seconds,
         "devices": {parameter.device.type for parameter in actor.replica.model.parameters()} - {"meta"},
     }

@@ -570,7 +570,7 @@ class Fleet:
 
 
 async def collect_report(replica: Link, journal: Journal) -> None:
-    """Write down how much memory a replica uses, what its shards have gathered, its warnings, and its completions.
+    """Write down how much memory a replica uses, what its transfers have cost, its warnings, and its completions.
 
     Raises:
         MalformedRecord: The replica has sent something else.
@@ -587,6 +587,7 @@ async def collect_report(replica: Link, journal: Journal) -> None:
     for reports in rounds:
         sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
         journal.gathered(sizes.pop(GATHERED, 0))
+        journal.transferred([report.transfers for report in reports if report.transfers], replica.config)
         journal.exporter.memory(replica.name, sizes, [report.memory for report in reports])
         for report in reports:
             journal.warn(*report.warnings)  # each shard uploads its own part of a snapshot

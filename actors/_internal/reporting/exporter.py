@@ -84,6 +84,7 @@ _GAUGES = {
     "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
     "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
     "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
+    "transfer_wait_ratio": "Share of the time of recent passes in which they waited for weights or activations.",
     "advised_delay": "The delay with which a new run would wait less; 0 if none is advised.",
     "step_examples": "Examples in the last step, with SPSA once for each direction; with sites, at each.",
     "step_distinct_examples": "Different examples in the last step; with sites, at each.",
@@ -109,6 +110,7 @@ _TOTALS = {
     "examples_total": "Training examples; with sites, of each.",
     "directions_total": "Directions probed; with backprop, slopes committed.",
     "gathered_bytes_total": "Bytes inside replicas: all weights that shards have gathered. Reported every 15 s.",
+    "activation_bytes_total": "Bytes inside replicas: all that the shards of pipelines have sent. Reported every 15 s.",
     "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
     "nonfinite_directions_total": "Directions left out because a loss was not finite.",
     "skipped_steps_total": "Steps without a finite probe.",
@@ -319,6 +321,12 @@ class Exporter:
     def gathered(self, size: int) -> None:
         """Count bytes that were exchanged inside a replica."""
         self._totals["gathered_bytes_total"].inc(size)
+
+    def transferred(self, activation_bytes: int, waiting_share: float | None) -> None:
+        """Count the bytes of activations inside a replica, and record the share of waiting for any transfer."""
+        self._totals["activation_bytes_total"].inc(activation_bytes)
+        if waiting_share is not None:
+            self._set(transfer_wait_ratio=waiting_share)
 
     @old_arguments(found="evaluation", rewards="metric")
     def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:

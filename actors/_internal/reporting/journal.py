@@ -20,6 +20,7 @@ from actors._internal.reporting.machine_time import MachineTime, latest_totals
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors._internal.reporting.timeline import EventWriter
 from actors._internal.reporting.trackers import Trackers
+from actors._internal.reporting.transfers import TransferWaits
 from actors._internal.reporting.waiting import NO_DELAY, Delay, Splitter
 from actors._internal.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
@@ -30,13 +31,18 @@ from zoray._core.pacing.pace import pace_before
 from zoray._core.protocol.messages import Finish, StepRecord
 from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
+from zoray._core.transport.records import Transfers
 
 _KEPT_WARNINGS = 100
 """Number of recent warnings that are kept, and not repeated. A run of weeks may have thousands."""
 
 _MOST_WARNINGS = 10
 """Number of warnings after which a completion without a reward is only logged."""
+
+_OF_REPORTS = ("gathered", "activations", "transfer_share")
+"""Fields of `Progress` that are columns of a step once a replica has reported them."""
 
 _SAMPLE_LENGTH = 1000
 """Number of characters of a completion that the table of steps keeps."""
@@ -79,6 +85,7 @@ class Journal:
         self._curve = Curve()
         self._splitter = Splitter()
         self._speed = Speed()
+        self._transfer_waits = TransferWaits()
         self._growth = Growth(measures_noise=not private)
         self._completions = Completions(functions)
         self._samples: dict[str, str] = {}
@@ -116,7 +123,7 @@ class Journal:
         """Go on from the bytes that the earlier coordinators of this job have exchanged."""
         self._is_takeover = True
         last = self.folder.last("steps") or {}
-        totals = {name: last.get(name, 0) for name in ("sent", "received", "gathered")}
+        totals = {name: last.get(name, 0) for name in ("sent", "received", "gathered", "activations")}
         self.progress = replace(self.progress, **totals)
 
     def begin(
@@ -219,6 +226,15 @@ class Journal:
         """Count bytes of weights that the shards of a replica have received from each other."""
         self.exporter.gathered(size)
         self.progress = replace(self.progress, gathered=self.progress.gathered + size)
+
+    def transferred(self, reports: Sequence[Transfers], config: RunConfig) -> None:
+        """Count the activations that a replica's processes have received, and the time that their passes waited."""
+        size = sum(report.activation_bytes for report in reports)
+        self._transfer_waits.add(reports)
+        share = self._transfer_waits.share
+        self.progress = replace(self.progress, activations=self.progress.activations + size, transfer_share=share)
+        self.exporter.transferred(size, share)
+        self.warn(*self._transfer_waits.advice(config))
 
     def record_completions(self, report: CompletionReport) -> None:
         """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
@@ -396,7 +412,7 @@ class Journal:
             "tokens": self._tokens,
             "sent": self.progress.sent,
             "received": self.progress.received,
-            **({"gathered": self.progress.gathered} if self.progress.gathered else {}),
+            **{name: value for name in _OF_REPORTS if (value := getattr(self.progress, name))},
             "time": round(time.time(), 3),
         }
 

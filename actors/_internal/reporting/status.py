@@ -69,6 +69,9 @@ class Progress:
         forwards: Number of losses of single examples that SPSA computed in the last step; 0 with backprop.
         last_lost: Which replica was lost last, at which step and why. Empty if none was.
         uneven_share: Share of the time that equally fast processes idle because a fixed batch does not divide evenly.
+        activations: Bytes that the shards of pipelines have received from each other since it started.
+        transfer_share: Share of the time of recent passes in which they waited for weights or activations. None for
+            resident replicas, and while it is not known.
     """
 
     step: int
@@ -116,6 +119,8 @@ class Progress:
     forwards: int = 0
     last_lost: str = ""
     uneven_share: float = 0.0
+    activations: int = 0
+    transfer_share: float | None = None
 
     @property
     def step_examples(self) -> int:

@@ -118,7 +118,8 @@ class Waiting:
                 row |= self._remedy(record, passes)
         follows_replicas = record.pacing is not None and record.pacing.grow == "replicas"
         can_be_uneven = not (follows_replicas or self._delay.steps) and len(record.passes) == 1
-        if can_be_uneven and passes > record.processes and (idle := uneven_share(passes, record.processes)) >= _NOTABLE:
+        lanes = record.replicas if progress.activations else record.processes  # a pipeline's shards share its passes
+        if can_be_uneven and passes > lanes and (idle := uneven_share(passes, lanes)) >= _NOTABLE:
             row["uneven_share"] = round(idle, 4)
         return with_waiting_of(progress, row)
 

@@ -28,6 +28,7 @@ from zoray._core.schema.section import listed, named
 from zoray._core.system import pulse
 from zoray._core.system.files import cache_root, local_paths
 from zoray._core.transport.comparison import is_here
+from zoray._core.transport.records import Transfers
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError, RunError, ZorayError
 
 if TYPE_CHECKING:
@@ -114,6 +115,10 @@ class Redaction:
     def memory(self, sizes: dict[str, int]) -> dict[str, int]:
         """Return what may be said of the process's memory, and of the bytes that it has gathered."""
         return sizes
+
+    def transfers(self, transfers: Transfers | None) -> Transfers | None:
+        """Return what may be said of the time that passes have waited for transfers."""
+        return transfers
 
     def pad_duration(self, step: int, seconds: float) -> None:
         """Wait until a pass that has taken `seconds` may reply."""
@@ -222,6 +227,9 @@ class _Private(_HiddenData):
 
     def memory(self, sizes: dict[str, int]) -> dict[str, int]:
         return {}
+
+    def transfers(self, transfers: Transfers | None) -> Transfers | None:
+        return None
 
     def pad_duration(self, step: int, seconds: float) -> None:
         """Log the true duration on this machine, and wait until it is a multiple of `privacy.pass_seconds`."""

@@ -127,6 +127,9 @@ def render(
     disk: Annotated[
         str | None, typer.Option(help="Disk that a worker pod requests, as 100Gi; by default an estimate.")
     ] = None,
+    any_zone: Annotated[
+        bool, typer.Option("--any-zone", help="With --pods-per-replica: let workers be in different zones, or in none.")
+    ] = False,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
     from launch._internal.kubernetes.guest import join_options, render_guest
@@ -134,7 +137,7 @@ def render(
     from launch._internal.kubernetes.render import render_run
     from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
-    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas)
+    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas, any_zone)
     for_join = join_options(guest, pin, site, lead, for_cluster=cluster != ClusterOptions())
     pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret, disk)
     nodes = WorkerNodes(node_selector or (), toleration or (), spot, spot_only)

@@ -57,6 +57,7 @@ class Summary:
     date: str | None = None
     model: str | None = None
     held_out: str | None = None
+    transfer_share: float | None = None
 
 
 def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:

@@ -1,4 +1,4 @@
-"""The nodes that worker pods may run on: node selectors, tolerations, and spot machines."""
+"""The nodes that worker pods may run on: node selectors, tolerations, spot machines and zones."""
 
 from __future__ import annotations
 
@@ -14,6 +14,13 @@ _NAME = r"[A-Za-z0-9](?:[-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?"
 _KEY = rf"(?P<key>(?:[a-z0-9](?:[-.a-z0-9]*[a-z0-9])?/)?{_NAME})"
 _VALUE = rf"=(?P<value>{_NAME}|)"
 _EFFECT = ":(?P<effect>NoSchedule|PreferNoSchedule|NoExecute)"
+
+_ZONE = "topology.kubernetes.io/zone"
+_GROUP = "zoray.io/worker-group"
+
+ZONE_NOTE = (
+    f"the workers stay in one zone, and stay Pending on nodes without the label {_ZONE}; --any-zone allows all nodes"
+)
 
 _EXAMPLE = "--node-selector cloud.google.com/gke-accelerator=nvidia-l4"
 
@@ -64,6 +71,16 @@ class WorkerNodes:
         if config.accelerator_type:
             return [f"--node-selector chooses the GPU, in place of accelerator_type={config.accelerator_type}"]
         return []
+
+
+def keep_in_one_zone(group: Object) -> None:
+    """Let all pods of a worker group run in the zone of the first. Any two of them may hold one replica's shards."""
+    pod = group["template"]
+    labels = pod["metadata"]["labels"]
+    labels[_GROUP] = group["groupName"]
+    own = {key: labels[key] for key in ("app.kubernetes.io/instance", _GROUP)}
+    term = {"labelSelector": {"matchLabels": own}, "topologyKey": _ZONE}
+    pod["spec"].setdefault("affinity", {})["podAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
 
 
 def _parse_selectors(texts: Sequence[str]) -> dict[str, str]:

@@ -17,7 +17,7 @@ from launch._internal.inputs import local_files, with_cluster_paths, with_inputs
 from launch._internal.kubernetes import templates
 from launch._internal.kubernetes.disk import request_disk, worker_disk
 from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes
-from launch._internal.kubernetes.nodes import WorkerNodes
+from launch._internal.kubernetes.nodes import ZONE_NOTE, WorkerNodes, keep_in_one_zone
 from launch._internal.kubernetes.sizing import (
     avoid_spot,
     checked_shapes,
@@ -112,6 +112,7 @@ def render_run(
     objects = [_config_map(name, config)]
     if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
+    groups = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
     if cluster.plain:
         objects += plain_objects(job, auth=cluster.auth, retries=retries, ttl=ttl, pods_per_replica=per_replica)
     else:
@@ -119,13 +120,16 @@ def render_run(
         _limit_replicas(job, config, max_replicas, per_replica)
         if cluster.queue:
             _put_in_queue(job, cluster.queue)
-        job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = policy.worker_groups(worker_group(job))
+        groups[:] = policy.worker_groups(worker_group(job))
         objects.append(job)
+    in_one_zone = per_replica > 1 and not cluster.any_zone
+    for group in groups if in_one_zone else ():
+        keep_in_one_zone(group)
     for described in objects:
         described["metadata"]["namespace"] = pods.namespace
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
-    notes = count_notes(local, limit, per_replica)
+    notes = count_notes(local, limit, per_replica) + [ZONE_NOTE] * in_one_zone
     notes += scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
     if shapes is not None:
         notes += volume_notes(local, shapes)

@@ -76,6 +76,7 @@ class ClusterOptions:
     network_policy: bool = True
     pods_per_replica: int = 1
     max_replicas: int | None = None
+    any_zone: bool = False
 
 
 def read_template(file: str, name: str) -> list[Object]:

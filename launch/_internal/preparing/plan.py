@@ -16,6 +16,7 @@ from rich.table import Table
 
 from actors._internal.reporting.device_count import describe_devices, unused_gpus
 from launch._internal.policy import policy_of
+from launch._internal.preparing.kinds import compare_kinds, print_kinds
 from launch._internal.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
@@ -26,6 +27,7 @@ from zoray._core.config.yaml12 import in_yaml
 from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.memory_plan import Needs, ledger_bytes, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantized_bits
+from zoray._core.loading.step_cost import moved_bytes
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ResourceError
 
@@ -86,7 +88,11 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
     traffic = Traffic.of(config, shapes)
-    gathered = gathered_bytes(config, shapes)
+    is_pipeline = config.memory.kind == "pipeline"
+    inside = gathered_bytes(config, shapes)
+    if is_pipeline:
+        inside = policy_of(config).replica_groups() * moved_bytes(config, shapes)
+    kinds = compare_kinds(config, shapes, machine.processes)
     storage = Storage.of(config, shapes)
     notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
     if not config.gpus_per_replica:
@@ -102,7 +108,7 @@ def plan(
             "ledger_bytes": ledger_bytes(config, shapes),
             "stored_bytes": storage._asdict(),
             "message_bytes": traffic.message,
-            "step_bytes": {"between_replicas": traffic.step, "inside_replicas": gathered},
+            "step_bytes": {"between_replicas": traffic.step, "inside_replicas": inside},
             "object_store_bytes": traffic.store,
             "coordinator_bytes": traffic.coordinator,
             "notes": notes,
@@ -112,6 +118,7 @@ def plan(
             "machines_per_replica": machines,
             "replicas_per_machine": replicas,
             "changes": changes,
+            "kinds": list(map(asdict, kinds)),
         }
         print(json.dumps(facts | data_facts))
     else:
@@ -120,8 +127,8 @@ def plan(
             f"The run stores up to {size(sum(storage))}: {size(storage.ledger)} of commits, "
             f"{size(storage.snapshots)} of snapshots, and about {size(storage.tokens)} of tokens."
         )
-        inside = f", and about {size(gathered)} of weights inside them" if gathered else ""
-        print(f"A step moves {size(traffic.step)} between replicas{inside}.")
+        moved = f"up to {size(inside)} of activations" if is_pipeline else f"about {size(inside)} of weights"
+        print(f"A step moves {size(traffic.step)} between replicas{f', and {moved} inside them' if inside else ''}.")
         if sweep := sweep_bytes(config, shapes):
             print(
                 f"Before its first step, the first replica gathers about {size(START_SWEEPS * sweep)} of weights, "
@@ -131,6 +138,7 @@ def plan(
             f"On the coordinator's machine, Ray's object store needs {size(traffic.store)}, "
             f"and the sum {size(traffic.coordinator)}."
         )
+        print_kinds(kinds)
         for line in [*data_lines, *(f"note: {note}" for note in notes)]:
             print(line)
     if not machines:
@@ -142,7 +150,7 @@ def plan(
 
 def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
     """Yield what the numbers do not show: what they leave out, and why they are larger than the files suggest."""
-    if config.memory.shards > 1 and (config.task.generates or config.privacy):
+    if config.memory.lanes > 1 and (config.task.generates or config.privacy):
         yield "shards also gather weights to generate tokens, and for a private run's examples: that is not counted"
     quantized = quantized_bits(config.model_keys, shapes)
     if shapes.format and not quantized and not config.engine_rule.is_external:
@@ -229,7 +237,9 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     console.print(f"A machine with {size(machine.host)}{gpus} holds {replicas} replica(s){processes}.", markup=False)
     machines = machine.needed(config, need)
     if machines and not replicas:
-        console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
+        network = "" if config.memory.kind == "pipeline" else ", which need a fast network"
+        console.print(f"A replica spreads over {machines} such machines{network}.")
+        console.print("Keep them in one zone: clouds bill the traffic between zones.")
     for line in describe_plan(config):
         console.print(line, markup=False)
     ledger = ledger_bytes(config, shapes)

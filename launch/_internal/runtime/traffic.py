@@ -63,7 +63,7 @@ class Traffic:
         message = commit_bytes(config, shapes)
         codec = make_recipe(config).codec
         is_split = isinstance(codec, SlopeCodec) and most_summers(message, messages) > 0
-        rounds = math.ceil(len(config.passes) / (config.replicas * config.memory.shards))
+        rounds = math.ceil(len(config.passes) / (config.replicas * config.memory.lanes))
         is_split &= not config.sites  # their machines have no summers
         return cls(message, messages, codec.adds_early, min(rounds, SUMMER_MESSAGES) * is_split, config.delay)
 
@@ -115,7 +115,7 @@ def gathered_bytes(config: RunConfig, shapes: Shapes) -> int:
 def sweep_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of weights that the shards of one replica receive from each other in one sweep."""
     weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
-    return (config.memory.shards - 1) * weights
+    return (config.memory.lanes - 1) * weights
 
 
 def most_passes(config: RunConfig) -> int | None:

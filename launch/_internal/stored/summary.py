@@ -45,6 +45,7 @@ _LISTED = (
     "machine_seconds",
     "distinct_examples",
     "forwards",
+    "transfer_share",
 )
 """The fields of `Progress` in the JSON of a stored run."""
 
@@ -81,6 +82,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     if last.get("signal_share") == 0 and last.get("gradient_rms"):  # release 0.5.0 stored a guess for SPSA
         last = {name: value for name, value in last.items() if name not in ("noise_scale", "useful_replicas")}
     progress = Progress(0, 0, loss=last.get("loss"), goodput=last.get("goodput"), epsilon=last.get("epsilon"))
+    progress = replace(progress, activations=last.get("activations", 0), transfer_share=last.get("transfer_share"))
     progress = after_row(progress, last)
     done = progress.done
     try:

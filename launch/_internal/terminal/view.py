@@ -12,6 +12,7 @@ from rich.text import Text
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
 from actors._internal.reporting.machine_time import machine_time_facts
 from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
+from actors._internal.reporting.transfers import transfer_facts
 from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import clock, plain_console, size
@@ -95,7 +96,9 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.loss is not None:
         split = progress.split
         speed = progress.tokens_per_second
-        parts = f"compute {split.probe:.3f}, commit {split.commit:.3f}, wait {split.wait:.3f}"
+        transfer = split.probe * (progress.transfer_share or 0.0)
+        parts = f"compute {split.probe - transfer:.3f}" + (f", transfer {transfer:.3f}" if transfer else "")
+        parts += f", commit {split.commit:.3f}, wait {split.wait:.3f}"
         rows += [_main_figure(progress, progress.loss), *_completions(progress)]
         if not progress.hides_times:
             rows.append(("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")))
@@ -105,6 +108,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.goodput is not None:
         rows.append(("goodput", f"{progress.goodput:.1%}"))
     rows += waiting_facts(progress)
+    rows += transfer_facts(progress)
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):
         rows.append((label, f"{reward:.3f}  {_printable(text):.100}"))
     if progress.metrics_url:
@@ -138,9 +142,10 @@ def exchanged(progress: Progress) -> str:
     """Return the bytes between replicas and inside them, and what data-parallel training would have sent."""
     own = progress.sent + progress.received
     gradients = 2 * progress.trainable * progress.replica_steps
-    if progress.gathered:
+    inside = {"weights": progress.gathered, "activations": progress.activations}
+    if moved := " and ".join(f"{size(total)} of {what}" for what, total in inside.items() if total):
         saved = f" (data-parallel training: {size(gradients)})" if gradients > own else ""
-        return f"{size(own)} between replicas{saved}, and {size(progress.gathered)} of weights inside them"
+        return f"{size(own)} between replicas{saved}, and {moved} inside them"
     return size(own) + (f"; data-parallel training would send {size(gradients)}" if gradients > own else "")
 
 

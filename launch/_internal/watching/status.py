@@ -12,6 +12,7 @@ from rich.table import Table
 from actors._internal.reporting.growth import batch_facts
 from actors._internal.reporting.machine_time import machine_time_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
+from actors._internal.reporting.transfers import transfer_facts
 from actors._internal.reporting.waiting import waiting_facts
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
 from launch._internal.stored.code import Outline, outline
@@ -100,7 +101,7 @@ def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known
     if progress.goodput is not None:
         share = f"{progress.goodput:.1%} of the replicas' time went into committed passes"
         console.print(f"goodput: {share}, counted from when the first replica had loaded the model")
-    for label, text in waiting_facts(progress):
+    for label, text in (*waiting_facts(progress), *transfer_facts(progress)):
         console.print(f"{label}: {text}")
     console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")
     for command in commands_after(folder, status, known):

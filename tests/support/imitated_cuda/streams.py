@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+import time
 import traceback
 from collections import defaultdict
 from contextlib import contextmanager
@@ -33,12 +34,21 @@ def _tell(happening, *ids):
 
 
 class Event:
-    def __init__(self, **_):
+    def __init__(self, enable_timing=False):
         self.id = next(_ids)
+        self._has_timing = enable_timing
         _tell("event_creation", self.id)
 
     def record(self, stream=None):
         _tell("event_record", self.id, (stream or current_stream()).id)
+        self._time = time.perf_counter()
+
+    def query(self):
+        return True
+
+    def elapsed_time(self, end):
+        assert self._has_timing and end._has_timing
+        return 1000 * (end._time - self._time)
 
     def synchronize(self):
         _tell("event_synchronization", self.id)

@@ -1,7 +1,8 @@
 """Connects two shards in two network namespaces, whose host names resolve to loopback. It needs root and iproute2.
 
-    python -m tests.support.programs.two_machines
+    python -m tests.support.programs.two_machines NETWORK
 
+NETWORK is an address without its last number, such as 10.77.0. or fd77::.
 The namespaces have one link between them, and end with their processes. Rank 0 prints both interfaces for NCCL.
 """
 
@@ -10,6 +11,7 @@ import multiprocessing
 import os
 import socket
 import subprocess
+import sys
 
 from zoray._core.memory.process_group import Rendezvous, Shards, join_process_group
 
@@ -30,11 +32,12 @@ def shard(rank, pipe):
         address = pipe.recv()
     else:
         ip(f"link add name link0 type veth peer name link1 netns {pipe.recv()}")
-    ip(f"address add 10.77.0.{rank + 1}/24 dev link{rank}")
+    network = sys.argv[1]
+    ip(f"address add {network}{rank + 1}/24 dev link{rank}" + " nodad" * (":" in network))
     ip(f"link set link{rank} up")
     ip("link set lo up")
     if not rank:
-        rendezvous = Rendezvous("10.77.0.1")
+        rendezvous = Rendezvous(f"{network}1")
         address = rendezvous.address
         pipe.send(address)
     join_process_group(address, rank, 2, accelerator=False)

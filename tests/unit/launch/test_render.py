@@ -113,6 +113,25 @@ def test_the_shards_of_a_replica_spread_over_pods(write):
     )
 
 
+@pytest.mark.parametrize("form", [[], ["--plain"], ["--spot-only"]])
+def test_the_pods_of_a_spread_replica_stay_in_one_zone(form, write):
+    def pod(*options):
+        rendered = objects(write(memory={"kind": "zero3", "shards": 2}), "--memory", "12Gi", *form, *options)
+        if "Deployment" in rendered:
+            return rendered["Deployment"]["spec"]["template"], rendered["Job"]["spec"]["template"]
+        head = rendered["RayJob"]["spec"]["rayClusterSpec"]["headGroupSpec"]
+        return workers(rendered["RayJob"])["template"], head["template"]
+
+    worker, head = pod("--pods-per-replica=2")
+    (term,) = worker["spec"]["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    selected = term["labelSelector"]["matchLabels"].items()
+    assert term["topologyKey"] == "topology.kubernetes.io/zone"
+    assert selected <= worker["metadata"]["labels"].items() and not selected <= head["metadata"]["labels"].items()
+    assert ("nodeAffinity" in worker["spec"]["affinity"]) == ("--spot-only" in form)
+    for options in (["--pods-per-replica=2", "--any-zone"], []):
+        assert "podAffinity" not in pod(*options)[0]["spec"].get("affinity", {})
+
+
 def test_a_worker_has_memory_for_its_replica(write: Write) -> None:
     job, _ = render(write(model=str(ROOT / "tests" / "model")))
     memory = workers(job)["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]

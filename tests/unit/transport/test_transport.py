@@ -58,6 +58,7 @@ EXCHANGES = [
     (r.GetPosition(), r.Position(4, bytes(32))),
     (r.CatchUp(b"R" * 1000), 6),
     (r.GetReport(), r.ProcessReport({"peak": 1}, CompletionReport(best=(math.inf, ODD_TEXT)), ("warning",))),
+    (r.GetReport(), r.ProcessReport({}, None, (), r.Transfers("pipeline", 1, 3, 2, can_be_cut=True))),
     (r.End(), None),
 ]
 
@@ -219,7 +220,7 @@ def test_a_malformed_report_ends_its_replica(report, link, tmp_path, monkeypatch
 
 
 def test_gathered_bytes_count_once_and_not_as_memory(link, tmp_path):
-    store = SimpleNamespace(gathered_bytes=0)
+    store = SimpleNamespace(gathered_bytes=0, has_results=True)
     link.server.config = CONFIG
     link.server.replica = SimpleNamespace(memory=store)
     link.server.task = SimpleNamespace(objective=SimpleNamespace(report=lambda: None))

@@ -51,7 +51,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
 
     from zoray._core.directions import make_layout, trainable_parameters
     from zoray._core.memory.partitioning import require_dimensions
-    from zoray._core.models.own_blocks import cut_model
+    from zoray._core.models.own_blocks import cut_model, why_no_cuts
     from zoray._core.models.quiet import quiet
     from zoray._core.trainables import make_trainable
     from zoray._core.trainables.linear_probe import head_of
@@ -60,7 +60,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
         with about_teacher():
             _checked_model(teacher, is_loaded=True)
     model = _checked_model(keys, is_loaded=not config.engine_rule.is_external)
-    shapes = described(keys, model)
+    shapes = replace(described(keys, model), can_be_cut=why_no_cuts(model) is None)
     if config.quantization and shapes.packing and shapes.packing.has_linear:
         _require_quantizable(keys, model)
     if config.memory.kind == "zero3":

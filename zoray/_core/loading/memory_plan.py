@@ -8,6 +8,7 @@ vLLM are assumptions. They are generous, because a pod that exceeds its limit is
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from zoray._core.loading.shapes import (
     ModelShapes,
     by_block,
     is_experts,
+    main_blocks,
     parameter_bytes,
     quantized_bits,
     quick_shapes,
@@ -33,6 +35,7 @@ from zoray._core.loading.shapes import (
 from zoray._core.loading.shapes import Shapes as Shapes
 from zoray._core.loading.shapes import shapes_of as shapes_of
 from zoray._core.loading.shapes import stored_shapes as stored_shapes
+from zoray._core.loading.step_cost import pipeline_cuts
 from zoray._core.models.source import about_teacher
 from zoray._core.optimizers.adamw import SlopeOptimizer
 from zoray._core.recipe import make_recipe
@@ -114,7 +117,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         shapes = ModelShapes.of(shapes).in_vllm()
     memory = config.memory
     width = BYTES_PER_NUMBER[config.dtype]
-    weights = _weight_bytes(keys, shapes, width, memory.shards)
+    weights = _own_weight_bytes(config, shapes, width)
     offloaded = memory.kind == "streamed" or memory.offload == "cpu"
     if config.engine_rule.is_external:
         computing["weights, in vLLM's server"] = weights // _vllm_workers(keys)
@@ -129,7 +132,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.host["weights while loading or saving"] = max(loading, snapshot_bytes(config, shapes) // memory.shards)
     if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
-        in_float32 = _weight_bytes(keys, shapes, 4, memory.shards)
+        in_float32 = _own_weight_bytes(config, shapes, 4)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
             room = in_float32 - weights if offloaded else need.host.get("weights while loading or saving", 0)
             need.host["room for float32, if a GPU has no bfloat16"] = room
@@ -154,7 +157,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["dequantized weights"] = dequantized
     computing["activations"] = max(activations, logits, head_slice_bytes(config, shapes))
     if isinstance(config.trainable, TrainableLora):
-        computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
+        computing["adapters"] = width * trained_weights(config, shapes) // memory.lanes
     if config.from_adapter:
         computing["the adapter as it was"] = width * trained_weights(config, shapes)
     if config.trainable_rule.trains_scales:
@@ -163,7 +166,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["optimizer"] = optimizer
     if config.delay:
         # A pass also sets the committed weights aside, and makes the predicted ones.
-        computing["earlier steps, for the delay"] = _delay_bytes(config, shapes, memory.shards, spare=2)
+        computing["earlier steps, for the delay"] = _delay_bytes(config, shapes, memory.lanes, spare=2)
     if not on_gpu and (memory.nvme_path or config.quantization):
         later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
         # Only a tensor that is converted is copied: the others stay pages of the checkpoint's file.
@@ -322,9 +325,21 @@ def _vllm_workers(config: EngineKeys) -> int:
     return max(1, ceil(config.gpus_per_replica))
 
 
-def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int, shards: int = 1) -> int:
-    """Return the bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
-    return ceil(sum(parameter_bytes(config, shapes, width).values()) / shards)
+def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int) -> int:
+    """Return the bytes of the weights, with `width` bytes for each that is not quantized."""
+    return sum(parameter_bytes(config, shapes, width).values())
+
+
+def _own_weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
+    """Return the part of `_weight_bytes` that the fullest process of a replica holds."""
+    sizes = parameter_bytes(config.model_keys, shapes, width)
+    if config.memory.kind != "pipeline":
+        return ceil(sum(sizes.values()) / config.memory.shards)
+    blocks = main_blocks(sizes)
+    by_shard = Counter[int]()
+    for owner, size in zip(pipeline_cuts(config, shapes).owners, blocks, strict=True):
+        by_shard[owner] += size
+    return sum(sizes.values()) - sum(blocks) + max(by_shard.values())
 
 
 def shortage_error(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:

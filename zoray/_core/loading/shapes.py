@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
@@ -72,6 +72,7 @@ class ModelShapes(Shapes):
         stored: How that checkpoint is quantized.
         packing: How it stays quantized in torch, or else how the run quantizes it.
         trained: Number of trained weights, if a dry run has counted them.
+        can_be_cut: Whether a dry run has found that the model's structure allows a pipeline.
     """
 
     shapes: Shapes
@@ -84,6 +85,7 @@ class ModelShapes(Shapes):
     stored: Packing | None = None
     packing: Packing | None = None
     trained: int | None = None
+    can_be_cut: bool = False
 
     @classmethod
     def of(cls, shapes: Shapes) -> ModelShapes:
@@ -310,6 +312,16 @@ def weight_counts(shapes: Shapes) -> dict[str, int]:
 def by_block(sizes: Mapping[str, int]) -> list[int]:
     """Add up a size of each parameter for each transformer block."""
     return grouped({name: size for name, size in sizes.items() if _depth(name) >= 0}, _block_of)
+
+
+def main_blocks(sizes: Mapping[str, int]) -> list[int]:
+    """Do what `by_block` does for the largest stack of blocks, in their order. That leaves out a vision tower."""
+    stacks: defaultdict[str, Counter[int]] = defaultdict(Counter)
+    for name, size in sizes.items():
+        if block := _block_of(name):
+            stacks[block.rsplit(".", 2)[0]][_depth(name)] += size
+    largest = max(stacks.values(), key=Counter.total, default=Counter())
+    return [largest[depth] for depth in sorted(largest)]
 
 
 def grouped(sizes: Mapping[str, int], group_of: Callable[[str], str]) -> list[int]:

@@ -25,6 +25,7 @@ import torch
 from torch import distributed
 
 from zoray._core.memory.base import HOLDER
+from zoray._core.memory.waits import Waits
 
 _ALIGNMENT = 512
 """Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
@@ -93,12 +94,14 @@ class Gatherer:
 
     Attributes:
         received: Number of bytes from other processes so far.
+        waits: The time spent waiting for them.
         by_broadcasts: Whether to use one broadcast from each process in place of an all-gather. It is set on CPUs,
             where gloo's all-gather makes extra copies, and is 3 times slower.
     """
 
     def __init__(self, blocks: Iterable[Bundle], device: torch.device) -> None:
         self.received = 0
+        self.waits = Waits(device)
         self.by_broadcasts = device.type == "cpu"
         self._rank = distributed.get_rank()
         self._size = distributed.get_world_size()
@@ -137,7 +140,8 @@ class Gatherer:
         self._rows = []
         self._arriving = None
         while self._transfers:
-            self._transfers.pop(0).wait()
+            with self.waits.timed():
+                self._transfers.pop(0).wait()
         return rows
 
     def synchronize(self) -> None:

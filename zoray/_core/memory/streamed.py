@@ -24,6 +24,7 @@ from zoray._core.memory import turns
 from zoray._core.memory.base import Resident
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.memory.disk import is_on_disk
+from zoray._core.memory.waits import Waits
 from zoray._core.system.devices import free_bytes, pin_exact_sizes
 from zoray._core.update.apply import CommitGroup, commit_groups
 from zoray._core.update.digest import tensor_digest
@@ -57,6 +58,8 @@ class Streamed(Resident):
         self._prefetched: tuple[_Layer, Future[_Buffer]] | None = None
         self._free = _Buffer([])
         self._deferred_seconds = 0.0
+        self._updating_seconds = 0.0
+        self._waits = Waits(self._device)
         self._previous: _Layer | None = None
         self._running: _Layer | None = None
         # The layer that was called after each layer, to prefetch it.
@@ -64,6 +67,11 @@ class Streamed(Resident):
         for layer in self._layers:
             layer.module.register_forward_pre_hook(partial(self._before_call, layer), prepend=True, with_kwargs=True)
             layer.module.register_forward_hook(self._after_call, always_call=True)
+
+    @property
+    def waited_seconds(self) -> float:  # type: ignore[override]
+        """Return the time spent waiting for layers, without that of their updates."""
+        return self._waits.seconds - self._updating_seconds
 
     def adopt(self, model: nn.Module, directions: Directions) -> None:
         super().adopt(model, directions)
@@ -92,6 +100,7 @@ class Streamed(Resident):
         """Return the time that updates have taken outside of `apply` since the last call."""
         seconds = self._deferred_seconds
         self._deferred_seconds -= seconds  # not set to 0: the copying thread may have added to it meanwhile
+        self._updating_seconds += seconds
         return seconds
 
     def digest(self) -> int:
@@ -164,9 +173,10 @@ class Streamed(Resident):
         prefetched = self._prefetched
         self._prefetched = None
         copying = prefetched[1] if prefetched is not None and prefetched[0] is layer else self._start_copying(layer)
-        buffer = copying.result()
-        if buffer.event is not None:
-            torch.cuda.current_stream(self._device).wait_event(buffer.event)
+        with self._waits.timed():
+            buffer = copying.result()
+            if buffer.event is not None:
+                torch.cuda.current_stream(self._device).wait_event(buffer.event)
         return buffer.values
 
     def _start_copying(self, layer: _Layer) -> Future[_Buffer]:

@@ -113,6 +113,10 @@ class Zero3(WeightStore, Shards):
     def gathered_bytes(self) -> int:  # type: ignore[override]
         return self.gatherer.received
 
+    @property
+    def waited_seconds(self) -> float:  # type: ignore[override]
+        return self.gatherer.waits.seconds
+
     def free_copies(self) -> None:
         """Wait until no transfer reads the shards, so that they can be written.
 

@@ -37,16 +37,28 @@ def cut_model(config: RunConfig, model: Any) -> tuple[dict[str, nn.Module], Cuts
     Raises:
         ConfigError: Its structure rules out a pipeline.
     """
-    of_text = set(text_blocks(model))
-    blocks = {name: module for name, module in model.named_modules() if module in of_text}
-    own, _ = parameters_by_block(model)
-    if model.config.is_encoder_decoder or len({name.rpartition(".")[0] for name in blocks}) != 1:
-        check_model_conflicts(config, LINKED_BLOCKS, "it does not have one list of blocks")
-    if any(len(own[block]) < len(list(block.parameters())) for block in blocks.values()):
-        check_model_conflicts(config, LINKED_BLOCKS, "its blocks share weights")
+    if obstacle := why_no_cuts(model):
+        check_model_conflicts(config, LINKED_BLOCKS, obstacle)
+    blocks = _named_blocks(model)
     sizes = [sum(parameter.numel() for parameter in block.parameters()) for block in blocks.values()]
     head = model.get_output_embeddings() or nn.Identity()
     return blocks, plan_cuts(config, sizes, sum(parameter.numel() for parameter in head.parameters()))
+
+
+def why_no_cuts(model: Any) -> str | None:
+    """Return what in a model's structure rules out a pipeline, or None."""
+    blocks = _named_blocks(model)
+    if model.config.is_encoder_decoder or len({name.rpartition(".")[0] for name in blocks}) != 1:
+        return "it does not have one list of blocks"
+    own, _ = parameters_by_block(model)
+    if any(len(own[block]) < len(list(block.parameters())) for block in blocks.values()):
+        return "its blocks share weights"
+    return None
+
+
+def _named_blocks(model: Any) -> dict[str, nn.Module]:
+    of_text = set(text_blocks(model))
+    return {name: module for name, module in model.named_modules() if module in of_text}
 
 
 class OwnBlocks:

@@ -62,6 +62,11 @@ class MemoryConfig(Section):
         """Return whether a replica's processes form a process group."""
         return self.kind in ("zero3", "pipeline")
 
+    @property
+    def lanes(self) -> int:
+        """Return the number of a replica's processes that run passes of their own. Those of a pipeline share theirs."""
+        return 1 if self.kind == "pipeline" else self.shards
+
     @model_validator(mode="after")
     def _keys_agree(self) -> Self:
         if self.kind == "pipeline" and self.shards == 1:

@@ -17,9 +17,9 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
-from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, dataclass_transform, get_args
+from typing import Annotated, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, cast, dataclass_transform, get_args
 
-from pydantic import BaseModel, GetPydanticSchema, TypeAdapter, ValidationError
+from pydantic import BaseModel, GetPydanticSchema, NonNegativeInt, TypeAdapter, ValidationError
 from typing_extensions import get_original_bases
 
 from zoray._core.evaluation import CompletionReport
@@ -110,12 +110,29 @@ class Pulse(NamedTuple):
     stacks: str = ""
 
 
+class Transfers(NamedTuple):
+    """What a process has received of a pipeline's activations, and how long its passes have waited for any transfer.
+
+    Attributes:
+        kind: The replica's `memory.kind`.
+        waited_microseconds: The part of `pass_microseconds` in which it waited for weights or activations.
+        can_be_cut: Whether the structure of the model allows a pipeline.
+    """
+
+    kind: Literal["zero3", "streamed", "pipeline"]
+    activation_bytes: NonNegativeInt = 0
+    pass_microseconds: NonNegativeInt = 0
+    waited_microseconds: NonNegativeInt = 0
+    can_be_cut: bool = False
+
+
 class ProcessReport(NamedTuple):
-    """The bytes of a process's memory by kind, and a reward's completions and the warnings since the last report."""
+    """The bytes of a process's memory by kind, and its completions, warnings and transfers since the last report."""
 
     memory: dict[str, int]
     completions: CompletionReport | None
     warnings: tuple[str, ...]
+    transfers: Transfers | None = None
 
 
 @dataclass_transform(frozen_default=True)

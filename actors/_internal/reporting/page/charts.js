@@ -48,11 +48,12 @@ function linesOf(run, alone) {
   else add("Seconds per step", steps, steps.seconds, fromZero);
   if (!alone || !run.lanes?.length) add("Replicas", steps, steps.replicas, { ...fromZero, shape: "hv" });
   const between = unlessZero(steps.sent?.map((sent, index) => sent + steps.received[index]));
-  const hasShards = alone && steps.gathered;
+  const hasShards = alone && (steps.gathered || steps.activations);
   const axis = { tickformat: ".3~s", ticksuffix: "B", ...(hasShards && { type: "log", dtick: 2 }) };
   if (hasShards) {
     add("Bytes", steps, between, { axis, name: "between replicas" });
     add("Bytes", steps, steps.gathered, { name: "inside" });
+    add("Bytes", steps, steps.activations, { name: "activations" });
   } else {
     add("Bytes between replicas", steps, between, { axis });
   }

@@ -19,7 +19,7 @@ from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
 from zoray._masking import mask_secrets
 
-_OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered")
+_OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered", "activations")
 _OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score", "macro_f1")
 _RANKS = ("best", "worst")
 _TEXT_LENGTH = 2000
@@ -90,6 +90,7 @@ def summary(status: RunStatus) -> Row:
         "forwards": progress.forwards,
         "machine_seconds": progress.machine_seconds,
         "goodput": progress.goodput,
+        "transfer_share": progress.transfer_share,
     }
 
 

@@ -66,6 +66,7 @@ function tiles(run) {
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
   if (run.forwards) add("Forwards in a step", run.forwards.toLocaleString("en-US"), "each of one example");
   if (known(run.goodput)) add("Goodput", percent(run.goodput), "after the first start");
+  if (known(run.transfer_share)) add("Waiting for transfers", percent(run.transfer_share), "of recent passes");
   return all;
 }
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -14,6 +13,8 @@ import xxhash
 from safetensors.torch import load, save
 from torch import distributed
 
+from zoray._core.memory.waits import Waits
+
 Message = Mapping[str, torch.Tensor]
 
 
@@ -22,12 +23,12 @@ class Channel:
 
     Attributes:
         received: Bytes that have arrived so far.
-        waited: Seconds for which this shard has waited for others so far.
+        waits: The time for which the device has waited for other shards.
     """
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: Any, device: torch.device) -> None:
         self.received = 0
-        self.waited = 0.0
+        self.waits = Waits(device)
         self._group = group
         self._inboxes: dict[int, SimpleQueue[bytes | Exception]] = {}
         self._sending: dict[int, list[Any]] = {}
@@ -44,7 +45,7 @@ class Channel:
 
     def receive(self, rank: int) -> Message:
         """Return the next message of a shard, on the CPU."""
-        with self.waiting():
+        with self.waits.timed():
             data = self._inboxes[rank].get() if rank in self._inboxes else self._read(rank)
         if isinstance(data, Exception):
             raise data
@@ -68,15 +69,8 @@ class Channel:
             raise OutOfStep
         self._inboxes = {}
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the time of the block as waiting."""
-        started = time.perf_counter()
-        yield
-        self.waited += time.perf_counter() - started
-
     def _finish_sending(self, rank: int) -> None:
-        with self.waiting():
+        with self.waits.timed():
             for transfer in self._sending.pop(rank, ()):
                 transfer.wait()
 

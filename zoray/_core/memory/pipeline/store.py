@@ -47,7 +47,7 @@ class Pipeline(Resident, Shards):
         Shards.__init__(self)
         Resident.__init__(self, model, directions)
         self._device: torch.device = model.device
-        self._channel = Channel(self._group)
+        self._channel = Channel(self._group, self._device)
         self._relay = Relay(blocks, cuts, self.rank, self._channel)
         self.survey = Survey(blocks, cuts, self._relay, self)
         owned = zip(blocks.values(), cuts.owners, strict=True)
@@ -60,7 +60,7 @@ class Pipeline(Resident, Shards):
 
     @property
     def waited_seconds(self) -> float:  # type: ignore[override]
-        return self._channel.waited
+        return self._channel.waits.seconds
 
     def owner_of(self, module: nn.Module) -> int | None:
         return self._owners.get(module)
@@ -99,7 +99,7 @@ class Pipeline(Resident, Shards):
             self._relay.is_one_way = False
 
     def from_head(self, value: _T) -> _T:
-        with self._channel.waiting():
+        with self._channel.waits.timed():
             return self._broadcast(value)
 
     def once(self, work: Callable[[], _T]) -> _T:

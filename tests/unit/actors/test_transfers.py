@@ -1,0 +1,87 @@
+"""The time that passes wait for weights or activations is shown apart from computing, and gets true advice."""
+
+import re
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from actors._internal.reporting.status import Split
+from actors._internal.worker.transfer_meter import TransferMeter
+from launch._internal.terminal.view import facts
+from tests.support.journal import journal_of
+from zoray._core.config.load import with_memory
+from zoray._core.schema import RunConfig
+from zoray._core.transport import records
+from zoray._core.transport.records import Transfers
+
+SPSA = {"trainable": "calibrated"}
+ADAMW = {"optimizer": "adamw"}
+
+
+def config(**keys):
+    usual = {"model": "m", "max_steps": 9, "replicas": 1, "task": {"kind": "causal_lm", "train": "t"}}
+    return RunConfig.model_validate(usual | keys)
+
+
+def reports(kind, share, seconds=20, can_be_cut=True):
+    report = Transfers(kind, 1000 * (kind == "pipeline"), seconds * 10**6, round(share * seconds * 1e6), can_be_cut)
+    return [report] * (1 if kind == "streamed" else 2)
+
+
+def test_waiting_is_its_own_part_of_a_step(tmp_path):
+    journal = journal_of(tmp_path)
+    journal.transferred(reports("pipeline", 0.1), config(**SPSA))
+    journal.transferred(reports("pipeline", 0.3), config(**SPSA))
+    shown = dict(facts(replace(journal.progress, loss=1.0, split=Split(total=11, probe=10, wait=1))))
+    assert "compute 8.000, transfer 2.000" in shown["step"]
+    assert "20%" in shown["transfers"] and "activations" in shown["exchanged"]
+    metric = journal.exporter.registry.get_sample_value
+    assert metric("zoray_transfer_wait_ratio", {"run": "r"}) == 0.2
+    assert metric("zoray_activation_bytes_total", {"run": "r"}) == 4000
+    assert metric("zoray_gathered_bytes_total", {"run": "r"}) == 0
+    assert not journal.progress.warnings
+
+
+@pytest.mark.parametrize(
+    ("keys", "reported", "advised"),
+    [
+        (SPSA, reports("zero3", 0.3), "pipeline"),
+        (SPSA, reports("zero3", 0.3, can_be_cut=False), "streamed"),
+        ({"trainable": "full"}, reports("zero3", 0.9), "streamed"),
+        (ADAMW, reports("zero3", 0.3), "streamed"),  # a pipeline would wait half of the time
+        (ADAMW, reports("zero3", 0.9), "pipeline"),
+        (ADAMW, reports("pipeline", 0.5), "zero3"),
+        (SPSA, reports("streamed", 0.5), "pipeline"),
+    ],
+)
+def test_much_waiting_is_told_once_with_a_kind_that_the_run_can_have(keys, reported, advised, tmp_path):
+    journal = journal_of(tmp_path)
+    for _ in range(2):
+        journal.transferred(reported, config(**keys))
+    (warning,) = journal.progress.warnings
+    assert with_memory(config(**keys), re.search("memory='(.*?)'", warning)[1]).memory.kind == advised
+
+
+def test_advice_rests_on_more_than_a_moment_and_on_the_present_kind(tmp_path):
+    journal = journal_of(tmp_path)
+    journal.transferred(reports("zero3", 0.9, seconds=1), config(**SPSA))
+    journal.transferred(reports("pipeline", 0.2), config(**SPSA))
+    assert journal.progress.transfer_share == 0.2 and not journal.progress.warnings
+
+
+def test_only_waits_within_passes_count_and_each_only_once():
+    store = SimpleNamespace(waited_seconds=5.0, activation_bytes=7)
+    meter = TransferMeter(Transfers("pipeline"))
+    with meter.timing(store):
+        store.waited_seconds += 2
+    store.waited_seconds += 1
+    first = meter.take(store)
+    assert (first.activation_bytes, first.waited_microseconds) == (7, 2_000_000)
+    assert meter.take(store) == Transfers("pipeline")
+
+
+def test_a_guest_cannot_report_negative_counts():
+    data = records.write_reply(records.ProcessReport({}, None, (), Transfers("pipeline", -1)))
+    with pytest.raises(records.MalformedRecord):
+        records.read_value(data, records.ProcessReport)
