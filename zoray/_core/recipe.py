@@ -22,6 +22,7 @@ from typing_extensions import TypeVar
 from zoray._core.codecs.base import Codec
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.engines import make_engine
+from zoray._core.forward.shared_prefixes import passes_share_prefixes
 from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
@@ -183,6 +184,7 @@ class BackpropRecipes(Recipes):
             checkpointing=bool(config.gradient_checkpointing),
             memory_share=memory_share(config),
             model_rules=config.model_rules,
+            wants_tree=passes_share_prefixes(config),
         )
         codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
         text = f"backprop on {config.batch_size} examples {_per_step(config)}"
@@ -343,6 +345,8 @@ class TwoSidedRecipes(SpsaRecipes):
         """Return the stages of the run's method, or their private form."""
         plan = cls.plan(config)
         estimator = cls.estimator(config)
+        if not config.privacy:
+            estimator = replace(estimator, wanted_tree="all" if passes_share_prefixes(config) else "evaluations")
         codec = ScalarCodec(config.directions, cls.assumed_noise_scale(config) / plan.pass_width)
         optimizer = MethodOptimizer(config.method_rule)
         text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"

@@ -128,6 +128,8 @@ class Replica:
         self.known_by_row: bool | None = None  # `self_check.by_row` of another replica, which saves a trial
         self.recorded_findings: Findings | None = None  # the self-check of an earlier replica on the same platform
         self.new_findings: Findings | None = None  # this replica's own self-check, for later replicas
+        self.follows_trees = False  # whether the self-check has found that rows can run as a tree
+        self.shares_prefixes = False  # whether `losses` and `evaluate` run them so where that pays
         self._prober: Prober | None = None
         self._evaluator: Prober | None = None
         self._runner: BackwardRunner | None = None
@@ -159,6 +161,7 @@ class Replica:
                 findings = run_trials(*subject, self.known_by_row, self.memory)
                 self.new_findings = findings if perturbed is None else None
         self._prober, self.self_check = follow_findings(*subject, compiled, findings)
+        self.follows_trees = findings.follows_trees
         self._repeat_self_check = partial(run_self_check, *subject, compiled, memory=self.memory)
         return self.self_check
 
@@ -233,6 +236,7 @@ class Replica:
         A point is ((step, direction), sign), and stands for the weights theta + sign * epsilon * z.
         """
         prober = self._ready(batches[0])
+        prober.shares_prefixes = self.shares_prefixes
         with self.memory.forwards():
             return prober.losses(points, batches, epsilon)
 
@@ -273,6 +277,7 @@ class Replica:
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows at the current weights, without gradients."""
         prober = self._unperturbed(batch)
+        prober.shares_prefixes = self.shares_prefixes
         with self.memory.forwards():
             return prober.evaluate(batch)
 

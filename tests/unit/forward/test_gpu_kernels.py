@@ -77,6 +77,14 @@ def test_only_rows_with_few_tokens_of_their_own_get_a_mask(kernel_calls, monkeyp
     assert kernel_calls == [(6, 2, True, "causal"), (6, 2, True, "lower right"), (6, 6, False, "dense")]
 
 
+def test_copies_of_a_tree_stay_on_the_fused_kernel(kernel_calls, monkeypatch):
+    monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: True)
+    rows = [[0] * 400 + [token] * 50 for token in (1, 2)]
+    copies = [tensor.expand(8, -1, -1, -1) for tensor in on_gpu(500)]
+    assert PrefixTree(rows, torch.device("meta")).attend(*copies, None).shape == (8, 500, 6, 8)
+    assert kernel_calls == [(48, 16, True, "causal"), (48, 16, True, "lower right")]
+
+
 @pytest.mark.parametrize("value_features", [8, 4])
 def test_a_tree_gives_each_row_the_attention_and_the_gradient_that_it_has_alone(value_features):
     torch.manual_seed(0)

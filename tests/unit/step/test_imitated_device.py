@@ -37,6 +37,8 @@ RUNS = {
     "private": {"task": TEXT, **PRIVATE, **LORA},
     "private probe": {"task": LABELS, **PRIVATE},
 }
+SHARED = {**TEXT, "prompt": " ".join(SENTENCES[:3]) + "{prompt}", "max_length": 256}
+RUNS["adamw on a shared prefix"] = {"task": SHARED, "per_pass_batch_size": 4}
 LONG_PAIRS = {"task": {"max_length": 128}, "loss": "dpo", "max_steps": 1, "batch_size": 2}
 RUNS["dpo on long rows"] = LONG_PAIRS
 TOKENS = {"task": {**REWARD, "max_new_tokens": 24, "stop": ["."]}, "run_name": "tokens"}

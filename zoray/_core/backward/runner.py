@@ -33,8 +33,10 @@ from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.packed_weights import formats_of
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
-from zoray._core.forward.prefix_tree import TreeLoss
+from zoray._core.forward.prefix_tree import TreeLoss, saved_share, tree_if_it_pays
 from zoray._core.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
+from zoray._core.forward.self_check.questions import answer
+from zoray._core.forward.self_check.tree import ask_tree
 from zoray._core.ledger.commits import Ranks
 from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.memory.base import Resident, WeightStore
@@ -67,13 +69,15 @@ class BackwardRunner:
         device: Device of the replica's batches and gradients.
         fused: Whether LoRA layers get a faster forward.
         packed: Whether the rows of a batch are packed into one sequence. `can_pack` must have allowed it.
-        as_tree: Whether packed rows compute a shared prefix once.
+        as_tree: Whether packed rows always compute a shared prefix once.
+        shares_prefixes: Whether rows do so where it pays. `can_follow_trees` must have allowed it.
     """
 
     device = torch.device("cpu")
     fused = False
     packed = False
     as_tree = False
+    shares_prefixes = False
 
     def __init__(
         self, model: nn.Module, memory: WeightStore, losses: Callable[[Batch], RowLosses], objective: Objective
@@ -106,6 +110,15 @@ class BackwardRunner:
                 return is_causal and follows_trees(self._model, batch)
         with self._running(None, checkpointing=False):
             return keeps_rows_apart(self._losses, batch, self._memory)
+
+    def can_follow_trees(self, batch: Batch) -> bool:
+        """Test whether the model gives the same outputs for rows in a tree as for separate ones."""
+        with self._running(None, checkpointing=False):
+            return bool(answer(self._memory, ask_tree(self._losses, batch, self._memory))[0])
+
+    def saved_share(self, batch: Batch) -> float:
+        """Return the share of a batch's tokens that `shares_prefixes` does not compute again."""
+        return saved_share(self._losses, batch) if self.shares_prefixes else 0.0
 
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
@@ -205,7 +218,9 @@ class BackwardRunner:
         packing = TreeLoss if self.as_tree else PackedLoss
         losses = packing(plain.model, plain.shifted, plain.head) if self.packed else copy(plain)
         losses.checkpointing = checkpointing
-        return losses
+        if not self.shares_prefixes:
+            return losses
+        return lambda batch: (tree_if_it_pays(losses, batch) or losses)(batch)
 
     @contextmanager
     def _running(self, taps: Taps | None, checkpointing: bool) -> Iterator[None]:
@@ -333,7 +348,8 @@ class Headroom:
         number_bytes = max(p.element_size() for p in model.parameters() if p.is_floating_point())
         head = getattr(model, "get_output_embeddings", lambda: None)()
         kept = 1 if is_lean else _KEPT_PER_FEATURE
-        self._token_bytes = kept * features * number_bytes + 8 * getattr(head, "out_features", 0)
+        self._token_bytes = kept * features * number_bytes
+        self._logit_bytes = 8 * getattr(head, "out_features", 0)
         settings = getattr(model, "config", None)
         attention = getattr(settings, "_attn_implementation", "eager")
         has_attention_weights = attention in ("eager", IN_BLOCKS)
@@ -342,18 +358,23 @@ class Headroom:
         self._pair_bytes = 8 * len(blocks) * heads
         self._too_large = float("inf")
 
-    def fits(self, batch: Batch, share: float) -> bool:
-        """Return whether the batch's activations take at most this share of the free memory."""
-        needed = self._bytes(batch)
+    def fits(self, batch: Batch, share: float, saved: float = 0.0) -> bool:
+        """Return whether the batch's activations take at most this share of the free memory.
+
+        Args:
+            saved: Share of its tokens that the blocks do not compute, because rows share them.
+        """
+        needed = self._bytes(batch, saved)
         return needed < self._too_large and needed <= share * free_bytes(batch_device(batch))
 
-    def did_not_fit(self, batch: Batch) -> None:
+    def did_not_fit(self, batch: Batch, saved: float = 0.0) -> None:
         """Remember that the estimate was too low for a batch of this size."""
-        self._too_large = self._bytes(batch)
+        self._too_large = self._bytes(batch, saved)
 
-    def _bytes(self, batch: Batch) -> int:
+    def _bytes(self, batch: Batch, saved: float) -> float:
         rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
-        return rows * width * (self._token_bytes + min(width, self._longest_whole) * self._pair_bytes)
+        in_blocks = self._token_bytes + min(width, self._longest_whole) * self._pair_bytes
+        return rows * width * ((1 - saved) * in_blocks + self._logit_bytes)
 
 
 def _features(module: Any) -> int:

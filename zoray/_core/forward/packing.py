@@ -17,7 +17,6 @@ from zoray._core.forward.attention import as_one_row, attend, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss, identity_forward
 from zoray._core.forward.modules import replaced_forwards
-from zoray._core.forward.self_check.questions import on_all_shards
 from zoray._core.memory.blocks import text_modules
 from zoray._core.memory.process_group import peer_failed
 from zoray._core.memory.sweeps import Sweeps
@@ -60,11 +59,9 @@ def keeps_rows_apart(losses: object, batch: Batch, memory: Sweeps | None = None)
     Args:
         memory: The model's weight store. The three forwards share a sweep, and its shards agree on the result.
     """
-    if not isinstance(losses, ModelLoss) or losses.head is None or not losses.shifted:
+    if not (isinstance(losses, ModelLoss) and reads_plain_text(losses, batch)):
         return False
-    inputs = batch.keys() & losses.accepted - {"labels"}
-    if inputs != {"input_ids", "attention_mask"}:
-        return False
+    assert losses.head is not None
     if "position_ids" not in losses.accepted:
         return refuse_packing(losses.model, "its forward does not take position_ids")
     if not has_only_attention(losses.model):
@@ -86,7 +83,13 @@ def keeps_rows_apart(losses: object, batch: Batch, memory: Sweeps | None = None)
                 raise
             return refuse_packing(losses.model, f"the self-check has failed: {reason(error)}")
     is_equal = torch.equal(one, other) and differ_by_rounding(one, alone, alone.dtype)
-    return on_all_shards(memory, is_equal) or refuse_packing(losses.model, OTHER_OUTPUTS)
+    return not memory.total(int(not is_equal)) or refuse_packing(losses.model, OTHER_OUTPUTS)
+
+
+def reads_plain_text(losses: ModelLoss, batch: Batch) -> bool:
+    """Return whether a loss is that of a causal language model with a plain head, whose only inputs are tokens."""
+    inputs = batch.keys() & losses.accepted - {"labels"}
+    return losses.head is not None and losses.shifted and inputs == {"input_ids", "attention_mask"}
 
 
 def refuse_packing(model: Any, why: str) -> bool:

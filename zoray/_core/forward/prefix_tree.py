@@ -2,7 +2,7 @@
 
 The completions of a prompt share the prompt, all prompts share the system prompt, and samples often share their first
 words. The tree's tokens go through the model as one row, and each attends to its ancestors. Not every model allows
-that, so `rollouts.row_cache.follows_trees` tries it.
+that, so `self_check.tree` tries it, or for sampled completions `rollouts.row_cache.follows_trees`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from torch.nn import functional
 from zoray._core.forward.attention import Attention, as_one_row, attend, causal_mask, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.packing import can_pack_length
+from zoray._core.forward.packing import can_pack_length, reads_plain_text
+from zoray._core.forward.shared_prefixes import saved_tokens
 
 _SHORT = 32
 """Number of a row's own tokens up to which a call of attention takes longer to start than to run."""
@@ -70,7 +71,10 @@ class PrefixTree:
         return torch.from_numpy(np.stack(padded)).to(self._device)
 
     def attend(self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None) -> torch.Tensor:
-        """Let each node attend to itself and to its ancestors."""
+        """Let each node attend to itself and to its ancestors. The tensors may have several copies of the tree."""
+        if len(query) > 1:  # the copies count as further heads
+            outputs = self.attend(query.flatten(0, 1)[None], key.flatten(0, 1)[None], value.flatten(0, 1)[None], scale)
+            return torch.unflatten(outputs[0], 1, (len(query), -1)).transpose(0, 1)
 
         def by_call(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
             # One selection for all calls, or each would have a gradient of the whole tree's size.
@@ -119,14 +123,55 @@ def _groups(branches: Sequence[_Branch]) -> Iterator[list[_Branch]]:
 
 
 class TreeLoss(ModelLoss):
-    """A `ModelLoss` whose model reads the rows as a tree. They must be padded on the right."""
+    """A `ModelLoss` whose model reads the rows as a tree. They must be padded on the right.
+
+    Attributes:
+        copies: Number of times that a batch repeats its rows. The model gets a row for each copy of their tree, which
+            SPSA runs at a point of its own.
+    """
+
+    copies = 1
 
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
         """Return the model's output at each token of the padded batch. That of padding means nothing."""
         tokens = batch["input_ids"]
-        if with_labels or not can_pack_length(self.model, tokens.shape[1], tokens.numel()):
+        if with_labels or not can_pack_length(self.model, tokens.shape[1], tokens.numel() // self.copies):
             return super().run(batch, with_labels)
-        # Nothing follows a row's last token, so the model need not read it.
-        lengths = (batch["attention_mask"].sum(1) - 1).clamp(min=1).tolist()
-        tree = PrefixTree([ids[:length] for ids, length in zip(tokens.tolist(), lengths, strict=True)], tokens.device)
-        return functional.embedding(tree.paths(tokens.shape[1]), self.logits(super().run(tree.inputs()))[0])
+        tree = PrefixTree(_read_tokens(batch)[: len(tokens) // self.copies], tokens.device)
+        inputs = tree.inputs()
+        inputs["input_ids"] = inputs["input_ids"].expand(self.copies, -1)
+        outputs = self.logits(super().run(inputs))
+        nodes = tree.paths(tokens.shape[1])
+        if self.copies > 1:
+            nodes = torch.cat([nodes + copy * outputs.shape[1] for copy in range(self.copies)])
+        return functional.embedding(nodes, outputs.flatten(0, 1))
+
+
+def saved_share(losses: object, batch: Batch) -> float:
+    """Return the share of a batch's tokens that a tree does not compute again, or 0 if the batch is not run as one."""
+    if not (isinstance(losses, ModelLoss) and reads_plain_text(losses, batch)):
+        return 0.0
+    mask = batch["attention_mask"]
+    if len(mask) == 1 or not can_pack_length(losses.model, mask.shape[1], mask.numel()):
+        return 0.0
+    rows = _read_tokens(batch)
+    saved = saved_tokens(rows)
+    is_padded_on_the_right = saved and not (mask[:, 1:] > mask[:, :-1]).any()
+    return saved / sum(map(len, rows)) if is_padded_on_the_right else 0.0
+
+
+def tree_if_it_pays(losses: object, batch: Batch, copies: int = 1) -> TreeLoss | None:
+    """Return the loss that runs `copies` of this batch as trees, or None. The model must be able to follow a tree."""
+    if not saved_share(losses, batch):
+        return None
+    assert isinstance(losses, ModelLoss)
+    tree = TreeLoss(losses.model, losses.shifted, losses.head)
+    tree.checkpointing = losses.checkpointing
+    tree.copies = copies
+    return tree
+
+
+def _read_tokens(batch: Batch) -> list[list[int]]:
+    """Return each row's tokens without its last one. Nothing follows that, so the model need not read it."""
+    lengths = (batch["attention_mask"].sum(1) - 1).clamp(min=1).tolist()
+    return [ids[:length] for ids, length in zip(batch["input_ids"].tolist(), lengths, strict=True)]

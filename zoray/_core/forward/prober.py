@@ -29,6 +29,7 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.perturbed_model import PerturbedModel
+from zoray._core.forward.prefix_tree import tree_if_it_pays
 from zoray._core.forward.rows import Forward, RowsUnclear, deduplicating_forwards
 from zoray._core.forward.slots import Point
 from zoray._core.lookup.old_names import old_members
@@ -51,7 +52,10 @@ class Prober:
         shared_blocks: Frozen blocks below the first trained layer. They run once for all points that share a batch.
         before_passes: Callback that gets the number of points, once, before the first pass.
         memory: The weight store. The self-check runs its trials through its `sweep`.
+        shares_prefixes: Whether the rows of one point run as a tree where that pays (`forward.prefix_tree`).
     """
+
+    shares_prefixes = False
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
         self.model = model
@@ -134,13 +138,20 @@ class Prober:
         return [self._joined_costs([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
 
     def forward(
-        self, points: Sequence[Point], batch: Batch, sizes: Sequence[int], epsilon: float, compiled: bool = True
+        self,
+        points: Sequence[Point],
+        batch: Batch,
+        sizes: Sequence[int],
+        epsilon: float,
+        compiled: bool = True,
+        run: Losses | None = None,
     ) -> list[RowLosses]:
         """Return the losses of a batch's rows, from one forward.
 
         Args:
             sizes: Number of rows at each point. With [2, 3], rows 0 and 1 are at the first point.
             compiled: Whether compiled code may run, which takes minutes for each new shape.
+            run: What runs the model in place of the prober's own loss.
         """
         uneven = len(set(sizes)) > 1
         if uneven:
@@ -149,15 +160,16 @@ class Prober:
             torch.no_grad(),
             self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch), compiled=compiled and not uneven),
         ):
-            losses = self.objective.forward(self.model.model, batch, lambda: self.run(batch))
+            losses = self.objective.forward(self.model.model, batch, partial(run or self.run, batch))
         if uneven:  # this number of slots is rarely needed again
             self.model.slots.free()
         return losses.split(sizes)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses at the unperturbed weights, with the objective's other metrics, such as accuracy."""
+        tree = tree_if_it_pays(self.run, batch) if self.shares_prefixes else None
         with torch.no_grad():
-            return self.objective.evaluate(self.model.model, batch, lambda: self.run(batch))
+            return self.objective.evaluate(self.model.model, batch, partial(tree or self.run, batch))
 
     def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """Return the same as `losses`, but always from one forward, without a fallback."""
@@ -168,8 +180,11 @@ class Prober:
         batch = join_batches(batches, self._padding)
         if self.model.compiled:
             batch = pad_to_bucket(batch, self._padding, self._longest)
-        with replaced_forwards(self._shared_forwards(batches, sizes)):
-            losses = self.forward(points, batch, sizes, epsilon)
+        tree = None
+        if self.shares_prefixes and not self.model.compiled and all(other is batches[0] for other in batches):
+            tree = tree_if_it_pays(self.run, batches[0], copies=len(batches))
+        with replaced_forwards(self._shared_forwards(batches, [1] * len(sizes) if tree else sizes)):
+            losses = self.forward(points, batch, sizes, epsilon, run=tree)
         return list(map(self._minimized, losses, split_batch(batch, sizes)))
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:

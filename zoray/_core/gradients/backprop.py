@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from zoray._core.forward.loss import RowLosses
     from zoray._core.replica import Replica
 
-_TRIAL_FORWARDS = 8
-_TRIAL_FORWARDS_WITH_STORE = 13
+_TRIAL_FORWARDS = 11
+_TRIAL_FORWARDS_WITH_STORE = 16
 """Usual numbers of forwards in the self-check, with resident and with streamed or sharded weights, to show progress."""
 
 
@@ -45,6 +45,8 @@ class Backprop(Estimator[Samples, Gradient]):
         model_rules: The run's `model_rules`, the version of the rules that say which modules are blocks.
         ranks: Shape of each trained parameter's sketch, from the ledger's header.
         packed: Whether the rows of a pass are packed into one sequence, without padding; from the ledger's header.
+        wants_tree: Whether a new run may compute a prefix once that the rows of a batch share, where that pays.
+        prefix_tree: Whether it does; from the ledger's header.
     """
 
     loss: Loss[Samples]
@@ -56,6 +58,8 @@ class Backprop(Estimator[Samples, Gradient]):
     model_rules: int = 3
     ranks: tuple[Ranks, ...] = ()
     packed: bool = False
+    wants_tree: bool = False
+    prefix_tree: bool = False
 
     sweeps_evaluations = True
 
@@ -72,7 +76,10 @@ class Backprop(Estimator[Samples, Gradient]):
         """Find out whether rows can be packed, and try a backward pass, unless a recorded self-check has done so."""
         batch = data.first()
         runner = self._confirmed_runner(replica, batch) or self._tried_runner(replica, batch, header)
-        return {"packed": runner.packed} if self.fused else {}
+        prepared: Prepared = {"packed": runner.packed} if self.fused else {}
+        if replica.follows_trees:
+            prepared["prefix_tree"] = "all"
+        return prepared
 
     def _tried_runner(self, replica: Replica, batch: Batch, header: Prepared) -> BackwardRunner:
         from zoray._core.forward.self_check.findings import Findings
@@ -83,7 +90,9 @@ class Backprop(Estimator[Samples, Gradient]):
         if self.fused:
             runner.packed = runner.can_pack(batch, follows_trees)
         runner.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(runner, batch))
-        replica.new_findings = Findings.of(replica.loss_function(batch), replica.memory, packed=runner.packed)
+        replica.follows_trees = self.wants_tree and runner.can_follow_trees(batch)
+        answers = {"packed": runner.packed, "follows_trees": replica.follows_trees}
+        replica.new_findings = Findings.of(replica.loss_function(batch), replica.memory, **answers)
         return runner
 
     def _confirmed_runner(self, replica: Replica, batch: Batch) -> BackwardRunner | None:
@@ -103,10 +112,12 @@ class Backprop(Estimator[Samples, Gradient]):
 
         if not findings.hold_for_backprop(replica.model, of_pass, batch, replica.memory):
             return None
+        replica.follows_trees = findings.follows_trees
         return recorded.set_up(replica.backward_runner(batch, losses))
 
     def for_ledger(self, header: Prepared) -> Self:
-        return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))
+        packed = header.get("packed", False)
+        return replace(self, ranks=recorded_ranks(header), packed=packed, prefix_tree="prefix_tree" in header)
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
         (batch,) = work.batches
@@ -122,7 +133,7 @@ class Backprop(Estimator[Samples, Gradient]):
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Return the losses of an eval batch, with the same packing and fused adapters as in training."""
-        if not (self.fused or self.has_own_evaluation):
+        if not (self.fused or self.prefix_tree or self.has_own_evaluation):
             return replica.evaluate(batch)
         self.set_up(replica.backward_runner(batch))
         return self.loss.evaluate(replica, batch)
@@ -144,11 +155,12 @@ class Backprop(Estimator[Samples, Gradient]):
         runner.fused = self.fused
         runner.as_tree = self.loss.shares_prompts
         runner.packed = self.packed
+        runner.shares_prefixes = self.prefix_tree
         return runner
 
     def has_room(self, runner: BackwardRunner, batch: Batch) -> bool:
         """Return whether a batch can go without checkpointing."""
-        return self.memory_share > 0 and runner.headroom.fits(batch, self.memory_share)
+        return self.memory_share > 0 and runner.headroom.fits(batch, self.memory_share, runner.saved_share(batch))
 
     def _of_samples(self, runner: BackwardRunner, step: int, source: Source[Samples], samples: Samples) -> Gradient:
         inputs = source.inputs(samples)
@@ -158,7 +170,7 @@ class Backprop(Estimator[Samples, Gradient]):
             except (MemoryError, RuntimeError) as error:
                 if not out_of_memory(error):
                     raise
-                runner.headroom.did_not_fit(inputs)
+                runner.headroom.did_not_fit(inputs, runner.saved_share(inputs))
         return self._backward(runner, step, samples, self.checkpointing)
 
     def _backward(self, runner: BackwardRunner, step: int, samples: Samples, checkpointing: bool) -> Gradient:

@@ -7,17 +7,18 @@ The two-sided slope is (L(theta + eps z) - L(theta - eps z)) / (2 eps). The one-
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Self
 
 from zoray._core.gradients.base import Data, Estimator
-from zoray._core.ledger.header import Prepared
+from zoray._core.ledger.header import Prepared, TreeUse
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.records import Work
 from zoray._core.rollouts.source import Source
 
 if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
     from zoray._core.replica import Replica
 
 
@@ -30,12 +31,16 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
         curvature: Whether to also measure z'Hz, with the Hessian H, along a step's first direction. That takes one more
             loss.
         compiled: Whether to compile passes on GPUs (see `Replica.run_self_check`).
+        wanted_tree: Which work of a new run may compute a shared prefix once.
+        prefix_tree: Which work does, from the ledger's header.
     """
 
     epsilon: float = 1e-3
     one_sided: bool = False
     curvature: bool = False
     compiled: bool = False
+    wanted_tree: TreeUse | None = field(default=None, kw_only=True)
+    prefix_tree: TreeUse | None = field(default=None, kw_only=True)
 
     sweeps_passes = True
     sweeps_evaluations = True
@@ -43,7 +48,14 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Run the replica's self-check, which chooses how perturbed forwards run."""
         replica.run_self_check(data.first(), self.compiled)
-        return {}
+        return {"prefix_tree": self.wanted_tree} if self.wanted_tree and replica.follows_trees else {}
+
+    def for_ledger(self, header: Prepared) -> Self:
+        return replace(self, prefix_tree=header["prefix_tree"]) if "prefix_tree" in header else self
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        replica.shares_prefixes = self.prefix_tree is not None
+        return replica.evaluate(batch)
 
     def measure(self, replica: Replica, work: Work, source: Source[Batch]) -> list[ProbeResult]:
         """Return the slope along each direction.
@@ -51,6 +63,7 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
         `source` is not used. In a run with rewards, the replica's objective generates completions at the perturbed
         weights.
         """
+        replica.shares_prefixes = self.prefix_tree == "all"
         return self.probes(replica, work.step, work.members, work.batches)
 
     def probes(

@@ -1,6 +1,6 @@
 """The type of the JSON object that a run's ledger begins with. `zoray._core.run.identity.ledger_header` fills it in."""
 
-from typing import Any, NotRequired
+from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict  # pydantic checks only these on Python 3.11
 
@@ -69,17 +69,22 @@ class RecordedSite(TypedDict):
     privacy: NotRequired[RecordedPrivacy]
 
 
+TreeUse = Literal["evaluations", "all"]
+
+
 class Prepared(TypedDict, total=False):
     """What the stages of a step decide on the first replica, and then follow on all.
 
     Attributes:
         sketches: Left rank, right rank and unit of each trained parameter, in a backward pass.
         packed: Whether backward passes run the rows of a batch as one.
+        prefix_tree: Which work computes a prefix once that its rows share, where that pays. Without the key, none does.
         optimizer: Digest of a few steps of an optimizer with moments.
     """
 
     sketches: list[list[float]]
     packed: bool
+    prefix_tree: TreeUse
     optimizer: str
 
 

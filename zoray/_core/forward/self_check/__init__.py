@@ -39,6 +39,7 @@ from zoray._core.forward.self_check.indirect_uses import ask_indirect_uses
 from zoray._core.forward.self_check.loss import find_loss, find_loss_beside
 from zoray._core.forward.self_check.questions import Question, answer
 from zoray._core.forward.self_check.rows import ask_by_row
+from zoray._core.forward.self_check.tree import ask_tree
 from zoray._core.forward.self_check.trials import EPSILON, POINTS
 from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.memory.base import is_partitioned
@@ -51,7 +52,7 @@ _LOW_PRECISION_TOLERANCE = 0.25
 _LARGE_EPSILON = 0.1
 """Epsilon for weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as a new adapter's is."""
 
-_FORWARDS = 17
+_FORWARDS = 20
 """Usual number of forwards in all trials, for the lines of progress."""
 
 
@@ -117,6 +118,8 @@ def run_trials(
         losses = partial(loss, model)
         try_turns(memory, losses, batch)
 
+    answers: dict[str, Any] = {}
+
     def ask(indirect: IndirectUses | None) -> tuple[Prober, IndirectUses, str | None]:
         # The trials compare losses, so this prober does not have the run's objective.
         prober = Prober(PerturbedModel(model, directions, indirect), losses)
@@ -124,11 +127,13 @@ def run_trials(
         questions: dict[str, Question[Any]] = {}
         if indirect is None:
             questions["indirect"] = ask_indirect_uses(prober, batch)
+            if _may_take_shortcuts(loss, objective):
+                questions["tree"] = ask_tree(losses, batch, memory)
         if by_row is not False:
             questions["obstacle"] = ask_by_row(prober, short, compare=by_row is None)
             if _may_take_shortcuts(loss, objective):
                 questions["blocks"] = ask_frozen_blocks(prober, short)
-        answers = dict(zip(questions, answer(memory, *questions.values()), strict=True))
+        answers.update(zip(questions, answer(memory, *questions.values()), strict=True))
         obstacle = answers.get("obstacle", "the run began so")
         prober.shared_blocks = [] if obstacle else answers.get("blocks", [])
         return prober, indirect or answers["indirect"], obstacle
@@ -140,7 +145,8 @@ def run_trials(
         prober.objective = objective
         prober.evaluate(batch)  # a function that does not fit the task fails here, and not in the middle of a step
     prober.model.slots.free()
-    return Findings.of(losses, memory, perturbing=Perturbing.of(prober, indirect, obstacle, short is not batch))
+    perturbing = Perturbing.of(prober, indirect, obstacle, short is not batch)
+    return Findings.of(losses, memory, perturbing=perturbing, follows_trees=answers.get("tree", False))
 
 
 def follow_findings(

@@ -92,6 +92,7 @@ class Findings(BaseModel, frozen=True):
     Attributes:
         perturbing: How SPSA's forwards run, or None if that was not tried.
         packed: Whether backward passes run their rows as one, or None if no backward pass was tried.
+        follows_trees: Whether the model can read rows with a shared prefix as a tree. False if that was not tried.
     """
 
     shifted: bool
@@ -99,6 +100,7 @@ class Findings(BaseModel, frozen=True):
     takes_turns: bool
     perturbing: Perturbing | None = None
     packed: bool | None = None
+    follows_trees: bool = False
 
     @classmethod
     def of(cls, losses: Losses, memory: Sweeps, **answers: Any) -> Self:
