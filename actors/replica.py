@@ -99,6 +99,7 @@ class ReplicaActor:
         self._model: Any = None
         self._reference: Any = None
         self._meter = TransferMeter()
+        self._has_run_begun = False
 
     @property
     def worker(self) -> Worker:
@@ -206,6 +207,7 @@ class ReplicaActor:
         self._redaction = redaction_for(config)
         self._redact_output()
         self._snapshots = snapshots
+        self._has_run_begun = bool(data_digest)
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
@@ -304,6 +306,7 @@ class ReplicaActor:
             expect_forwards(2)
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = count_weights(self.replica.model)
+        also_trained = self.task.count_also_trained(only_if_quick=self._has_run_begun)
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(
@@ -324,6 +327,7 @@ class ReplicaActor:
             self_check=self_check,
             platform=self._platform(),
             runs_jointly=replica.memory.runs_jointly,
+            also_trained=also_trained,
         )
 
     @property

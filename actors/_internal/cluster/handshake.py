@@ -197,6 +197,8 @@ class Handshake:
         kept = replica.checked(reply, config, self.recorded)
         self.comparison.add(config, reply, who)
         self._journal.note_held_out(config.site or "", reply.eval_digest)
+        if reply.also_trained is not None and not replica_guest(replica.name):
+            self._journal.also_trained = reply.also_trained
         if not self.first.done() and not self.comparison.missing:
             self.first.set_result(self.comparison.of_run())
         self.replies[replica.name] = kept

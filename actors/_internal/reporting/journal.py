@@ -60,6 +60,7 @@ class Journal:
     Attributes:
         events, machine_time: The writer of the timeline, and the account of the machines. A private run begins neither.
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
+        also_trained: Number of the evaluated examples that are trained on too, or None while it is not known.
         classes: What adds a classification's scores by class to the rows of evaluations.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
@@ -101,6 +102,7 @@ class Journal:
         self.ledger: Ledger | None = None
         self.classes = ClassReporter()
         self.reward_failure = ""
+        self.also_trained: int | None = None
 
     def write_during(self, term: Term) -> None:
         """Write no more lines in the log once this term is over."""
@@ -160,6 +162,8 @@ class Journal:
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
                 self._evaluated(evaluation_of(row))
+                if self.also_trained is None:
+                    self.also_trained = row.get("also_trained")
         if eval_digest and not is_comparable:
             self.warn(
                 "the held-out data (task.eval, max_eval_samples) or the function that scores them have changed: "
@@ -258,6 +262,7 @@ class Journal:
         if evaluation is not None:
             row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
             row |= self.classes.report(evaluation.class_counts)
+            row |= {"also_trained": self.also_trained} if self.also_trained else {}
             self.folder.append("evaluations", row | self._sites_evaluated(record))
             self._evaluated(replace(evaluation, class_counts=None))  # a status must not grow with the classes
             self._trackers.evaluation(record.step, evaluation)

@@ -61,7 +61,7 @@ def answers(
     address: Address = None,
     env: Env = None,
 ) -> None:
-    """Show answers to held-out examples that training has changed."""
+    """Show the model's answers to held-out examples, before and after training."""
     words = as_words(overrides, count=count)
     if read_on_cluster(address, output_dir, "answers", [run], words, env=env):
         return

@@ -26,6 +26,7 @@ from launch._internal.policy.uploads import is_private_file
 from launch._internal.stored.summary import read_log
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
+from zoray._core.system.file_clients import as_pattern
 from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
 
@@ -247,7 +248,7 @@ def _files_to_upload(config: RunConfig, config_path: str, also: Sequence[Path]) 
     folders = (Path(config_path).resolve().parent, Path.cwd())
     paths = [Path(os.path.abspath(path)) for path in also]
     for path in local_files(config, config_path).values():
-        matches = [path] if path.exists() else sorted(glob(str(path), recursive=True))
+        matches = [path] if path.exists() else sorted(glob(as_pattern(path), recursive=True))
         paths += [Path(os.path.abspath(match)) for match in matches]
     files: dict[str, Path] = {}
     for path in paths:

@@ -70,9 +70,9 @@ class DataPolicy:
 
     def check_tuning(self) -> None:
         """Raise ConfigError if `zoray tune` cannot compare trials."""
-        if self.config.task.eval is None:
+        if self.config.task.held_out is None:
             what = "Trials are compared by their held-out loss."
-            raise ConfigError(what, where="task.eval", advice="Name held-out data.")
+            raise ConfigError(what, where="task.eval", advice="Name held-out data, or set task.eval_share=0.1.")
 
     def check_doctor(self, on_cluster: bool) -> None:
         """Raise ConfigError if `zoray doctor` may not run trial steps on the data."""

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from glob import glob
 from pathlib import Path
 
+from zoray._core.system.file_clients import as_pattern
 from zoray._core.system.files import local_paths
 
 
@@ -15,7 +16,7 @@ def local_matches(paths: Iterable[str], folder: Path) -> list[Path]:
     """Return the files and folders of this machine that paths or patterns name. Relative ones begin in `folder`."""
     matches: list[Path] = []
     for path in map(os.path.expanduser, local_paths(paths)):
-        names = [path] if os.path.exists(folder / path) else glob(path, root_dir=folder, recursive=True)
+        names = [path] if os.path.exists(folder / path) else glob(as_pattern(folder / path), recursive=True)
         matches += [(folder / name).resolve() for name in names]
     return matches
 

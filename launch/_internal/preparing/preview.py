@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import groupby, islice
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -29,6 +30,7 @@ from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.supervised import encode_texts
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.held_out import UNUSED_SHARE, also_trained, can_compare, overlap_warning
 from zoray._core.data.parallel import Encode, row_chunks
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.prompting import VARIABLES
@@ -36,6 +38,7 @@ from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
 from zoray._core.data.unused import cut_sentence, sample_sentence
+from zoray._core.forward.shared_prefixes import passes_share_prefixes, saved_tokens
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
@@ -169,26 +172,32 @@ class _Preview:
                 self._print_example(console, number, prompt, [])
             count = 0
         has_chats = False
-        for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
+        for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.held_out)):
             if path is None:
                 continue
             parts = self._encoders(split, path)
             for encoder, files in parts:
                 rows = encoder.read(files, self.warnings.append, split.held_out)
                 chunks = list(islice(row_chunks(rows), _CHUNKS))
-                examples = list(self._examples(split, encoder, chunks))
+                examples = list(self._examples(split, encoder, chunks, self.warnings.append))
                 for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
                     self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
                 name = named(path if len(parts) == 1 else [file.path for file in files])
-                console.print(f"task.{key}: {_printable(name)}", style="bold")
+                title = "eval_share" if split.held_out and task.eval is None else key
+                console.print(f"task.{title}: {_printable(name)}", style="bold")
+                if split.held_out:
+                    self._warn_of_overlap(examples)
                 inputs = [self._model_input(example) for example in examples]
                 has_chats |= any(example.get(VARIABLES) for example in examples)
                 self._warn_of_cuts(name, inputs)
                 if split.held_out and (limit := self._config.max_eval_samples) and len(examples) > limit:
                     self.warnings.append(sample_sentence(limit))
                 read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
-                counts = self._counts(examples, inputs, is_all_training=key == "train" and len(parts) == 1)
-                for line in (*_row_counts(read, rows, len(examples)), *counts):
+                counts = self._counts(
+                    examples, inputs, is_all_training=key == "train" and len(parts) == 1 and not task.eval_share
+                )
+                savings = self._savings(inputs) if key == "train" else []
+                for line in (*_row_counts(read, rows, len(examples)), *counts, *savings):
                     console.print(f"  {_printable(line)}")
         for line in self._training.review():
             console.print(_printable(line))
@@ -204,11 +213,11 @@ class _Preview:
 
     def _first_examples(self, count: int) -> list[_ModelInput]:
         """Return the first training examples. The readers end here, and add their warnings."""
-        examples = chain.from_iterable(
-            self._examples(self._training, encoder, row_chunks(encoder.read(files, self.warnings.append)))
-            for encoder, files in self._encoders(self._training, self._config.task.train)
-        )
-        return [self._model_input(example) for example in islice(examples, count)]
+        return [self._model_input(example) for example in islice(self._training_examples(self.warnings.append), count)]
+
+    def _training_examples(self, warn: Callable[[str], None]) -> Iterator[Example]:
+        for encoder, files in self._encoders(self._training, self._config.task.train):
+            yield from self._examples(self._training, encoder, row_chunks(encoder.read(files, warn)), warn)
 
     def _first_prompts(self, count: int) -> list[_ModelInput]:
         """Begin an episode for each of the first rows, and return its prompt: with tools, and what `reset` adds.
@@ -241,6 +250,27 @@ class _Preview:
             prompts.append(_ModelInput(episode.prompt, [_IGNORED] * len(episode.prompt), None, False))
         return prompts
 
+    def _warn_of_overlap(self, held_out: list[Example]) -> None:
+        """Warn of the held-out examples that are trained on, as far as those are tokenized in a few seconds."""
+        task = self._config.task
+        if task.eval is not None and task.eval_share:
+            self.warnings.append(UNUSED_SHARE)
+        if self._config.hides_data or not can_compare(task):
+            return
+        deadline = time.process_time() + _COUNTING_SECONDS
+        among = ""
+
+        def training() -> Iterator[Sequence[int]]:
+            nonlocal among
+            for number, example in enumerate(self._training_examples(lambda _: None)):
+                if number and time.process_time() > deadline:
+                    among = f"first {number:,} "
+                    return
+                yield example["tokens"]
+
+        if found := also_trained((example["tokens"] for example in held_out), training()):
+            self.warnings.append(overlap_warning(found, len(held_out), among))
+
     def _warn_of_cuts(self, name: str, examples: list[_ModelInput]) -> None:
         if cut := sum(example.cut for example in examples):
             self.warnings.append(cut_sentence(name, cut, len(examples)))
@@ -253,13 +283,15 @@ class _Preview:
             for form, files in files_by_form(task, split.files(path), self._config.data_rules)
         ]
 
-    def _examples(self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:
+    def _examples(
+        self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]], warn: Callable[[str], None]
+    ) -> Iterable[Example]:
         encode: Encode = encoder.encode
         if self._classes is not None:
             encode = partial(encode_texts, encoder.task, self._tokenizer, self._classes)
         encode = split.encoding(encoder, encode)
         examples = (example for chunk in chunks for example in encode(iter(chunk)))
-        return split.finish(encoder, examples, self.warnings.append)
+        return split.finish(encoder, examples, warn)
 
     def _model_input(self, example: Example) -> _ModelInput:
         """Return an example as it is in a training batch. Of several choices, it has the right one."""
@@ -334,6 +366,20 @@ class _Preview:
             parts.append((whole[start:end], trained))
             start = end
         return parts
+
+    def _savings(self, examples: list[_ModelInput]) -> list[str]:
+        """Return a line on the tokens that passes do not compute again, if there are any."""
+        config = self._config
+        if not passes_share_prefixes(config) or self._encoder.seq2seq or self._encoder.masked:
+            return []
+        rows = [example.input_ids[:-1] for example in examples]
+        random.Random(0).shuffle(rows)
+        size = config.plan.rows
+        saved = sum(saved_tokens(rows[first : first + size]) for first in range(0, len(rows), size))
+        if not saved:
+            return []
+        share = saved / sum(map(len, rows))
+        return [f"a pass of {size} examples computes their shared prefix once, which saves {share:.0%} of the tokens"]
 
     def _counts(self, examples: list[Example], rows: list[_ModelInput], is_all_training: bool) -> Iterator[str]:
         """Yield the lines about lengths, cuts and classes."""

@@ -21,6 +21,8 @@ class TaskKeys(TypedDict, total=False):
     """
     eval: Any
     """Held-out data, named as `train` is."""
+    eval_share: float | None
+    """Share of the rows of `train` that are held out, and not trained on. Equal rows land on the same side."""
     other_forms: Sequence[Mapping[Any, Any]]
     """For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default:
     what their columns say (docs/data.md).

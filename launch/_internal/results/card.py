@@ -13,6 +13,7 @@ from launch._internal.results import stored
 from zoray._core.data.encoders import is_built_in, make_encoder
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.held_out import overlap_sentence
 from zoray._core.data.source import find_files
 from zoray._core.evaluation import comparable_rows
 from zoray._core.ledger.header import Header
@@ -137,16 +138,20 @@ def _scores(folder: RunFolder, config: RunConfig, step: int) -> str:
     """Return the section with the run's evaluations of a step, and of the model before training."""
     task = config.task
     cells = {}
+    overlap = []
     with suppress(KeyError, TypeError):  # a damaged table must not stop an export
         for row in comparable_rows(folder.rows("evaluations")):
             macro_f1 = "" if row.get("macro_f1") is None else f", macro F1 {row['macro_f1']:.4f}"
             cells[row["step"]] = f"{evaluation_of(row).text(task.metric)}{macro_f1} | {row['count']}"
+            if count := row.get("also_trained"):
+                overlap = ["", overlap_sentence(count, max(count, row["count"]))]
     if step not in cells:
         return f"## Held-out scores\n\nThe run has no evaluation of this model, that of step {step}."
     lines = ["## Held-out scores", "", "| model | scores | examples |", "|---|---|---|"]
     for number, name in {0: "before training", step: f"this one, of step {step}"}.items():
         if number in cells:
             lines.append(f"| {name} | {cells[number]} |")
+    lines += overlap
     if config.loss == "dpo":
         lines += ["", "These are DPO's scores, which compare each answer's log-likelihood with that before training."]
     elif isinstance(task, GenerationTask) and ":" not in config.objective:

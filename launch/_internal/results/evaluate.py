@@ -12,11 +12,14 @@ import torch
 from rich.console import Console
 from rich.progress import track
 
+from actors._internal.worker.redaction import redacted_unless_terminal
 from launch._internal.policy import policy_of
+from launch._internal.results.completions import show_completions, writes_text
 from launch._internal.results.stored import base_replica, open_for_held_out, open_task, place_of, restore
 from launch._internal.terminal.class_lines import class_details, class_summary
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
+from zoray._core.data.encoders import is_built_in
 from zoray._core.data.tasks.reward import rows_of
 from zoray._core.evaluation import Evaluation, Metric
 from zoray._core.forward.batch import MASKED, Batch
@@ -68,6 +71,7 @@ def evaluation_by_class(
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config.model_keys), folder.address)
+    task.count_also_trained()
     for warning in task.warnings:
         plain_console(stderr=True).print(f"warning: {warning}")
     if not task.eval_batches:
@@ -81,7 +85,7 @@ def evaluation_by_class(
     numbers = track(range(task.eval_batches), "evaluating", console=Console(stderr=True), transient=True)
     estimator = make_recipe(config).estimator
     losses_of: Callable[[Batch], RowLosses] = replica.evaluate
-    if estimator.has_own_evaluation:
+    if estimator.has_own_evaluation or "prefix_tree" in ledger.header:
         losses_of = partial(estimator.for_ledger(ledger.header).evaluate, replica)
     result = Evaluation.total(evaluate_in_parts(batches.of_evaluation(number), losses_of) for number in numbers)
     report = task.objective.report()
@@ -94,14 +98,24 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     """Print up to `count` completions, or predicted label words that training has changed.
 
     Raises:
-        ConfigError: The run has no held-out data, or neither label words nor rewards.
+        ConfigError: The run has neither label words nor completions, or lacks the held-out data that it needs.
     """
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     has_rewards = isinstance(config.task, RewardTask)
-    if config.task.eval is None or not (has_rewards or isinstance(config.task, LabelWordsTask)):
-        what = "Only runs with held-out data, and with label words or rewards, have answers to show."
-        advice = "`zoray eval` measures the loss of any run"
-        raise ConfigError(what, where=folder.store.locate("config.yaml"), advice=advice)
+    is_scored = has_rewards or isinstance(config.task, LabelWordsTask)
+    where = folder.store.locate("config.yaml")
+    if not (is_scored or (is_built_in(config.task) and writes_text(folder, config, ledger))):
+        what = "Only runs that generate text, or that have label words, have answers to show."
+        data = "" if config.task.held_out else f" {policy_of(config).data_section()}.eval=PATH"
+        raise ConfigError(what, where=where, advice=f"`zoray eval {folder.reference}{data}` measures this run")
+    needs_held_out = config.hides_data or config.task.classifies or getattr(config.task, "has_turns", False)
+    if config.task.held_out is None and (needs_held_out or not is_built_in(config.task)):
+        advice = f"add {policy_of(config).data_section()}.eval=PATH to the command"
+        raise ConfigError("The run has no held-out data.", where=where, advice=advice)
+    if config.task.held_out is None or not is_scored:
+        with redacted_unless_terminal(config):
+            show_completions(folder, config, ledger, count)
+        return
     replica = base_replica(folder, config, ledger)
     tokenizer = load_tokenizer(config.model_keys)
     task = open_task(config, ledger, tokenizer, folder.address)

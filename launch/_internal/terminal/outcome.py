@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from actors._internal.reporting.status import evaluation_of, in_steps
 from launch._internal.terminal.class_lines import class_summary
 from launch._internal.terminal.console import plain_console
+from zoray._core.data.held_out import overlap_sentence
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
 from zoray._core.lookup.old_names import old_arguments
@@ -43,6 +44,8 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
                 lines.insert(0, f"{text}, on {last.count} examples")
+    if count := rows[-1].get("also_trained"):
+        lines.append(overlap_sentence(count, max(count, last.count)))
     lines += class_summary(rows[-1], comparable_rows(rows)[0])
     for site, row in rows[-1].get("sites", {}).items():
         lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")

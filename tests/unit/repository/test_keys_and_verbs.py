@@ -7,11 +7,7 @@ should draw it (`tests.support.random_runs`).
 import typer
 
 from launch.cli import app
-from zoray._core.lookup.registry import TASKS, TRAINABLES
-from zoray._core.schema import RunConfig
-from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
-from zoray._core.schema.privacy import PrivacyConfig
-from zoray._core.schema.sites import SiteConfig
+from tests.support.schema_keys import declared_keys
 
 KEYS = {
     "": """
@@ -31,9 +27,10 @@ KEYS = {
     "sites.NAME": "eval train weight",
     "task": """
         answer chat chat_template chat_template_kwargs choice_text choices class_weight engine engine_args environment
-        eval examples functions_dir judge kind label_column label_separator label_words labels max_length max_new_tokens
-        max_reply_tokens max_turns multi_label other_forms prompt response_template reward reward_timeout
-        reward_weights samples stop temperature template text_column text_pair_column tool_timeout tools train
+        eval eval_share examples functions_dir judge kind label_column label_separator label_words labels max_length
+        max_new_tokens max_reply_tokens max_turns multi_label other_forms prompt response_template reward
+        reward_timeout reward_weights samples stop temperature template text_column text_pair_column tool_timeout tools
+        train
     """,
     "trainable.lora": "freeze_a lora_alpha r target_modules",
     "trainable.calibrated": "examples r",
@@ -46,18 +43,8 @@ VERBS = """
 """
 
 
-def sections():
-    yield from {"": RunConfig, "memory": MemoryConfig, "quantization": QuantizationConfig}.items()
-    yield from {"privacy": PrivacyConfig, "sites.NAME": SiteConfig}.items()
-    yield from (("task", section) for section in TASKS.values())
-    for name, trainable in TRAINABLES.items():
-        if trainable.section:
-            yield f"trainable.{name}", trainable.section.model_fields[name].annotation
-
-
 def test_the_keys_are_those_listed():
-    declared = {(name, key) for name, section in sections() for key in section.model_fields}
-    assert declared == {(name, key) for name, keys in KEYS.items() for key in keys.split()}
+    assert declared_keys() == {(name, key) for name, keys in KEYS.items() for key in keys.split()}
 
 
 def test_the_verbs_are_those_listed():

@@ -100,7 +100,7 @@ def test_all_keys_of_other_trainers_get_their_advice_at_once(configure):
         "gradient_accumulation_steps=4": "batch_size: 8",
         "max_seq_length=128": "task.max_length",
         "max_samples=500": "no counterpart",
-        "val_size=0.1": "task.eval",
+        "val_size=0.1": "task.eval_share",
         "bf16=true": "dtype: bfloat16",
         "optimizer=adamw_torch": "adamw?",
         "metric_for_best_model=loss": "no counterpart",

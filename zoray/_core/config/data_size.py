@@ -14,6 +14,7 @@ from typing import Any
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.held_out import rows_of_side
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
@@ -53,8 +54,9 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
     examples = 0.0
     is_estimate = False
     keep_empty = keeps_empty_rows(task, rules)
-    rows = naming_keys(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty), task)
-    for cells, _ in with_progress(rows, _COUNTING):
+    others = bool(task.eval_share and task.optional_columns)
+    rows = read_rows(files, dict.fromkeys(task.columns, "value"), others, rules=rules, keep_empty=keep_empty)
+    for cells, _ in with_progress(rows_of_side(naming_keys(rows, task), task, held_out=False), _COUNTING):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
             is_estimate = True

@@ -178,7 +178,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         "eval_loss",
         "TRL's is one over tokens.",
         "The eval loss is a mean over examples.",
-        lambda config: _is_sft(config) and config.task.eval is not None,
+        lambda config: _is_sft(config) and config.task.held_out is not None,
     ),
     Difference(
         "text_prompts",
@@ -202,7 +202,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         "greedy_evaluation",
         "TRL samples them.",
         "Held-out completions for a reward are decoded greedily.",
-        lambda config: _is_grpo(config) and config.task.eval is not None,
+        lambda config: _is_grpo(config) and config.task.held_out is not None,
     ),
     Difference(
         "vllm_ratio",

@@ -18,7 +18,7 @@ from zoray._core.data.class_labels.label_sets import SEPARATORS, several_labels
 from zoray._core.data.forms import files_by_form, fits
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.source import Cells, find_column, find_files, lookahead_rules, read_rows
+from zoray._core.data.source import Cells, find_column, find_files, lacks_usual_header, lookahead_rules, read_rows
 from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths
@@ -239,6 +239,8 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     rows = characters = 0
     for cells, _ in islice(read_rows(files, {}, others=True, rules=lookahead_rules(rules)), _ROWS):
         rows += 1
+        if all(cell == name for name, cell in cells.items()):  # joined files repeat their header
+            continue
         characters += sum(len(cell) for cell in cells.values() if isinstance(cell, str))
         for name, column in columns.items():
             column.add(cells.get(name))
@@ -247,6 +249,7 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     is_complete = rows < _ROWS and characters <= _CHARACTERS
     named = [name for name in names if _OF_LABELS.fullmatch(identifier(name).lower())]
     possible = [name for name in names if columns[name].has_labels(name in named, is_complete)]
+    _require_header(files, [name for name in possible if label_key(name) in columns[name].counts])
     likely = [name for name in possible if name in named]
     if not likely and characters <= rows * _LONGEST_MEAN_TEXT:
         likely = [name for name in possible if not _OF_ORIGIN.fullmatch(identifier(name).lower())]
@@ -266,6 +269,14 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     elif doubtful := possible or named:
         _log.warning("this looks like labels, and is not learned: %s. %s", shorten(doubtful), advice)
     return identifier(likely[0]) if likely else None
+
+
+def _require_header(files: list[File], recurring: list[str]) -> None:
+    """Refuse a table whose first line is a row: the name of a column of labels is also a label in it."""
+    if recurring and lacks_usual_header(files[0].path):
+        what = f"The table seems to have no header: its first line has the label {recurring[0]!r}, as later rows do."
+        advice = "Add a first line with the names of the columns, such as text and label."
+        raise ConfigError(what, where=files[0].path, advice=f"{advice} If it has one, set task.label_column.")
 
 
 @versioned("rules", rules_5="_chats:no_prompt")

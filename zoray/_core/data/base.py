@@ -23,6 +23,7 @@ from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.examples import Examples, fingerprint, first_epoch, fixed_sample, ids_after, open_examples
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.held_out import UNUSED_SHARE, also_trained, can_compare, overlap_warning
 from zoray._core.data.parallel import Job, encode_all
 from zoray._core.data.parts.cache import Cache
 from zoray._core.data.parts.contents import Shared, key_of, local_key
@@ -58,6 +59,9 @@ _EVAL_TOKENS = 1024
 """Tokens in a forward beyond which a token takes no less time."""
 
 _FEWEST_EVAL_BATCHES = 16
+
+_QUICKLY_COMPARED = 50_000
+"""Number of training examples that are compared with the held-out ones in a moment."""
 """Batches that remain when they grow. Replicas divide them, and the standard error of a change comes from them."""
 
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
@@ -123,8 +127,10 @@ class Task(ABC, Generic[_Section]):
         train_limit, eval_limit = self.train_split.row_limits()
         self._train = self._open(self.train_split, config.task.train, train_limit, config.seed)
         self._held_out: Examples | None = None
-        if config.task.eval is not None:
-            self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.eval, eval_limit)
+        if config.task.held_out is not None:
+            self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.held_out, eval_limit)
+        if config.task.eval is not None and config.task.eval_share:
+            self._warn(UNUSED_SHARE)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples, config.data_rules)
         self._eval_batch_size = config.rows_read
         if self._held_out is not None:
@@ -176,6 +182,24 @@ class Task(ABC, Generic[_Section]):
             return ""
         measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
+
+    def count_also_trained(self, only_if_quick: bool = False) -> int | None:
+        """Return how many of the evaluated examples are trained on too, and warn of them. None means not compared.
+
+        Hidden data are not compared, and large data only on a machine that has all their tokens.
+        """
+        if self._held_out is None or self._config.hides_data or not can_compare(self.settings):
+            return None
+        if self.train_size > _QUICKLY_COMPARED and (only_if_quick or not self._train.is_here):
+            return None
+        is_evaluated = np.zeros(len(self._held_out), bool)
+        is_evaluated[self._eval_ids] = True
+        ids = np.flatnonzero(is_evaluated)
+        held_out = itertools.compress(self._held_out.each("tokens"), is_evaluated)
+        found = also_trained(held_out, with_progress(self._train.each("tokens"), "comparing the held-out examples"))
+        if found:
+            self._warn(overlap_warning(ids[found].tolist(), len(ids)))
+        return len(found)
 
     @cached_property
     def units(self) -> list[npt.NDArray[np.int64]]:

@@ -36,7 +36,7 @@ def attributes_of(instance: object) -> dict[str, str]:
 
 def of_section(task: TaskSection) -> dict[str, object]:
     """Return all keys of a task but its paths, and the weights of its classes, which change no example."""
-    return task.model_dump(exclude={*_PLACES, "class_weight"})
+    return task.model_dump(exclude={*_PLACES, "class_weight", *["eval_share"] * (task.eval_share is None)})
 
 
 def of_encoder(encoder: object) -> dict[str, str]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -103,6 +104,20 @@ class Examples:
         self._check(range(len(parts)))
         values = [self._read(number, part.values_at(column), part.values[column]) for number, part in enumerate(parts)]
         return torch.from_numpy(np.concatenate(values))
+
+    def each(self, name: str) -> Iterator[Integers]:
+        """Yield the integers of every example in a column. One part is in memory at a time."""
+        column = self._columns[name]
+        for number, part in enumerate(self._index.parts):
+            self._check([number])
+            offsets = self._read(number, part.offsets_at(column), part.examples + 1)
+            values = self._read(number, part.values_at(column), part.values[column])
+            yield from (values[start:end] for start, end in pairwise(offsets.tolist()))
+
+    @property
+    def is_here(self) -> bool:
+        """Return whether this machine has all parts, as it does if it has made them."""
+        return all((self._cache.folder / part.name).exists() for part in self._index.parts)
 
     def lists(self, name: str, examples: Iterable[int]) -> list[torch.Tensor]:
         """Return the integers of some examples in a column, int32."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 import struct
 from collections import defaultdict
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from typing import Any
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.forms import files_by_form
+from zoray._core.data.held_out import spelled, spelled_cells
 from zoray._core.data.parallel import Encode
 from zoray._core.data.readers.columns import Warn, short
 from zoray._core.data.readers.streams import suffix
@@ -33,8 +33,6 @@ from zoray._core.schema.sites import data_section
 from zoray._core.system.files import File, resolved, shown
 from zoray._core.system.progress import with_progress
 from zoray.errors import DataError, ModelError, shorten
-
-_WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")
 
 
 def make_split(config: DataConfig, warn: Warn, held_out: bool = False) -> Split:
@@ -195,9 +193,7 @@ class PrivateRows:
             optional = form.optional_columns
             rows = read_rows(of_form, needed, bool(optional or unit), rules=self._config.data_rules)
             for cells, place in with_progress(whole_rows(rows), "comparing the rows"):
-                texts = [_spelled(cells[name]) for name in needed]
-                texts += [_spelled(cells.get(find_column(cells, name) or name)) for name in optional]
-                row = _hash(*sorted(texts))
+                row = _hash(*spelled_cells(cells, form))
                 by_file[place.rpartition(", row ")[0]] += row
                 if unit:
                     owner = _hash_of_unit(cells, unit, place)
@@ -275,19 +271,11 @@ def _hash_of_unit(cells: Cells, column: str, place: str) -> bytes:
         what = f"There is no column {column!r}; there are {', '.join(map(short, cells))}."
         raise DataError(what, where=place, advice="Name a column that all training rows have in privacy.unit.")
     cell = cells[name]
-    if isinstance(cell, list | dict) or not (text := _spelled(cell)):
+    if isinstance(cell, list | dict) or not (text := spelled(cell)):
         what = f"The row must belong to one unit, and the cell has {short(cell)}."
         advice = "Write one name or number into the cell, or remove the row."
         raise DataError(what, where=f"{place}, column {column}", advice=advice)
     return _hash(text)
-
-
-def _spelled(cell: object) -> str:
-    """Return a cell as a text that is the same in all formats: 17, 17.0 and " 17" are one value."""
-    if isinstance(cell, list | dict):
-        return json.dumps(cell, sort_keys=True, default=str)
-    text = "" if cell is None else str(cell).strip()
-    return match[1] if (match := _WHOLE_FLOAT.fullmatch(text)) else text
 
 
 def _hash(*texts: str) -> bytes:

@@ -338,6 +338,12 @@ def guess_columns(path: str) -> list[str]:
     return [name for name in map(clean_name, header) if name]
 
 
+def lacks_usual_header(path: str) -> bool:
+    """Return whether a file is a table whose first line names its columns, and has none of the usual names."""
+    header = guess_columns(path)
+    return bool(header) and not _usual(header)
+
+
 def _readings(path: str) -> list[_Rows]:
     """Return the first rows of each sheet, or those that each delimiter would give."""
     if suffix(path) in (".xlsx", ".xlsm"):

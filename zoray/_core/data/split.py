@@ -40,7 +40,13 @@ class Split:
     @property
     def cache_keys(self) -> dict[str, object]:
         """Return this split's part of the token cache's fingerprint."""
-        return {"private": False, "held_out": self.held_out}
+        return {"private": False, "held_out": self.held_out, **({"of_train": True} if self._is_of_train else {})}
+
+    @property
+    def _is_of_train(self) -> bool:
+        """Return whether these are the rows that `task.eval_share` holds out."""
+        task = self._config.task
+        return self.held_out and task.eval is None and task.eval_share is not None
 
     def row_limits(self) -> tuple[int | None, int | None]:
         """Return how many training and held-out rows to tokenize; None is all. A linear probe reads few, each once."""
@@ -51,7 +57,8 @@ class Split:
 
     def files(self, path: Paths) -> list[File]:
         """Return the files of this split of a data set."""
-        return find_files(path, rules=self._config.data_rules, held_out=self.held_out, warn=self._warn)
+        held_out = self.held_out and not self._is_of_train
+        return find_files(path, rules=self._config.data_rules, held_out=held_out, warn=self._warn)
 
     def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
         """Yield the rows of files that have the encoder's form."""

@@ -92,6 +92,7 @@ CONFLICTS = (
     Conflict(has.PIPELINE, has.SPSA_BELOW, "its shards run either SPSA or a backward pass"),
     Conflict(has.PIPELINE, has.EPISODES, "every shard would call the tools"),
     Conflict(has.PIPELINE, has.TEACHER, "one shard would hold all of it"),
+    Conflict(has.EVAL_SHARE, has.HIDDEN_DATA, "only their owner decides which rows are evaluated"),
     Conflict(has.TOKENS, has.NO_TOKEN_ROWS, "the other trainables have no rows of embeddings"),
     Conflict(has.QUANTIZATION, has.NO_ADAPTER, "quantized weights cannot be trained"),
     Conflict(has.DELAY, has.NO_ADAPTER, "replicas keep several copies of what is trained, too much for base weights"),

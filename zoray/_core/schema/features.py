@@ -169,7 +169,7 @@ NO_SAMPLES = Lack("sampled completions", "task.kind", lambda run: not run.task.s
 TEACHER = Feature("a teacher", "teacher", lambda run: run.teacher)
 EPISODES = Feature("an episode", "task.tools task.environment", lambda run: _has_rewards(run) and run.task.has_turns)
 JUDGED_EVAL = Feature(
-    "evaluation by a judge", "task.judge", lambda run: _has_rewards(run) and run.task.judge and run.task.eval
+    "evaluation by a judge", "task.judge", lambda run: _has_rewards(run) and run.task.judge and run.task.held_out
 )
 GREEDY = Feature(
     "greedy decoding",
@@ -215,6 +215,9 @@ BALANCING = Feature(
 PRIVACY = Feature("privacy", "privacy", lambda run: run.privacy)
 SITES = Feature("training at sites", "sites", lambda run: run.sites)
 HIDDEN_DATA = Feature("a run that hides its data", "sites privacy", lambda run: run.hides_data)
+EVAL_SHARE = Feature(
+    "holding out a share of the rows", "task.eval_share", lambda run: run.task.eval_share, {"task.eval_share": None}
+)
 PRIVATE_EVAL = Feature(
     "evaluating on private data",
     "task.eval sites",

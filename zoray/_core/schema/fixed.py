@@ -33,6 +33,8 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     unused = config.unused_keys | {name for name, value in UNRECORDED.items() if getattr(config, name) == value}
     if not config.task.other_forms:
         unused |= {"task.other_forms"}
+    if config.task.eval_share is None:
+        unused |= {"task.eval_share"}
     flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
     flat = {name: value for name, value in flat.items() if value or name not in CHAT_KEYS}
     # The ledger spells both `subspace` and `head` as `core`.

@@ -398,9 +398,9 @@ class RunConfig(TopLevelKeys):
         is_known = self.learning_rate is not None or "method" not in self.unused_keys
         if is_known and self.peak_rate * self.weight_decay >= 1:
             raise invalid("weight_decay", "learning_rate * weight_decay is 1 or more.", "Lower one of them.")
-        if self.eval_steps is not None and self.task.eval is None and self.site is None:
+        if self.eval_steps is not None and self.task.held_out is None and self.site is None:
             what = "eval_steps is given, but task.eval is not."
-            raise invalid("eval_steps", what, "Name held-out data in task.eval.")
+            raise invalid("eval_steps", what, "Name held-out data in task.eval, or set task.eval_share.")
         if self.load_best_model_at_end and self.eval_steps is None:
             what = "load_best_model_at_end chooses among the evaluated steps, and eval_steps is not given."
             raise invalid("load_best_model_at_end", what, "Set eval_steps, and name held-out data in task.eval.")

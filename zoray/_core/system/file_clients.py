@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import glob
 import inspect
 import logging
+import os
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -38,6 +40,13 @@ _GOOGLE = ("gs", "gcs")
 _log = logging.getLogger("zoray._core.system.files")
 
 
+def as_pattern(path: str | Path) -> str:
+    """Return a local path for `glob`. The folders of it that exist are taken literally, such as `[2026] tickets`."""
+    parts = Path(path).parts
+    depth = next((depth for depth in range(len(parts) - 1, 0, -1) if os.path.isdir(Path(*parts[:depth]))), 0)
+    return os.path.join(glob.escape(str(Path(*parts[:depth]))), *parts[depth:]) if depth else str(path)
+
+
 class Client:
     """A file system of fsspec. Its methods raise that library's errors.
 
@@ -61,7 +70,11 @@ class Client:
     def files(self, path: str) -> list[dict[str, Any]]:
         """Return fsspec's records of the files in a folder, or of those that a path or pattern names, by name."""
         filesystem = self._filesystem
-        listing = filesystem.glob(path, detail=True).values() if "*" in path else filesystem.ls(path, detail=True)
+        if "*" in path:
+            pattern = as_pattern(path) if "file" in filesystem.protocol else path
+            listing = filesystem.glob(pattern, detail=True).values()
+        else:
+            listing = filesystem.ls(path, detail=True)
         files = [info for info in listing if info["type"] != "directory" and not str(info["name"]).endswith("/")]
         return sorted(files, key=lambda info: str(info["name"]))
 

@@ -24,7 +24,7 @@ from typing import IO, NamedTuple
 
 import psutil
 
-from zoray._core.system.file_clients import Client, connect
+from zoray._core.system.file_clients import Client, as_pattern, connect
 
 _CREDENTIALS = re.compile(r"(?<=://).*:.*@")
 STORE_ADVICE = (
@@ -162,7 +162,7 @@ def list_names(path: str) -> list[str]:
 
 def exists(path: str | Path) -> bool:
     """Return whether there is a local file or folder, or files that a pattern such as `data/train-*` matches."""
-    return os.path.exists(path) or bool(glob(str(path)))
+    return os.path.exists(path) or bool(glob(as_pattern(path)))
 
 
 def nearest_existing(path: Path) -> Path:

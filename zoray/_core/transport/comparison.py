@@ -13,6 +13,7 @@ from zoray._core.ledger.header import Header, RecordedSite
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import named
 from zoray._core.schema.sites import data_section
+from zoray._core.system.file_clients import as_pattern
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
 
@@ -103,7 +104,7 @@ def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
 
 def is_here(path: str) -> bool:
     """Return whether this machine has a file, a folder or a pattern's files. A link must lead to something."""
-    return os.path.exists(path) or any(map(os.path.exists, iglob(path, recursive=True)))
+    return os.path.exists(path) or any(map(os.path.exists, iglob(as_pattern(path), recursive=True)))
 
 
 def missing_files_error(config: RunConfig, paths: list[str], coordinator: str) -> ZorayError:

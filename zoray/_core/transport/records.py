@@ -67,6 +67,7 @@ class HandshakeReply:
         self_check: The replica's platform, and the JSON of its `Findings`. None unless it has run the whole check.
         platform: Digest of all that the bits of its passes depend on, or empty if they are not repeatable.
         runs_jointly: Whether all of its processes run each item, as those of a pipeline do.
+        also_trained: Number of the evaluated examples that are trained on too, or None if it has not compared them.
     """
 
     identity: Identity
@@ -86,6 +87,7 @@ class HandshakeReply:
     self_check: tuple[str, str] | None = None
     platform: str = ""
     runs_jointly: bool = False
+    also_trained: int | None = None
 
 
 class JoinReply(NamedTuple):

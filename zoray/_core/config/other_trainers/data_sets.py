@@ -226,7 +226,10 @@ RULES: dict[str, Rule] = {
 
 def has_held_out(source: GivenKeys) -> bool:
     """Return whether the run has held-out data once all advice is followed."""
-    return bool(advised_task(source).get("eval") or source.get("validation_file", "sites"))
+    task = advised_task(source)
+    share = task.get("eval_share") or source.get("val_size", "val_set_size", "test_split_size")
+    has_share = isinstance(share, float) and 0 < share < 1
+    return bool(task.get("eval") or has_share or source.get("validation_file", "sites"))
 
 
 def advised_task(source: GivenKeys) -> dict[str, Any]:

@@ -416,6 +416,29 @@ def sharding(value: Any, source: GivenKeys) -> Advice:
     return Advice({"memory.kind": "zero3", "memory.shards": 2}, what, "to do")
 
 
+def further_evaluation(value: Any, source: GivenKeys) -> Advice:
+    """Advise on a key that asks for predictions or other metrics."""
+    task = advised_task(source)
+    kind = (from_keys(task) | task).get("kind") or source.method.kind
+    writes = (
+        kind in ("causal_lm", "generation", "reward") or source.method.has_pairs or source.data.get("loss") == "dpo"
+    )
+    further = " `zoray answers` shows completions." if writes else ""
+    return lost(f"An evaluation has the task's own metrics.{further}")(value, source)
+
+
+def held_out_share(value: Any, source: GivenKeys) -> Advice:
+    """Advise on `val_size` and `val_set_size`, which are a number of rows from 1 on."""
+    if not is_on(value):
+        return Advice()
+    if not is_number(value) or not 0 < value < 1:
+        what = "No rows are split off by their number. Set task.eval_share to their share of all rows."
+        return Advice({}, what, "differs")
+    if advised_task(source).get("eval"):
+        return Advice({}, "No rows are split off, because task.eval names held-out data.", "differs")
+    return Advice({"task.eval_share": value}, "A row's content decides its side, so about that share is held out.")
+
+
 def evaluations_per_epoch(value: Any, source: GivenKeys) -> Advice:
     """Advise on `evals_per_epoch`."""
     if not is_number(value) or value * source.epochs <= 1:

@@ -83,9 +83,7 @@ _DATA: _Table = {
     "system_prompt default_system default_system_message": lost(
         "No system message is added. Give the data a column `system`, or put it into task.chat_template."
     ),
-    "val_size val_set_size test_split_size": lost(
-        "No rows are split off, so all are trained on. Name held-out data in task.eval."
-    ),
+    "val_size val_set_size test_split_size": rules.held_out_share,
     "max_samples max_train_samples": lost("All rows are read. Choose some in the data file, or lower max_steps."),
     "packing sample_packing neat_packing": rules.by_form(
         on_for_documents=True, also="batch_size counts single ones, so a step has fewer tokens and an epoch more steps."
@@ -226,8 +224,8 @@ _RESULTS: _Table = {
     "use_tensorboard": switch("report_to", "tensorboard"),
     "use_mlflow": switch("report_to", "mlflow"),
     "use_swanlab": switch("report_to", "swanlab"),
-    "predict_with_generate do_predict do_bench_eval do_causal_lm_eval compute_accuracy benchmarks callbacks": lost(
-        "An evaluation has the task's own metrics. `zoray answers` shows completions."
+    "predict_with_generate do_predict do_bench_eval do_causal_lm_eval compute_accuracy benchmarks callbacks": (
+        rules.further_evaluation
     ),
 }
 

@@ -191,7 +191,7 @@ def _most_common_spelling(key: str, group: list[LabelCount]) -> str:
 
 def not_a_class_number(label: LabelCount) -> DataError:
     """Return the error for an integer label that can be no class."""
-    advice = "Number the classes from 0 or give them names, and remove rows without a label."
+    advice = "If it is a class, list all labels in task.labels. If it marks rows without a label, remove those."
     return DataError(f"The label {label.text} is not the number of a class.", where=label.place, advice=advice)
 
 

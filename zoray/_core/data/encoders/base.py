@@ -15,6 +15,7 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed
 from zoray._core.data.chat.template import ChatTemplate, Rendered
 from zoray._core.data.chat.turns import excerpt, is_of_assistant
 from zoray._core.data.encoders.useless_rows import counting_blank
+from zoray._core.data.held_out import rows_of_side
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
 from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
@@ -95,7 +96,7 @@ class Encoder(Generic[_Section]):
         Raises:
             DataError: They cannot be read, or no training row has a column that the prompt asks for.
         """
-        rows = self._rows(files, warn, held_out)
+        rows = rows_of_side(self._rows(files, warn, held_out), self.task, held_out)
         names = sorted(columns(self._prompt_template) - getattr(self.task, "given", set()))
         return counting_blank(rows, names, warn, keeps_empty_rows(self.task, self.rules)) if names else rows
 

@@ -91,12 +91,16 @@ def _require_one_split(files: list[File], path: str) -> None:
     if len(prefixes) < 2 or ("train" not in prefixes and len(leading) < 2):
         return
     folder = stores.shown(files[0].path).rpartition("/")[0]
-    train_first = sorted(prefixes, key=lambda split: (split != "train", split))
-    first, second = (f"{folder}/{prefixes[split]}*" for split in train_first[:2])
+    first, second = sorted(prefixes, key=("train", *_HELD_OUT).index)[:2]
+    advice = f"Name the files of one in task.train, as {folder}/{prefixes[first]}*, and "
+    if second == "test":
+        advice += "hold some of its rows out with task.eval_share=0.1. Keep the test split for the finished model."
+    else:
+        advice += f"of another in task.eval, as {folder}/{prefixes[second]}*."
     raise DataError(
         f"The folder has several splits: {', '.join(sorted(prefixes))}.",
         where=stores.shown(path),
-        advice=f"Name the files of one in task.train, as {first}, and of another in task.eval, as {second}.",
+        advice=advice,
     )
 
 

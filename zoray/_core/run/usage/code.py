@@ -62,9 +62,13 @@ class Code:
 
     def encoder(self, tokenizer: Any) -> Any:
         """Return the code's function from a row to its tokens."""
-        names = {"torch": torch, "tokenizer": tokenizer}
+        return self.definitions_with(None, tokenizer)["prompt_tokens" if self.kind == "completion" else "encode"]
+
+    def definitions_with(self, model: Any, tokenizer: Any) -> dict[str, Any]:
+        """Run the definitions, and return all their names."""
+        names = {"torch": torch, "model": model, "tokenizer": tokenizer}
         exec(self.definitions, names)  # all that comes from the run is in it as a `literal`
-        return names["prompt_tokens" if self.kind == "completion" else "encode"]
+        return names
 
     def script(self) -> str:
         """Return the whole code. It ends with a prediction, in a comment if the prompt does not take placeholders."""

@@ -112,6 +112,13 @@ class TaskSection(Section):
         fixed="content",
     )
     eval: str | list[str] | None = key(None, "Held-out data, named as `train` is.")
+    eval_share: float | None = key(
+        None,
+        "Share of the rows of `train` that are held out, and not trained on. Equal rows land on the same side.",
+        fixed=True,
+        gt=0,
+        lt=1,
+    )
     other_forms: list[dict[str, Any]] = key(
         [],
         "For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default: "
@@ -150,6 +157,11 @@ class TaskSection(Section):
     def optional_columns(self) -> frozenset[str]:
         """Return the columns that a prompt asks for in a condition. Where a row lacks one, it is null."""
         return frozenset()
+
+    @property
+    def held_out(self) -> str | list[str] | None:
+        """Return the data that have the held-out rows, or None if there are none."""
+        return self.train if self.eval is None and self.eval_share else self.eval
 
     @property
     def unrecorded(self) -> frozenset[str]:

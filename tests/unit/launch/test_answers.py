@@ -1,0 +1,90 @@
+"""`zoray answers` shows what the code of the model card generates, before and after training."""
+
+import ast
+import json
+import re
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from launch.cli import app
+from tests.support.chats import PLAIN
+from tests.support.paths import ROOT
+from tests.support.tiny_models import make_model
+from tests.support.without_ray import without_ray
+
+pytestmark = pytest.mark.slow
+
+PAIRS = [("what is the film", "a good one"), ("is it long", "it is short"), ("who likes it", "all of us")]
+
+
+def chat(question, answer):
+    turns = [("user", "hello"), ("assistant", "hi"), ("user", question), ("assistant", answer)]
+    return {"messages": [{"role": role, "content": text} for role, text in turns]}
+
+
+RUNS = {
+    "chats": (chat, {"chat_template": PLAIN, "max_length": 128}),
+    "completions": (lambda question, answer: {"prompt": question, "completion": f" {answer}"}, {}),
+    "generation": (
+        lambda question, answer: {"question": question, "answer": answer},
+        {"kind": "generation", "prompt": "{question}", "max_new_tokens": 6},
+    ),
+    "preferences": (lambda question, answer: {"prompt": question, "chosen": f" {answer}", "rejected": " no"}, {}),
+    "encoder-decoder": (lambda question, answer: {"prompt": question, "completion": answer}, {}),
+}
+
+
+def zoray(*words):
+    return CliRunner().invoke(app, words, catch_exceptions=False, env={"COLUMNS": "10000"}).output
+
+
+def train(folder, rows, task, model=ROOT / "tests" / "model"):
+    (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    keys = {"model": str(model), "optimizer": "adamw", "learning_rate": 0.02, "max_steps": 4, "batch_size": 2}
+    task = {"train": "rows.jsonl", "max_length": 64, **task}
+    (folder / "run.yaml").write_text(json.dumps(keys | {"task": task, "replicas": 1, "run_name": "r"}))
+    with without_ray():
+        zoray("train", "run.yaml")
+
+
+def shown(label, output):
+    return [ast.literal_eval(text) for text in re.findall(rf"^ *{label}: +(.*)$", output, re.M)]
+
+
+def by_the_card(folder, step, rows):
+    zoray("export", "r", "--step", str(step), "--to", f"step-{step}")
+    names = {"__name__": "card"}
+    with chdir(folder / f"step-{step}"):
+        exec(re.search(r"```python\n(.*?)```", Path("README.md").read_text(), re.S)[1], names)
+    return [names["generate"]([names["prompt_tokens"](row)])[0] for row in rows]
+
+
+@pytest.mark.every(2)
+@pytest.mark.parametrize("name", RUNS)
+def test_completions_are_those_of_the_cards_code(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_row, task = RUNS[name]
+    rows = [make_row(*pair) for pair in PAIRS]
+    model = {"model": make_model("t5", tmp_path / "t5")} if name == "encoder-decoder" else {}
+    train(tmp_path, rows, task | {"eval": "rows.jsonl"}, **model)
+    output = zoray("answers", "r", "--count=2")
+    if not model:  # its tokenizer knows few words
+        assert shown("reference", output) == [answer for _, answer in PAIRS[:2]]
+        assert [question in prompt for (question, _), prompt in zip(PAIRS, shown("prompt", output), strict=False)] == [
+            True
+        ] * 2
+    before, after = (by_the_card(tmp_path, step, rows[:2]) for step in (0, 4))
+    assert (shown("before", output), shown("after", output)) == (before, after) and (model or before != after)
+
+
+def test_documents_are_continued_and_a_run_without_held_out_data_says_so(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    text = "the film is long and it is a good one for all of us"
+    train(tmp_path, [{"text": text}] * 8, {})
+    output = zoray("answers", "r", "--count=1")
+    (prompt,), (reference,) = (shown(label, output) for label in ("prompt", "reference"))
+    assert f"{prompt}{reference}".replace(" ", "") == text.replace(" ", "") and "training rows" in output
+    assert shown("before", output) != shown("after", output)
