@@ -70,16 +70,20 @@ def show_completions(folder: RunFolder, config: RunConfig, ledger: Ledger, count
     console = plain_console()
     rows = "held-out rows" if config.task.held_out else "training rows, because the run has no held-out data"
     console.print(f"Greedy completions before training and after step {replica.step}, of the first {rows}:")
-    prompts = [tokenizer.decode(question.prompt, skip_special_tokens=True).strip() for question in questions]
+    prompts = [_text(tokenizer, question.prompt) for question in questions]
     shared = os.path.commonprefix(prompts).rfind("\n") + 1 if len(set(prompts)) > 1 else 0  # noqa: RUF071 (no paths)
     if shared:
         console.print(f"all prompts begin with {prompts[0][:shared]!r}", emoji=False)
     for question, prompt, old, new in zip(questions, prompts, before, after, strict=True):
-        reference = tokenizer.decode(question.reference, skip_special_tokens=True).strip()
+        reference = _text(tokenizer, question.reference)
         texts = {"reference": reference} if reference else {}
         console.print(f"prompt: {prompt[shared:]!r}", emoji=False)
         for label, text in (texts | {"before": old, "after": new}).items():
             console.print(f"    {label + ':':10} {text!r}", emoji=False)
+
+
+def _text(tokenizer: Any, tokens: list[int]) -> str:
+    return str(tokenizer.decode(tokens, skip_special_tokens=True)).strip()
 
 
 def _questions(config: RunConfig, ledger: Ledger, tokenizer: Any, model: Any) -> Iterator[_Question]:

@@ -80,7 +80,7 @@ def test_labels_become_classes(configure, suffix, labels, names, numbers, warnin
         ([1, 0.8, 0.75], ["0.8 is a score", "row 2"]),
         (["0,8", "0,25"], ["0,8 is a score", "row 1"]),
         ([0, 1, -100], ["-100 is not the number of a class", "row 3"]),
-        ([0, 1, -1], ["-1", "class", "give them names"]),
+        ([0, 1, -1], ["-1", "class", "task.labels"]),
         (["Good", "good"], ["label Good", "two classes"]),
     ],
 )

@@ -311,6 +311,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "rewards": False,
         "adapter_only": False,
         "goodput": None,
+        "transfer_share": None,
         "epsilon": None,
         "held_out_step": 6,
         "held_out_loss": evaluated["loss"],

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import distributed, nn
@@ -24,9 +24,6 @@ from zoray._core.memory.process_group import PROCESSES, Shards
 from zoray._core.memory.sweeps import ELSEWHERE, discarding
 from zoray._core.system.devices import free_bytes
 from zoray.errors import ZorayError
-
-if TYPE_CHECKING:
-    from zoray._core.backward.taps import Taps
 
 _T = TypeVar("_T")
 
@@ -122,7 +119,7 @@ class Pipeline(Resident, Shards):
         return values[0]
 
     @contextmanager
-    def backpropagating(self, taps: Taps) -> Iterator[None]:
+    def backpropagating(self, taps: Any) -> Iterator[None]:
         """Let the gradient cross the cuts. Afterward, rank 0 has the sketches of all shards."""
         taps.has_loss = self.rank == 0
         self._relay.anchor = taps.anchor
