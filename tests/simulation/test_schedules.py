@@ -31,6 +31,13 @@ def test_a_pass_that_is_not_finite_does_not_wait_for_a_machine_that_always_fails
     assert any_schedule(813057631).run().ends
 
 
+@pytest.mark.slow
+def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
+    assert (
+        any_schedule(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
+    )
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
     assert any_schedule(135716292).run().happened["wrong results with a warning"]
 

@@ -319,6 +319,7 @@ class Simulation(Clock):
             self.faults = replace(self.faults, replicas=self.faults.replicas or 1)
             for replica in self.guests.values():
                 replica.die()
+        self.progress.restart()
         self._end_job()
 
     def _has_cause(self, finish: m.Finish) -> bool:
