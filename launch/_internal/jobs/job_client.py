@@ -18,8 +18,10 @@ from urllib.parse import urlencode
 from pydantic import TypeAdapter
 
 from actors._internal.reporting.status import RunStatus
-from launch._internal.jobs.dashboard import PROXY_FAULTS, Dashboard, Refused
+from launch._internal.jobs.dashboard import Dashboard, Upload
+from launch._internal.jobs.failures import PROXY_FAULTS, Refused
 from launch._internal.jobs.published import FOLDER, STATUS, file_name
+from launch._internal.terminal import console
 from zoray._core import __version__
 from zoray.errors import ConfigError, ResourceError, RunError, ZorayError
 
@@ -53,6 +55,7 @@ _NO_COMMAND = 127
 WRONG_USAGE = 2
 _CLEANUP_SECONDS = 5.0
 _UPLOAD_ATTEMPTS = 5
+_OF_RAYS_LIMIT = "Maximum request body size"
 
 _KEPT_MILLISECONDS = 120_000
 """How long a short job stays in Ray's list. If it is deleted while Ray still monitors it, it comes back as FAILED."""
@@ -78,9 +81,12 @@ class JobServer:
 
     def __init__(self, address: str | None = None) -> None:
         self.dashboard = Dashboard(address or os.environ.get("RAY_ADDRESS") or "127.0.0.1:8265")
-        self.address = self.dashboard.address
         self.headers = self.dashboard.headers
         self._folders: dict[str, bytes] = {}
+
+    @property
+    def address(self) -> str:
+        return self.dashboard.address
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
         """Start a job that runs a `zoray` command. Return its id.
@@ -100,7 +106,7 @@ class JobServer:
         except Refused as error:
             if self._has_job(job_id):
                 return job_id
-            raise self._for_upload(error) from None
+            raise self._for_upload(error, "the job") from None
 
     def _submit_with_files(self, job: dict[str, Any]) -> None:
         """Submit a job through Ray's own client, which uploads the folders of its runtime environment."""
@@ -111,7 +117,8 @@ class JobServer:
         try:
             for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
                 try:
-                    JobSubmissionClient(self.address, headers=self.headers).submit_job(**deepcopy(job))
+                    verify = self.dashboard.verify if self.address.startswith("https:") else True
+                    JobSubmissionClient(self.address, headers=self.headers, verify=verify).submit_job(**deepcopy(job))
                     return
                 except (RuntimeError, OSError) as error:
                     if self._has_job(job["submission_id"]):  # this also waits for the end of an outage
@@ -120,6 +127,8 @@ class JobServer:
                     if attempt == _UPLOAD_ATTEMPTS or not (isinstance(error, OSError) or is_of_proxy):
                         raise
         except (RuntimeError, ValueError, TypeError, OSError) as error:
+            if "status code 413" in str(error) and _OF_RAYS_LIMIT not in str(error):
+                raise self._over_proxys_limit("the folders of --working-dir or --runtime-env") from None
             reason = str(error).partition("\n")[0]
             advice = "Ray takes 100 MiB: list large files in .rayignore, and give the run an output_dir in a bucket"
             raise ConfigError(
@@ -135,9 +144,19 @@ class JobServer:
             return bool(self.job(job))
         return False
 
-    def _for_upload(self, error: Refused) -> ZorayError:
-        """Return the error to raise for a job or a package that the dashboard has refused."""
-        if error.status not in (400, 413) or not self.dashboard.has_replied:
+    def _over_proxys_limit(self, upload: str) -> ConfigError:
+        return ConfigError(
+            f"A proxy in front of Ray limits the size of a request, and refuses {upload} (HTTP 413).",
+            where=self.address,
+            advice="raise its limit (client_max_body_size in nginx, proxy-body-size in its ingress), "
+            "or give the run an output_dir in a bucket",
+        )
+
+    def _for_upload(self, error: Refused, upload: str) -> ZorayError:
+        """Return the error to raise for a job or a package that the dashboard or a proxy has refused."""
+        if error.status == 413 and _OF_RAYS_LIMIT not in error.reply:
+            return self._over_proxys_limit(upload)
+        if error.status not in (400, 413) or error.is_of_proxy or not self.dashboard.has_replied:
             return error
         last_line = error.reply.strip().rpartition("\n")[2]
         return ConfigError(f"The cluster refuses the job (HTTP {error.status}): {last_line}", where=self.address)
@@ -153,9 +172,9 @@ class JobServer:
         """Upload a zip file of `size` bytes, which a runtime environment can then name. Each attempt reads `chunks`."""
         path = _package_path(uri)
         try:
-            self.dashboard.retrying(lambda: self.dashboard.open(path, "PUT", chunks, timeout=300, size=size).close())
+            self.dashboard.retrying(lambda: self.dashboard.open(path, "PUT", Upload(chunks, size), timeout=300).close())
         except Refused as error:
-            raise self._for_upload(error) from None
+            raise self._for_upload(error, f"an upload of {console.size(size)}") from None
 
     def job(self, job: str) -> Job:
         """Return Ray's description of a job."""
@@ -262,7 +281,7 @@ class JobServer:
         return None
 
     def open_file(self, job: Job, name: str, timeout: float = 30, lines: int = -1) -> IO[bytes]:
-        """Open what `read_file` returns, with one attempt. It raises what `urlopen` does."""
+        """Open what `read_file` returns, with one attempt. It raises one of `LINK_ERRORS`."""
         query = {"node_id": job["driver_node_id"], "filename": name, "lines": lines, "timeout": _LONGEST_STREAM}
         return self.dashboard.open(f"/api/v0/logs/file?{urlencode(query)}", timeout=timeout)
 

@@ -7,10 +7,11 @@ So the head splits a file into pieces, and a broken piece goes on after the last
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from http.client import HTTPException, IncompleteRead
+from http.client import IncompleteRead
 from pathlib import Path
 from typing import NamedTuple
 
+from launch._internal.jobs.failures import LINK_ERRORS
 from launch._internal.jobs.job_client import Job, JobServer
 
 PIECE_BYTES = 4 << 20
@@ -71,7 +72,7 @@ def download(server: JobServer, job: Job, folder: str, piece: Piece, write: Call
         nonlocal chunks
         try:
             return next(chunks)
-        except (OSError, ValueError, HTTPException):
+        except LINK_ERRORS:
             chunks = new_chunks()
             raise
 

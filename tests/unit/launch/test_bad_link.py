@@ -69,7 +69,7 @@ def test_an_outage_that_lasts_is_an_error(head, monkeypatch):
         JobServer(head.address).runs()
 
 
-def test_headers_pass_a_proxy_and_win_over_the_token(head, monkeypatch):
+def test_a_login_passes_a_proxy_together_with_the_token(head, monkeypatch):
     head.replies = {"GET ": []}
     monkeypatch.setenv("RAY_AUTH_TOKEN", "token")
     with BadLink(head.address, longest=100, cookie="a=b") as link:
@@ -77,7 +77,8 @@ def test_headers_pass_a_proxy_and_win_over_the_token(head, monkeypatch):
             JobServer(link.address).runs()
         headers = {"Cookie": "a=b", "authorization": "mine"}
         monkeypatch.setenv("RAY_JOB_HEADERS", json.dumps(headers))
-        assert JobServer(link.address).runs() == {} and JobServer(link.address).headers == headers
+        assert JobServer(link.address).runs() == {}
+        assert JobServer(link.address).headers == headers | {"X-Ray-Authorization": "Bearer token"}
 
 
 @pytest.mark.parametrize("text", ["secret", '["secret"]', '{"A": ["secret"]}', '{"A": "secret\\n"}'])

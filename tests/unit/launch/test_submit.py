@@ -81,7 +81,6 @@ def test_an_address_where_nobody_answers_is_an_error_at_the_first_attempt(connec
 def test_a_proxy_is_not_asked_for_a_machine_of_the_local_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "example.org")
-    monkeypatch.setattr("urllib.request._opener", None)  # it remembers the proxies it was made with
 
     class Jobs(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
