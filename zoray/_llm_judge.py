@@ -6,16 +6,13 @@ site's rows must not go where they say.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
-import random
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from email.utils import parsedate_to_datetime
 from typing import Any
 
+from zoray._judge_server import ServerError, ask
 from zoray._verdicts import RESPONSE_FORMAT, verdict_in, without_thought
 from zoray.errors import ConfigError
 
@@ -45,19 +42,23 @@ _SECOND_QUESTION = 'So which response is better? Reply with one line: "Verdict: 
 
 _VERDICTS = {"a": "first", "b": "second", "tie": "tie"}
 
-_RETRY_DELAYS = (1.0, 4.0)
-"""Seconds before each retry when the server fails or restarts. Under a rate limit, the last one is repeated."""
-
-_jitter = random.SystemRandom()
-
 _without_temperature: set[tuple[str, str]] = set()
 """The servers and models that have refused a temperature, as reasoning models do."""
 
 _without_schema: set[tuple[str, str]] = set()
 """The servers and models that have refused structured output, and then answered without it."""
 
+_with_schema: set[tuple[str, str]] = set()
+"""Those that have accepted it. Their later errors have another cause."""
+
 _SCHEMA_REFUSALS = (400, 404, 422, 500, 501)
 """The statuses that may mean such a refusal. Servers agree neither on a status nor on a text."""
+
+_NEVER_CUT = 1000
+"""Number of characters up to which a question fits into any context."""
+
+_known_whole: dict[tuple[str, str], tuple[int, int]] = {}
+"""The characters and tokens of the longest question that each server and model has read whole."""
 
 _models: dict[str, str] = {}
 """The only model of each server that has been asked."""
@@ -106,16 +107,18 @@ async def _first_choice(server: tuple[str, str], question: str) -> Any:
         try:
             choice = await _chat(server, [question + _IN_JSON], RESPONSE_FORMAT)
         except ServerError as refusal:
-            if refusal.status not in _SCHEMA_REFUSALS:
+            if refusal.status not in _SCHEMA_REFUSALS or server in _with_schema:
                 raise
             is_refused = True
         else:
+            _with_schema.add(server)
+            _without_schema.discard(server)
             # Some servers take the JSON for a thought, and a user's `max_tokens` may have room for only one word.
             answer = without_thought(_reply(choice))
             if verdict_in(answer) or (answer and choice.get("finish_reason") != "length"):
                 return choice
     choice = await _chat(server, [question + _IN_ONE_WORD])
-    if is_refused:
+    if is_refused and server not in _with_schema:
         _without_schema.add(server)
     return choice
 
@@ -155,33 +158,61 @@ async def _server() -> tuple[str, str]:
 
 async def _chat(server: tuple[str, str], turns: Sequence[str], response_format: object = None) -> Any:
     """Return the server's choice, with `message` and `finish_reason`, after turns of the user and the assistant."""
-    url, model = server
     options = _options()
-    messages = [{"role": "assistant" if number % 2 else "user", "content": turn} for number, turn in enumerate(turns)]
 
-    async def ask(temperature: int | None) -> Any:
-        request = {"model": model, "messages": messages, "temperature": temperature, "response_format": response_format}
-        fields = {name: value for name, value in (request | options).items() if value is not None}
-        return (await _ask(f"{url}/chat/completions", fields))["choices"][0]
+    async def choose(temperature: int | None) -> Any:
+        reply = await _complete(
+            server, turns, {"temperature": temperature, "response_format": response_format} | options
+        )
+        await _require_whole(server, turns, _prompt_tokens(reply))
+        return reply["choices"][0]
 
     if server not in _without_temperature:
         try:
-            return await ask(0)
+            return await choose(0)
         except ServerError as refusal:
             if refusal.status not in (400, 422) or "temperature" not in refusal.text or "temperature" in options:
                 raise
-    choice = await ask(None)
+    choice = await choose(None)
     _without_temperature.add(server)  # only now, since the refusal of another field may quote the whole request
     return choice
 
 
-class ServerError(RuntimeError):
-    """The server has replied with another status than 200."""
+async def _complete(server: tuple[str, str], turns: Sequence[str], fields: Mapping[str, object]) -> Any:
+    url, model = server
+    messages = [{"role": "assistant" if number % 2 else "user", "content": turn} for number, turn in enumerate(turns)]
+    request = {"model": model, "messages": messages, **fields}
+    return await ask(f"{url}/chat/completions", {name: value for name, value in request.items() if value is not None})
 
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(f"the server replies {status}: {text:.300}")
-        self.status = status
-        self.text = text
+
+def _prompt_tokens(reply: Any) -> int:
+    return int((reply.get("usage") or {}).get("prompt_tokens") or 0)
+
+
+async def _require_whole(server: tuple[str, str], turns: Sequence[str], tokens: int) -> None:
+    """Raise a `ValueError` if the server has cut a question, as Ollama does without saying so.
+
+    Its count of tokens alone does not tell. But if it has cut a question, it counts as many for a longer one. That
+    costs a request for one token, for each question that is longer than all before, or has earlier turns to drop.
+    """
+    characters = sum(map(len, turns))
+    whole_characters, whole_tokens = _known_whole.get(server, (0, 0))
+    is_known = len(turns) == 1 and characters <= whole_characters and tokens <= whole_tokens
+    if not tokens or characters <= _NEVER_CUT or is_known:
+        return
+    try:
+        longer = await _complete(server, [f"{turns[0]} {_IN_ONE_WORD}", *turns[1:]], _options() | {"max_tokens": 1})
+    except ServerError as refusal:
+        if refusal.status not in (400, 413, 422):  # a server that refuses a long question does not cut it
+            raise
+    else:
+        if _prompt_tokens(longer) == tokens:
+            raise ValueError(
+                f"the server has cut a question of {characters:,} characters to {tokens:,} tokens; "
+                "give it a longer context, as with OLLAMA_CONTEXT_LENGTH"
+            )
+    whole_characters, whole_tokens = _known_whole.get(server, (0, 0))
+    _known_whole[server] = (max(characters, whole_characters), max(tokens, whole_tokens))
 
 
 def _options() -> dict[str, Any]:
@@ -206,53 +237,18 @@ def _as_text(chat: _Text) -> str:
 async def _model_of(url: str) -> str:
     if name := os.environ.get("ZORAY_JUDGE_MODEL") or _models.get(url):
         return name
-    names = [model["id"] for model in (await _ask(f"{url}/models"))["data"]]
+    try:
+        names = [model["id"] for model in (await ask(f"{url}/models"))["data"] or ()]
+    except ServerError as refusal:
+        if refusal.status != 404:
+            raise
+        advice = (
+            "The address in ZORAY_JUDGE_URL usually ends in /v1. If it is right, name the model in ZORAY_JUDGE_MODEL."
+        )
+        raise ConfigError("The judge's server has no list of models at this address.", advice=advice) from None
+    if not names:
+        raise ConfigError("The judge's server has no model.", advice="Give it one, as with `ollama pull`.")
     if len(names) != 1:
         what = f"The judge's server has {len(names)} models: {', '.join(names):.200}."
         raise ConfigError(what, advice="Name one in ZORAY_JUDGE_MODEL.")
     return _models.setdefault(url, names[0])
-
-
-async def _ask(url: str, request: object = None) -> Any:
-    """Return the server's JSON. The caller of a judge limits the time."""
-    import aiohttp
-
-    key = os.environ.get("ZORAY_JUDGE_API_KEY")
-    headers = {"Authorization": f"Bearer {key}"} if key else {}
-    method = "GET" if request is None else "POST"
-    retries = 0
-    async with aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(), trust_env=True) as session:
-        while True:
-            asked = None
-            failure: Exception
-            try:
-                async with session.request(method, url, json=request, allow_redirects=False) as reply:
-                    if reply.status == 200:
-                        return await reply.json(content_type=None)
-                    text = (await reply.text()).replace(key, "***") if key else await reply.text()
-                    failure = ServerError(reply.status, text)
-                    if (reply.status != 429 and reply.status < 500) or "insufficient_quota" in text:
-                        raise failure
-                    asked = _retry_after(reply.headers)
-                    is_limited = reply.status == 429 or asked is not None
-            except aiohttp.ClientConnectionError as error:
-                failure = error
-                is_limited = False
-            if not is_limited and retries >= len(_RETRY_DELAYS):
-                raise failure
-            delay = _RETRY_DELAYS[min(retries, len(_RETRY_DELAYS) - 1)]
-            retries += 1
-            try:
-                await asyncio.sleep((delay if asked is None else asked) + _jitter.uniform(0, delay))
-            except asyncio.CancelledError as timeout:
-                timeout.add_note(str(failure))
-                raise
-
-
-def _retry_after(headers: Mapping[str, str]) -> float | None:
-    """Return the seconds that a server asks for, as a number or as a date."""
-    with suppress(KeyError, ValueError):
-        return max(0.0, float(headers["Retry-After"]))
-    with suppress(KeyError, ValueError):
-        return max(0.0, parsedate_to_datetime(headers["Retry-After"]).timestamp() - time.time())
-    return None

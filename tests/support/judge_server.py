@@ -1,24 +1,27 @@
 """An OpenAI-compatible server on loopback that sends given replies, for `llm_judge`."""
 
 import json
+from collections import defaultdict
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
+from zoray._judge_server import _Load
+
 
 @contextmanager
 def mock_server(monkeypatch, replies, models=("only",)):
-    """Let a server send these texts, statuses or arguments of `reply`, and yield its requests."""
+    """Let a server send these texts, statuses or arguments of `reply`, or those of a function. Yield its requests."""
     requests = []
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            self.reply(200, {"data": [{"id": name} for name in models]})
+            self.reply(200, {"data": [{"id": name} for name in models] or None})
 
         def do_POST(self):
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             requests.append((self.path, self.headers["Authorization"], body))
-            reply = replies.pop(0)
+            reply = replies(body) if callable(replies) else replies.pop(0)
             if isinstance(reply, int):
                 self.reply(reply, {"error": self.headers["Authorization"]})
             elif isinstance(reply, tuple):
@@ -47,7 +50,10 @@ def use_server(monkeypatch, url):
     monkeypatch.setenv("ZORAY_JUDGE_URL", url)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.delenv("ZORAY_JUDGE_MODEL", raising=False)
-    monkeypatch.setattr("zoray._llm_judge._RETRY_DELAYS", (0, 0))
+    monkeypatch.setattr("zoray._judge_server._RETRY_DELAYS", (0, 0))
     monkeypatch.setattr("zoray._llm_judge._models", {})
     monkeypatch.setattr("zoray._llm_judge._without_temperature", set())
     monkeypatch.setattr("zoray._llm_judge._without_schema", set())
+    monkeypatch.setattr("zoray._llm_judge._with_schema", set())
+    monkeypatch.setattr("zoray._llm_judge._known_whole", {})
+    monkeypatch.setattr("zoray._judge_server._loads", defaultdict(_Load))

@@ -1,8 +1,11 @@
 """A judge: advantages from comparisons, with both estimators, and the judge that asks a server."""
 
 import asyncio
+import itertools
 import math
+import os
 import pickle
+import threading
 import time
 from contextlib import nullcontext
 from email.utils import formatdate
@@ -23,6 +26,7 @@ from tests.support.prompts import opened
 from tests.support.reward_tasks import JUDGES, ROWS, TASK, rewards_of
 from tests.support.run_builder import build_run
 from tests.support.serving import address_of
+from zoray import _judge_server
 from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.loading.load import load_model
 from zoray._core.models.generator import Completion
@@ -228,6 +232,54 @@ def test_a_refused_prompt_does_not_end_structured_output(monkeypatch):
     assert have_schema(requests) == [True, False, True]
 
 
+def test_a_schema_that_has_worked_stays_on(monkeypatch):
+    with mock_server(monkeypatch, ["A", 500, 500, 500, "B"]) as requests:
+        assert ask() == "first"
+        with pytest.raises(RuntimeError, match="500"):
+            ask()
+        assert ask() == "second"
+    assert all(have_schema(requests))
+
+
+def test_no_verdict_counts_on_a_question_that_was_cut(monkeypatch):
+    def read(body):
+        tokens = min(1000, len(body["messages"][0]["content"].split()))
+        return 200, {"choices": [{"message": {"content": "A"}}], "usage": {"prompt_tokens": tokens}}
+
+    def judge(words):
+        return asyncio.run(llm_judge("Why?", "well " * words, "no"))
+
+    with mock_server(monkeypatch, read) as requests:
+        assert [judge(words) for words in (5, 900, 800)] == ["first"] * 3
+        assert [body.get("max_tokens") for *_, body in requests] == [None, None, 1, None]
+        for words in (980, 9000):
+            with pytest.raises(ValueError, match="OLLAMA_CONTEXT_LENGTH"):
+                judge(words)
+
+
+def test_a_server_that_fails_under_load_gets_fewer_calls(monkeypatch):
+    all_have_come = threading.Barrier(8)
+    numbers = itertools.count()
+
+    def answer(body):
+        number = next(numbers)
+        if number < 8:
+            all_have_come.wait(30)
+        most_open.append(len(_judge_server._loads[f"{os.environ['ZORAY_JUDGE_URL']}/chat/completions"]._company))
+        return 500 if number < 8 or most_open[-1] > 1 else "A"
+
+    most_open = []
+    with mock_server(monkeypatch, answer) as requests:
+        monkeypatch.setenv("ZORAY_JUDGE_MODEL", "only")
+        assert call_all([lambda: llm_judge("a", "b", "c")] * 8) == ["first"] * 8
+    assert max(most_open[8:]) <= 4 and all(have_schema(requests))
+
+
+def test_a_server_without_a_model_is_refused(monkeypatch):
+    with mock_server(monkeypatch, [], models=()), pytest.raises(ConfigError, match="no model"):
+        ask()
+
+
 @pytest.mark.parametrize(("content", "ending"), [('{"ver', "length"), (None, "stop")])
 def test_one_word_is_requested_if_the_json_does_not_arrive(content, ending, monkeypatch):
     choice = {"message": {"content": content}, "finish_reason": ending}
@@ -285,7 +337,7 @@ def test_a_rate_limit_is_waited_out_for_as_long_as_the_server_asks(monkeypatch):
     sleep = asyncio.sleep
     replies = [*[(429, {}, "20")] * 4, (503, {}, formatdate(time.time() + 100, usegmt=True)), "A"]
     with mock_server(monkeypatch, [*replies, (429, {"code": "insufficient_quota"})]):
-        monkeypatch.setattr("zoray._llm_judge._RETRY_DELAYS", (1, 1))
+        monkeypatch.setattr("zoray._judge_server._RETRY_DELAYS", (1, 1))
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: (seconds and waits.append(seconds)) or sleep(0))
         assert ask() == "first"
         with pytest.raises(RuntimeError, match="quota"):
