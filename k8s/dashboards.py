@@ -56,9 +56,9 @@ def smooth(metric: str, by: str = "run") -> str:
     return f"max by ({by}) (avg_over_time(zoray_{metric}{{{CHOSEN}}}[5m]))"
 
 
-def increase(metric: str, by: str = "run", more: str = "", window: str = "$__rate_interval") -> str:
-    """Increase of a counter."""
-    return f"sum by ({by}) (increase(zoray_{metric}{{{CHOSEN}{more}}}[{window}]))"
+def increase(metric: str, by: str = "run", more: str = "") -> str:
+    """Increase of a counter since the last point of a graph. The windows overlap, so this counts no events."""
+    return f"sum by ({by}) (increase(zoray_{metric}{{{CHOSEN}{more}}}[$__rate_interval]))"
 
 
 def quantiles(metric: str) -> list[Query]:
@@ -119,11 +119,6 @@ def graph(title: str, *queries: Query, unit: str = "short") -> timeseries.Panel:
     panel = timeseries.Panel().title(title).datasource(SOURCE).unit(unit).span(8).height(8)
     panel.legend(common.VizLegendOptions().show_legend(True))
     return panel.line_width(1).fill_opacity(10).targets(targets(*queries))
-
-
-def bars(title: str, *queries: Query) -> timeseries.Panel:
-    """A graph of events."""
-    return graph(title, *queries).draw_style(styles.GraphDrawStyle.BARS)
 
 
 def stack(title: str, query: Query, unit: str = "short") -> timeseries.Panel:
@@ -231,7 +226,7 @@ def overview_panels() -> list[Panel]:
         number("Since the last commit", f"time() - {latest('last_commit_timestamp_seconds')}", "s"),
         number("Wanted replicas", latest("target_replicas")),
         number("Working replicas", latest("replicas", more=ACTIVE)),
-        number("Steps committed", latest("committed_steps")),
+        number("Steps committed", latest("committed_steps"), "none"),
         number("Progress", progress(), "percentunit"),
         number("Time left", latest("remaining_seconds"), "s"),
         number("Last loss or reward", f"{latest('loss')} or {latest('reward')}").decimals(4),
@@ -288,7 +283,7 @@ def backprop_panels() -> list[Panel]:
     left_out = f"{rate('nonfinite_directions_total')} / {rate('directions_total')}"
     return [
         graph("Backprop: slopes", ("root mean square", only("backprop", latest("projected_gradient_rms")))),
-        bars("Backprop: outlier passes", ("passes", only("backprop", increase("outlier_passes_total")))),
+        stairs("Backprop: outlier passes", ("so far", only("backprop", latest("outlier_passes_total")))),
         graph("Backprop: passes that are not finite", ("share", only("backprop", left_out)), unit="percentunit"),
     ]
 
@@ -398,24 +393,23 @@ def fault_panels() -> list[Panel]:
     by_use = latest("machine_seconds", "use")
     return [
         stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))).span(6),
-        bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))).span(6),
+        stairs("Replicas joined and lost", ("{{event}} so far", latest("replica_events_total", "event"))).span(6),
         stairs(
             "Stuck replicas, and machines left out",
             ("{{replica}} on {{host}} is stuck", latest("replica_stuck", "replica, host")),
             ("{{host}} is left out", latest("machine_left_out", "host")),
         ).span(6),
         graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))).span(6),
-        # Totals, because `increase` misses the first value of a coordinator in another pod.
         stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),
         stairs(
             "Checks so far",
             ("passes repeated", latest("checks_total")),
             ("{{kind}}", latest("faults_total", "kind", ',kind=~"wrong_slopes|undecided|diverged"')),
         ),
-        bars(
-            "Faults",
-            ("{{kind}}", increase("faults_total", "kind")),
-            ("skipped steps", increase("skipped_steps_total")),
+        stairs(
+            "Faults so far",
+            ("{{kind}}", latest("faults_total", "kind")),
+            ("skipped steps", latest("skipped_steps_total")),
         ),
         graph("Goodput", ("share of the replicas' time", latest("goodput_ratio")), unit="percentunit").span(6),
         graph("Memory by host", ("{{host}} {{kind}}", host_memory), unit="bytes").span(6),
@@ -439,11 +433,12 @@ def run() -> dict[str, Any]:
         "Guests": guest_panels(),
     }
     builder = board("zoray-run", rows, collapsed, several_runs=False)
-    lost = increase("replica_events_total", more=',event="lost"', window="1m")
+    lost = increase("replica_events_total", more=',event="lost"')
     takeovers = f"zoray_faults_total{{{CHOSEN}{TAKEOVERS}}}"
+    before = f"max_over_time({takeovers}[10m] offset $__rate_interval)"
     marks = (
         ("replica lost", "orange", f"{lost} > 0"),
-        ("takeover", "red", f"max by (run) ({takeovers}) > max by (run) (max_over_time({takeovers}[10m] offset 1m))"),
+        ("takeover", "red", f"max by (run) ({takeovers}) > max by (run) ({before})"),
     )
     for name, color, expression in marks:
         builder.annotation(dashboard.AnnotationQuery().name(name).datasource(SOURCE).icon_color(color).expr(expression))
@@ -458,6 +453,7 @@ def fleet() -> dict[str, Any]:
     since_commit = f"time() - {latest('last_commit_timestamp_seconds', EACH_RUN)}"
     active = latest("replicas", EACH_RUN, ACTIVE)
     tokens = rate("tokens_total", EACH_RUN)
+    by_kind = latest("faults_total", f"{EACH_RUN}, kind")
     failures = f"max by ({EACH_RUN}) (max_over_time(zoray_failure_timestamp_seconds{{{CHOSEN}}}[1h]))"
     name = "{{namespace}} {{run}}"
     columns = {
@@ -494,7 +490,7 @@ def fleet() -> dict[str, Any]:
         "Replicas and faults": [
             stairs("Working replicas", (name, active)),
             stairs("Takeovers so far", (name, latest("faults_total", EACH_RUN, TAKEOVERS))),
-            bars("Faults", (name, increase("faults_total", EACH_RUN))),
+            stairs("Faults so far", (name, f"sum by ({EACH_RUN}) ({by_kind})")),
         ],
         "Learning and speed": [
             graph("Progress", (name, progress(EACH_RUN)), unit="percentunit"),

@@ -66,6 +66,13 @@ class Api:
         reply = self._ask("query", query=expression)
         return [(series["metric"], [(series["value"][0], float(series["value"][1]))]) for series in reply["result"]]
 
+    def over(self, expression: str, start: float, end: float, step: float) -> list[Series]:
+        """The values of an expression at each step of a range, as Grafana asks for them."""
+        reply = self._ask("query_range", query=expression, start=start, end=end, step=step)
+        return [
+            (series["metric"], [(at, float(value)) for at, value in series["values"]]) for series in reply["result"]
+        ]
+
     def _ask(self, what: str, **parameters: object) -> Any:
         url = f"{self.url}/api/v1/{what}?{urllib.parse.urlencode(parameters)}"
         with urllib.request.urlopen(url, timeout=30) as reply:

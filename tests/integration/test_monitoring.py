@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import shutil
 import signal
@@ -68,6 +69,37 @@ def test_every_alert_fires_when_it_must_and_only_then(programs: Path, rules: Pat
     }
     for fires in (True, False):
         assert {case.alert for case in CASES if case.fires is fires} == alerts
+
+
+def test_every_loss_and_takeover_is_marked_over_an_hour_and_over_a_week(programs: Path, tmp_path: Path) -> None:
+    hour, week, scrape = 3600, 7 * 24 * 3600, 30
+    end = int(time.time()) // 300 * 300 - 4 * hour
+    events = [end - 1000 - 11_987 * number for number in range(50)]
+    lines = [
+        f'zoray_{series},run="a"}} {sum(event <= at for event in events)} {at}\n'
+        for series in ('replica_events_total{event="lost"', 'faults_total{kind="takeovers"')
+        for at in range(end - week - hour + 7, end, scrape)
+    ]
+    (tmp_path / "history").write_text("".join([*lines, "# EOF\n"]))
+    command = ["tsdb", "create-blocks-from", "--max-block-duration=486h", "openmetrics", "history", "data"]
+    subprocess.run([programs / "promtool", *command], cwd=tmp_path, check=True, capture_output=True)
+    marks = json.loads((SHIPPED / "zoray-run.json").read_text())["annotations"]["list"]
+    with prometheus.scraping(tmp_path, []) as api:
+
+        def points(query: str, span: int, step: int) -> list[tuple[float, float]]:
+            window = f"{max(step + scrape, 4 * scrape)}s"  # Grafana's $__rate_interval
+            return [
+                point for _, series in api.over(expand(query, "a", window), end - span, end, step) for point in series
+            ]
+
+        for span, step, count in ((hour, 30, 1), (hour, 60, 1), (week, 300, 50), (week, 1800, 50)):
+            for mark in marks:
+                times = {at for at, _ in points(mark["expr"], span, step)}
+                assert sum(at - step not in times for at in times) == count  # Grafana joins neighbors to one mark
+            drawn = {panel.title: [points(query, span, step) for query in panel.queries] for panel in panels()}
+            for title in ("Replicas joined and lost", "Takeovers so far", "Faults so far"):
+                totals = [total for _, total in drawn[title][0]]
+                assert totals[-1] - totals[0] == count
 
 
 @pytest.fixture

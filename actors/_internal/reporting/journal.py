@@ -83,6 +83,7 @@ class Journal:
         self.machine_time = MachineTime()
         self.events = EventWriter(folder, self.machine_time.columns)
         self._trackers = trackers
+        self._outcome = "failed"  # unless `finish` is called
         self._curve = Curve()
         self._splitter = Splitter()
         self._speed = Speed()
@@ -265,7 +266,7 @@ class Journal:
             row |= {"also_trained": self.also_trained} if self.also_trained else {}
             self.folder.append("evaluations", row | self._sites_evaluated(record))
             self._evaluated(replace(evaluation, class_counts=None))  # a status must not grow with the classes
-            self._trackers.evaluation(record.step, evaluation)
+            self._trackers.evaluation(record.step, evaluation, self.progress.metric)
             self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
         if record.digest is not None:
             self._digest(record.step, record.digest, record.is_saved)
@@ -275,6 +276,7 @@ class Journal:
 
     def finish(self, finish: Finish) -> None:
         """Record how the run ended."""
+        self._outcome = finish.reason
         if finish.digest is not None and finish.reason == "stopped":
             self._digest(finish.step, finish.digest)
         self.machine_time.abandon_passes()
@@ -285,7 +287,7 @@ class Journal:
 
     def close(self) -> None:
         """Wait for the trackers to finish."""
-        self._trackers.close()
+        self._trackers.close(self._outcome)
         self.warn(*self._trackers.dropped())
         for handler in self._log.handlers:
             handler.close()
@@ -359,7 +361,7 @@ class Journal:
         self.folder.append("steps", row | {name: text[:_SAMPLE_LENGTH] for name, text in self._samples.items()})
         self._samples = {}
         self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
-        self._trackers.step(row, record.counters)
+        self._trackers.step(row, record.counters, self.progress.metric)
         self.events.step = record.step + 1
         self._curve.add(record.step, row["loss"])
         self.progress = replace(

@@ -15,9 +15,10 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
+from actors._internal.reporting.overview import flatten
 from actors._internal.reporting.public import public_keys
 from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.evaluation import Evaluation
+from zoray._core.evaluation import LOSS, Evaluation, Metric
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.messages import Counters
 from zoray._core.rollouts.statistics import is_of_completions
@@ -54,6 +55,13 @@ _MEANS = {
 }
 """Logged names, and the columns of `metrics/steps.jsonl` whose means they show."""
 
+_ALONE = dict.fromkeys(("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"), 1) | {
+    "LOCAL_RANK": -1
+}
+"""Values for the variables of torchrun and MPI. With those of a launcher, accelerate would wait for other ranks."""
+
+_MLFLOW_STATUSES = {"done": "FINISHED", "stopped": "KILLED"}
+
 _opening = Lock()
 
 
@@ -77,6 +85,8 @@ class Trackers:
         self._uploaded_at = time.monotonic()
         self._rows: list[Mapping[str, float]] = []
         self._counters = Counters()
+        self._metric = LOSS
+        self._outcome = "done"
         self._faults: dict[str, str] = {}
         self._queues: dict[Thread, SimpleQueue[Any]] = {}
         for name in chosen(config):
@@ -91,25 +101,28 @@ class Trackers:
         self._rows = [row for row in self._rows if row["step"] < step]
         self._put((step, None))
 
-    def step(self, row: Mapping[str, float], faults: Counters) -> None:
+    def step(self, row: Mapping[str, float], faults: Counters, metric: Metric = LOSS) -> None:
         """Add a row of `metrics/steps.jsonl`. Every tenth call logs the means and the number of faults so far."""
         self._rows.append(row)
         self._counters = faults
+        self._metric = metric
         if (int(row["step"]) + 1) % _EVERY == 0:
             self._log_rows()
 
     @old_arguments(found="evaluation")
-    def evaluation(self, step: int, evaluation: Evaluation) -> None:
+    def evaluation(self, step: int, evaluation: Evaluation, metric: Metric = LOSS) -> None:
         """Log an evaluation of the weights at `step`."""
         values = {"eval/loss": evaluation.loss, "eval/standard_error": evaluation.standard_error}
+        values[f"eval/{metric.name}"] = metric.value(evaluation.loss)
         if evaluation.correct:
             values["eval/accuracy"] = evaluation.accuracy
         if evaluation.score_sum:
             values["eval/score"] = evaluation.score
         self._log(step, values)
 
-    def close(self) -> None:
-        """Log what is left, and let the trackers finish, for 30 seconds at most."""
+    def close(self, outcome: str = "done") -> None:
+        """Log what is left, and let the trackers finish, for 30 seconds at most. `outcome` is a `Finish.reason`."""
+        self._outcome = outcome
         self._log_rows()
         self._put(None)
         deadline = time.monotonic() + _TIMEOUT
@@ -128,6 +141,7 @@ class Trackers:
         """Log the means of the steps since the last time."""
         if self._rows:
             values = {name: self._mean(column) for name, column in _MEANS.items()}
+            values[f"train/{self._metric.name}"] = self._metric.value(values["train/loss"])
             seconds = self._mean("seconds") or math.nan
             values["train/tokens_per_second"] = self._mean("tokens") / seconds
             values["train/examples_per_second"] = self._mean("batch_size") / seconds
@@ -166,11 +180,13 @@ class Trackers:
                     tracker.finish()
                 tracker = self._start(name, step)
             if tracker is not None:
-                tracker.finish()
+                _finish(name, tracker, self._outcome)
             self._upload_events(name, 0.0)
         except BaseException as error:  # some libraries raise SystemExit
             masked = mask_secrets(reason(error)).replace(f"://{MASK}@", "://")
             self._faults[name] = f"{type(error).__name__}: {masked}"
+            if name == "mlflow" and not os.environ.get("MLFLOW_TRACKING_URI"):
+                self._faults[name] += "; name MLflow's server in MLFLOW_TRACKING_URI"
 
     def _upload_events(self, name: TrackerName, interval: float) -> None:
         """Copy TensorBoard's events to the run's store, unless that was done less than `interval` seconds ago."""
@@ -181,8 +197,9 @@ class Trackers:
     def _start(self, name: TrackerName, step: int) -> Any:
         from accelerate import PartialState
         from accelerate.tracking import LOGGER_TYPE_TO_CLASS
+        from accelerate.utils import patch_environment
 
-        with _opening:
+        with _opening, patch_environment(**_ALONE):
             PartialState(cpu=True)  # the trackers ask it whether this is the main process
         run = self._folder.name
         path = self._path
@@ -207,11 +224,24 @@ class Trackers:
         if name == "tensorboard":
             tracker.log({"configuration": f"```\n{dump_yaml(keys | self._config.scheduled_keys)}```"}, step=step)
         elif run_id is None:
-            tracker.store_init_configuration(keys)
+            # MLflow keeps a section as one text, by which runs cannot be compared.
+            tracker.store_init_configuration(dict(flatten(keys)) | keys if name == "mlflow" else keys)
             if name in ("wandb", "mlflow"):
                 new_id = tracker.run.id if name == "wandb" else tracker.active_run.info.run_id
                 self._folder.store.write(id_file, new_id.encode())
         return tracker
+
+
+def _finish(name: TrackerName, tracker: Any, outcome: str) -> None:
+    """End a tracker's run. The classes of accelerate would call every run finished."""
+    if name == "mlflow":
+        import mlflow
+
+        mlflow.end_run(_MLFLOW_STATUSES.get(outcome, "FAILED"))
+    elif name == "wandb":
+        tracker.run.finish(exit_code=int(outcome not in ("done", "stopped")))
+    else:
+        tracker.finish()
 
 
 def _latest(row: Mapping[str, float]) -> dict[str, float]:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from accelerate import tracking
 
 from actors._internal.reporting.trackers import Trackers, chosen, require
-from zoray._core.evaluation import Evaluation
+from zoray._core.evaluation import REWARD, Evaluation
 from zoray._core.protocol.messages import Counters
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
@@ -105,3 +107,21 @@ def test_report_to_names_one_or_several_or_all_installed(monkeypatch: pytest.Mon
     with pytest.raises(ConfigError, match="comet_ml cannot be imported on head") as caught:
         require(config(["aim", "comet_ml"]), "head")
     assert caught.value.advice == "pip install comet-ml"
+
+
+@pytest.mark.parametrize(("outcome", "status"), [("done", "FINISHED"), ("stopped", "KILLED"), ("numerics", "FAILED")])
+def test_mlflow_gets_rewards_single_keys_and_the_outcome_under_a_launcher(outcome, status, folder, monkeypatch):
+    tracker = Mock(**{"active_run.info.run_id": "a"})
+    monkeypatch.setitem(tracking.LOGGER_TYPE_TO_CLASS, "mlflow", lambda *_, **__: tracker)
+    monkeypatch.setitem(sys.modules, "mlflow", mlflow := Mock())
+    monkeypatch.setattr("accelerate.PartialState._shared_state", {})
+    for name, value in {"WORLD_SIZE": "2", "RANK": "1", "LOCAL_RANK": "1"}.items():
+        monkeypatch.setenv(name, value)
+    trackers = Trackers(config("mlflow"), folder)
+    trackers.begin(0)
+    trackers.evaluation(0, Evaluation(-30.0, 100.0, 10, 0), REWARD)
+    trackers.close(outcome)
+    assert trackers.dropped() == []
+    assert tracker.log.call_args.args[0]["eval/reward"] == 3.0
+    assert tracker.store_init_configuration.call_args.args[0]["task.train"] == "t"
+    mlflow.end_run.assert_called_once_with(status)
