@@ -72,6 +72,7 @@ def test_a_download_begins_unasked_ends_with_its_block_and_shows_a_share(hub, tm
     with downloading(keys):
         assert hub.has_begun.wait(120)
     assert set(psutil.Process().children()) <= set(others)
+    assert not list(tmp_path.glob("*/blobs/*.incomplete"))
 
     class EndAtHalf(logging.Handler):
         def emit(self, record):

@@ -10,8 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from filelock import FileLock
-
+from zoray._core.models.bucket_copy import copy_missing
 from zoray._core.models.diagnosis import advice_for_folder
 from zoray._core.system import files as stores
 from zoray.errors import ModelError, shorten
@@ -76,10 +75,8 @@ def download_folder(uri: str, weights: bool) -> Path:
     last = "config.json" if any(file.name == "config.json" for file in files) else ADAPTER_CONFIG
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with FileLock(f"{folder}.lock"):
-            if not (folder / last).exists():
-                with stores.new_files(str(folder), last=last) as staging:
-                    stores.download(files, staging)
+        if not (folder / last).exists():
+            copy_missing(files, folder, last)
     except OSError as error:
         advice = "Check the network, and set ZORAY_CACHE to a folder with room."
         raise ModelError(f"The model cannot be downloaded: {error}.", where="model", advice=advice) from error

@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from zoray._core.models.hub_cache import SMALL_FILES, remove_partial_files
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.system.devices import free_host_bytes
@@ -40,6 +41,8 @@ def downloading(config: SourceKeys, unneeded: Collection[str] | None = None) -> 
     source = {}
     with suppress(ModelError):  # loading says why there is no such model
         source = find(config, weights=False)
+    if "revision" in source:
+        remove_partial_files(config.model)
     files = _local_files(source, unneeded or ()) if source else []
     if files or "revision" not in source or source["local_files_only"]:
         stop = threading.Event()
@@ -62,6 +65,8 @@ def downloading(config: SourceKeys, unneeded: Collection[str] | None = None) -> 
             yield wait
         finally:
             process.kill()
+            process.wait()
+            remove_partial_files(config.model)
 
 
 def _local_files(source: Mapping[str, Any], unneeded: Collection[str]) -> list[Path]:
@@ -105,7 +110,7 @@ def _download(source: Mapping[str, Any], unneeded: Collection[str]) -> None:
     first = next(name for name in WEIGHTS if file_exists(model, name, revision=revision))
     names = _weight_names(source, first, unneeded)
     threads = futures.ThreadPoolExecutor(_FILES_AT_ONCE)
-    fetching = {threads.submit(model_file, source, name) for name in names}
+    fetching = {threads.submit(model_file, source, name) for name in (*SMALL_FILES, *names)}
     files = [get_hf_file_metadata(hf_hub_url(model, name, revision=revision)) for name in names]
     settings = model_file(source, "config.json")
     assert settings is not None

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, redirect_stderr, 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zoray._core.models import hub_cache
 from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, is_needed, local_name, require_config
 from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
@@ -42,6 +43,9 @@ _RETRY_DELAYS = (2.0, 8.0)
 
 _confirmed: set[tuple[str, str]] = set()
 """Models and commits that the hub has confirmed to this process. Loading a model looks for it about eight times."""
+
+_unasked: set[tuple[str, str]] = set()
+"""Those that this process loads from the cache without asking the hub. It may still fetch a further file of them."""
 
 
 def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
@@ -71,6 +75,9 @@ def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     if os.path.exists(folder) or is_path(name):
         advice = "Name a folder made by save_pretrained, or a model on the Hugging Face hub."
         raise ModelError(f"{folder} is not a folder.", where="model", advice=advice)
+    if not config.trust_remote_code and hub_cache.has_whole(name, config.revision):
+        _unasked.add((name, str(config.revision)))
+        return {**code, "pretrained_model_name_or_path": name, "revision": config.revision, "local_files_only": True}
     commit, only_in_cache = find_snapshot(name, config.revision, weights=weights and is_whole)
     return {**code, "pretrained_model_name_or_path": name, "revision": commit, "local_files_only": only_in_cache}
 
@@ -210,7 +217,9 @@ def local_folder(config: SourceKeys) -> Path:
     name = source["pretrained_model_name_or_path"]
     if "revision" not in source:
         return Path(name)
-    return Path(snapshot_download(name, allow_patterns=["*.safetensors", "*.json"], **_hub_arguments(source)))
+    commit, only_in_cache = find_snapshot(name, source["revision"])  # `find` has not looked for all these files
+    patterns = ["*.safetensors", "*.json"]
+    return Path(snapshot_download(name, allow_patterns=patterns, revision=commit, local_files_only=only_in_cache))
 
 
 def needs_download(config: SourceKeys) -> bool:
@@ -234,7 +243,10 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
     from huggingface_hub.errors import EntryNotFoundError
 
     try:
-        return Path(hf_hub_download(model, name, **_hub_arguments(source)))
+        is_local = source["local_files_only"]
+        if (model, source["revision"]) in _unasked:
+            is_local = hub_cache.is_known(model, source["revision"], name)
+        return Path(hf_hub_download(model, name, revision=source["revision"], local_files_only=is_local))
     except EntryNotFoundError:
         return None
     except OSError as error:
@@ -245,7 +257,7 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
 def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
     """Return a model's files whose names match a pattern, or raise ModelError. Those on the hub are downloaded."""
     source = find(config, weights=False)
-    if "revision" in source and not source["local_files_only"]:
+    if "revision" in source and not find_snapshot(config.model, source["revision"], weights=False).only_in_cache:
         from huggingface_hub import snapshot_download
 
         try:
@@ -262,10 +274,6 @@ def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
 def is_path(name: str) -> bool:
     """Return whether the name can only be a path or a URI, and not that of a model on the hub."""
     return name.startswith(("/", ".", "~")) or name.count("/") > 1
-
-
-def _hub_arguments(source: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: source[key] for key in ("revision", "local_files_only")}
 
 
 # Weight files
