@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
-import os
 import secrets
 import socket
 import time
@@ -27,6 +26,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from actors._internal.cluster.autoscaler import most_replicas
 from actors._internal.cluster.depot_on_ray import RoutesOnRay
 from actors._internal.cluster.fleet import Events, Fleet
 from actors._internal.cluster.pool import ReplicaPool
@@ -436,8 +436,8 @@ class Coordinator:
         before = self.fleet.members
         target = math.ceil(extent.size / (pacing.first.pass_width * before.shards))
         # Ray's autoscaler adds all machines or none, so a request beyond the cluster's limit would get none at first.
-        if (limit := os.environ.get("ZORAY_MAX_REPLICAS", "")).isdecimal():
-            target = min(target, int(limit))
+        if (limit := most_replicas()) is not None:
+            target = min(target, limit)
         if target > before.target:
             self.fleet.scale_up(target)
         if (target := self.fleet.members.target) > before.target:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -11,7 +13,25 @@ from actors._internal.cluster.machines import ACCELERATOR_SHARE, free_resources,
 from actors._internal.cluster.ray_private import draining_nodes
 from actors._internal.reporting.device_count import ACCELERATOR
 from zoray._core.schema.sites import SITE_LABEL
-from zoray.errors import reason
+from zoray.errors import ConfigError, reason
+
+_WAIT_VARIABLE = "ZORAY_WAIT_MINUTES"
+
+
+def most_replicas() -> int | None:
+    """Return for how many replicas the autoscaler may add machines, if `zoray render` has told."""
+    limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
+    return int(limit) if limit.isdecimal() else None
+
+
+def seconds_to_wait(default: float) -> float:
+    """Return how long a start waits for its first machine."""
+    minutes = os.environ.get(_WAIT_VARIABLE)
+    if not minutes:
+        return default
+    if not minutes.isdecimal():
+        raise ConfigError(f"{minutes!r} is no number of minutes.", where=_WAIT_VARIABLE, advice="give 0 for no limit")
+    return 60.0 * int(minutes) or math.inf
 
 
 def request_machines(

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import ray
 
-from actors._internal.cluster.autoscaler import request_machines
+from actors._internal.cluster.autoscaler import most_replicas, request_machines, seconds_to_wait
 from actors._internal.cluster.failures import as_zoray_error
 from actors._internal.cluster.heartbeats import Heartbeats
 from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room, raylet_addresses
@@ -117,7 +117,7 @@ class RayTransport(Transport):
             ResourceError: No machine will come, or none has come for too long.
         """
         waited = time.monotonic() - self._began
-        gives_up = self._pool.embedded or waited >= _MACHINE_TIMEOUT
+        gives_up = self._pool.embedded or waited >= seconds_to_wait(_MACHINE_TIMEOUT)
         if not gives_up and (waited < _WARN_AFTER or self._has_warned):
             return
         error = no_room(self._pool.needs(config), config.memory.shards)
@@ -138,11 +138,15 @@ class RayTransport(Transport):
             return
         self._next_request = now + _REQUEST_INTERVAL
         missing, useless = members.lacking()
-        # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
-        intervals = int((now - self._began) / _HALVING_INTERVAL)
-        sizes_to_try = max(missing.values(), default=1).bit_length()
-        halvings = intervals % sizes_to_try
-        sites = [site for site, count in missing.items() for _ in range(max(1, count // 2**halvings))]
+        # Ray's autoscaler adds all machines or none, so a request must stay within the cluster's limit.
+        if (limit := most_replicas()) is not None:
+            excess = max(0, members.target + len(useless) - limit)
+            counts = {site: count - excess for site, count in missing.items()}
+        else:  # the request is halved again and again, and then begins in full
+            intervals = int((now - self._began) / _HALVING_INTERVAL)
+            halvings = intervals % max(missing.values(), default=1).bit_length()
+            counts = {site: count // 2**halvings for site, count in missing.items()}
+        sites = [site for site, count in counts.items() for _ in range(max(1, count))]
         self._ask(config, sites, useless)
 
     def report_missing(self, config: RunConfig, members: Membership) -> None:

@@ -130,6 +130,15 @@ def render(
     any_zone: Annotated[
         bool, typer.Option("--any-zone", help="With --pods-per-replica: let workers be in different zones, or in none.")
     ] = False,
+    provider: Annotated[
+        str | None, typer.Option(help="With --spot: gke, eks, karpenter or aks. The pods then name only its label.")
+    ] = None,
+    wait: Annotated[
+        int | None,
+        typer.Option(
+            min=0, help="Minutes that a start waits for a worker; 0 is no limit. By default 30, or 0 on spot."
+        ),
+    ] = None,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
     from launch._internal.kubernetes.guest import join_options, render_guest
@@ -137,10 +146,10 @@ def render(
     from launch._internal.kubernetes.render import render_run
     from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
-    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas, any_zone)
+    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas, any_zone, wait)
     for_join = join_options(guest, pin, site, lead, for_cluster=cluster != ClusterOptions())
     pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret, disk)
-    nodes = WorkerNodes(node_selector or (), toleration or (), spot, spot_only)
+    nodes = WorkerNodes(node_selector or (), toleration or (), spot, spot_only, provider)
     if guest is None:
         render_run(config, overrides or [], pods, cluster, nodes=nodes, retries=retries, ttl=ttl)
     else:

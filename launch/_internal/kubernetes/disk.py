@@ -7,7 +7,7 @@ import os
 import sys
 from dataclasses import replace
 
-from launch._internal.kubernetes.templates import VOLUME, Object, container
+from launch._internal.kubernetes.templates import VOLUME, Object, container, head_group, worker_group
 from launch._internal.runtime.volume import Storage
 from zoray._core.loading.memory_plan import needs, snapshot_bytes
 from zoray._core.loading.shapes import BYTES_PER_NUMBER, Shapes, parameter_bytes, shapes_of
@@ -32,6 +32,18 @@ def request_disk(pod: Object, size: str | None) -> None:
         container(pod)["resources"]["requests"]["ephemeral-storage"] = size
 
 
+def disk_notes(size: str | None) -> list[str]:
+    """Return a note on what the workers' nodes need. A default node may have only 20 GiB in all."""
+    text = f"each worker pod requests {size} of its node's disk, beside the image, and stays Pending on a smaller node"
+    return [text] if size else []
+
+
+def cache_on_volume(job: Object) -> None:
+    """Let the pods share one copy of a model from a bucket, as they share the hub's cache."""
+    for group in (head_group(job), worker_group(job)):
+        container(group["template"])["env"].append({"name": "ZORAY_CACHE", "value": str(VOLUME / ".cache")})
+
+
 def worker_disk(config: RunConfig, shapes: Shapes | None, processes: int, has_volume: bool) -> str | None:
     """Return what a worker pod keeps outside the shared volume, with 20 % to spare, or None if that is not known.
 
@@ -41,8 +53,7 @@ def worker_disk(config: RunConfig, shapes: Shapes | None, processes: int, has_vo
     """
     if shapes is None:
         return None
-    models = [keys for keys in (config.model_keys, config.teacher_keys) if keys]
-    need = sum(_checkpoint_bytes(keys) for keys in models if _is_downloaded(keys.model, config, has_volume))
+    need = 0 if has_volume else model_bytes(config)
     need += Storage.of(config, shapes).tokens
     if is_uri(config.snapshot_dir or config.output_dir):
         need += 2 * snapshot_bytes(config, shapes)  # the one that it has joined from, and one on its way up
@@ -52,10 +63,10 @@ def worker_disk(config: RunConfig, shapes: Shapes | None, processes: int, has_vo
     return f"{math.ceil(1.2 * need / 2**30) + _BASE_GIB}Gi"
 
 
-def _is_downloaded(model: str, config: RunConfig, has_volume: bool) -> bool:
-    """Return whether each pod gets its own copy. A volume has the hub's cache, but not that of a bucket."""
-    is_in_bucket = is_uri(model) or (is_uri(config.output_dir) and os.path.isdir(model))
-    return is_in_bucket or not has_volume
+def model_bytes(config: RunConfig) -> int:
+    """Return the size of the models that are downloaded: to the volume, or without one to each pod."""
+    models = filter(None, (config.model_keys, config.teacher_keys))
+    return sum(_checkpoint_bytes(keys) for keys in models if is_uri(config.output_dir) or not os.path.isdir(keys.model))
 
 
 def _checkpoint_bytes(keys: ModelKeys) -> int:

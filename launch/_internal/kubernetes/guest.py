@@ -91,7 +91,7 @@ def render_guest(
     for described in objects:
         described["metadata"].update(namespace=pods.namespace, labels=dict(pod["metadata"]["labels"]))
     print(dump_manifests(objects), end="")
-    for note in nodes.device_notes(config):
+    for note in nodes.spot_notes() + nodes.device_notes(config):
         print(f"note: {note}", file=sys.stderr)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from launch._internal.kubernetes.sizing import prefer_spot
+from launch._internal.kubernetes.sizing import tolerate
 from launch._internal.kubernetes.templates import Object
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
@@ -14,6 +14,19 @@ _NAME = r"[A-Za-z0-9](?:[-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?"
 _KEY = rf"(?P<key>(?:[a-z0-9](?:[-.a-z0-9]*[a-z0-9])?/)?{_NAME})"
 _VALUE = rf"=(?P<value>{_NAME}|)"
 _EFFECT = ":(?P<effect>NoSchedule|PreferNoSchedule|NoExecute)"
+
+SPOT_LABELS = {
+    "gke": ("cloud.google.com/gke-spot", "true"),
+    "eks": ("eks.amazonaws.com/capacityType", "SPOT"),
+    "karpenter": ("karpenter.sh/capacity-type", "spot"),
+    "aks": ("kubernetes.azure.com/scalesetpriority", "spot"),
+}
+"""The label of spot nodes, by who provides them."""
+
+_ALL_LABELS_NOTE = (
+    "the pods name the spot labels of all providers, and cannot start on GKE Autopilot or EKS Auto Mode; "
+    "there, add --provider gke or --provider karpenter"
+)
 
 _ZONE = "topology.kubernetes.io/zone"
 _GROUP = "zoray.io/worker-group"
@@ -33,6 +46,7 @@ class WorkerNodes:
         tolerations: Taints that a node may have, each as `KEY[=VALUE][:EFFECT]`.
         spot: Whether to prefer spot machines.
         spot_only: Whether to require them. The cluster autoscaler ignores a preference when it adds nodes.
+        provider: A key of `SPOT_LABELS`. Without it, the pods name the labels of all.
     """
 
     def __init__(
@@ -41,20 +55,49 @@ class WorkerNodes:
         tolerations: Sequence[str] = (),
         spot: bool = False,
         spot_only: bool = False,
+        provider: str | None = None,
     ) -> None:
         self.spot = spot or spot_only
         self._spot_only = spot_only
+        if provider is not None and provider not in SPOT_LABELS:
+            advice = f"give one of {', '.join(SPOT_LABELS)}; EKS Auto Mode is karpenter"
+            raise ConfigError(f"There is no provider {provider!r}.", where="--provider", advice=advice)
+        if provider and not self.spot:
+            what = "The provider only chooses the label of spot nodes."
+            raise ConfigError(what, where="--provider", advice="add --spot or --spot-only, or leave it out")
+        self._spot_labels = dict([SPOT_LABELS[provider]] if provider else SPOT_LABELS.values())
         self._labels = _parse_selectors(selectors)
         self._tolerations = [_parse_toleration(text) for text in tolerations]
 
     def place(self, pod: Object) -> None:
         """Add all this to the spec of a worker pod."""
         if self.spot:
-            prefer_spot(pod, required=self._spot_only)
+            self._prefer_spot(pod)
         if self._labels:
             pod["nodeSelector"] = dict(self._labels)
         if self._tolerations:
             pod["tolerations"] = [*pod.get("tolerations", []), *self._tolerations]
+
+    def place_head(self, pod: Object) -> None:
+        """Keep the head's pod off the spot machines that the workers use."""
+        if self.spot:
+            pod["affinity"] = _required([{"matchExpressions": self._on_spot("NotIn")}])
+
+    def _prefer_spot(self, pod: Object) -> None:
+        pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, self._spot_labels)]
+        terms = [{"matchExpressions": [expression]} for expression in self._on_spot("In")]
+        if self._spot_only:
+            pod["affinity"] = _required(terms)
+        else:
+            preferred = [{"weight": 100, "preference": term} for term in terms]
+            pod["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+    def _on_spot(self, operator: str) -> list[Object]:
+        return [{"key": key, "operator": operator, "values": [value]} for key, value in self._spot_labels.items()]
+
+    def spot_notes(self) -> list[str]:
+        """Return a note if some clusters would refuse the pods."""
+        return [_ALL_LABELS_NOTE] if self.spot and len(self._spot_labels) > 1 else []
 
     def check_accelerator(self, config: RunConfig) -> None:
         """Raise a `ConfigError` if the run names a type of GPU, and its pods could get any."""
@@ -71,6 +114,10 @@ class WorkerNodes:
         if config.accelerator_type:
             return [f"--node-selector chooses the GPU, in place of accelerator_type={config.accelerator_type}"]
         return []
+
+
+def _required(any_of: list[Object]) -> Object:
+    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": any_of}}}
 
 
 def keep_in_one_zone(group: Object) -> None:

@@ -15,11 +15,10 @@ from pathlib import Path
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.inputs import local_files, with_cluster_paths, with_inputs_in_bucket
 from launch._internal.kubernetes import templates
-from launch._internal.kubernetes.disk import request_disk, worker_disk
+from launch._internal.kubernetes.disk import cache_on_volume, disk_notes, model_bytes, request_disk, worker_disk
 from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes
 from launch._internal.kubernetes.nodes import ZONE_NOTE, WorkerNodes, keep_in_one_zone
 from launch._internal.kubernetes.sizing import (
-    avoid_spot,
     checked_shapes,
     count_notes,
     known_traffic,
@@ -106,6 +105,11 @@ def render_run(
     _fill_pods(job, config, pods.memory or worker_memory(local, per_replica, shapes, traffic), per_replica, nodes)
     disk = pods.disk or worker_disk(local, shapes, processes_per_pod(local, per_replica), has_volume=bool(claim))
     request_disk(worker_group(job)["template"], disk)
+    if claim and any(is_uri(model or "") for model in (uploaded.model, uploaded.teacher)):
+        cache_on_volume(job)
+    wait = 0 if cluster.wait is None and nodes.spot else cluster.wait
+    if wait is not None:
+        _wait_for_workers(job, wait, autoscales=not (cluster.plain or cluster.queue))
     size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
@@ -132,7 +136,8 @@ def render_run(
     notes = count_notes(local, limit, per_replica) + [ZONE_NOTE] * in_one_zone
     notes += scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
     if shapes is not None:
-        notes += volume_notes(local, shapes)
+        notes += volume_notes(local, shapes, model_bytes(local) if claim else 0)
+    notes += disk_notes(disk) + nodes.spot_notes()
     for note in notes + nodes.device_notes(local) + _upload_notes(local, config_path, overrides):
         print(f"note: {note}", file=sys.stderr)
 
@@ -182,8 +187,19 @@ def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: in
     if config.coordinator_node == "worker":
         container(workers["template"])["ports"] = [{"name": "zoray-metrics", "containerPort": METRICS_PORT}]
     nodes.place(workers["template"]["spec"])
-    if nodes.spot:
-        avoid_spot(head_group(job)["template"]["spec"])
+    nodes.place_head(head_group(job)["template"]["spec"])
+
+
+def _wait_for_workers(job: Object, minutes: int, autoscales: bool) -> None:
+    """Let a start wait this long for its first worker, or with 0 without a limit."""
+    for group in (head_group(job), worker_group(job)):
+        container(group["template"])["env"].append({"name": "ZORAY_WAIT_MINUTES", "value": str(minutes)})
+    if autoscales:  # KubeRay submits the job only once these pods run, and its deadline is meant for the head
+        worker_group(job).update(replicas=0, minReplicas=0)
+    elif minutes:
+        job["spec"]["preRunningDeadlineSeconds"] = 60 * minutes
+    else:
+        del job["spec"]["preRunningDeadlineSeconds"]
 
 
 def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl: int | None) -> None:

@@ -1,4 +1,4 @@
-"""How many worker pods a run has, the CPUs, GPUs and memory of its pods, and which may run on spot machines."""
+"""How many worker pods a run has, and the CPUs, GPUs and memory of its pods."""
 
 from __future__ import annotations
 
@@ -27,13 +27,6 @@ _SUMMING_CPUS = "8"
 
 _MIB = 2**20
 _STORE = "object-store-memory"
-
-SPOT_LABELS = {
-    "cloud.google.com/gke-spot": "true",
-    "eks.amazonaws.com/capacityType": "SPOT",
-    "karpenter.sh/capacity-type": "spot",
-    "kubernetes.azure.com/scalesetpriority": "spot",
-}
 
 
 def replicas_per_pod(config: RunConfig) -> int:
@@ -160,26 +153,6 @@ def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica
 def _sharing(config: RunConfig, pods_per_replica: int) -> int:
     """Return the number of replicas that have processes in one pod."""
     return replicas_per_pod(config) if pods_per_replica == 1 else 1
-
-
-def prefer_spot(pod: Object, required: bool = False) -> None:
-    """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer or require them."""
-    pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, SPOT_LABELS)]
-    labels = [{"key": key, "operator": "In", "values": [value]} for key, value in SPOT_LABELS.items()]
-    terms = [{"matchExpressions": [label]} for label in labels]
-    if required:
-        any_of = {"nodeSelectorTerms": terms}
-        pod["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": any_of}}
-    else:
-        preferred = [{"weight": 100, "preference": term} for term in terms]
-        pod["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
-
-
-def avoid_spot(pod: Object) -> None:
-    """Keep a pod off the spot machines."""
-    others = [{"key": key, "operator": "NotIn", "values": [value]} for key, value in SPOT_LABELS.items()]
-    needed = {"nodeSelectorTerms": [{"matchExpressions": others}]}
-    pod["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": needed}}
 
 
 def tolerate(taint: str) -> dict[str, str]:

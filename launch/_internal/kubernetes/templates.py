@@ -77,6 +77,7 @@ class ClusterOptions:
     pods_per_replica: int = 1
     max_replicas: int | None = None
     any_zone: bool = False
+    wait: int | None = None
 
 
 def read_template(file: str, name: str) -> list[Object]:

@@ -56,12 +56,13 @@ class Storage(NamedTuple):
         return "keep the run in a bucket"
 
 
-def volume_notes(config: RunConfig, shapes: Shapes) -> list[str]:
-    """Return a note if the run would fill the volume that is supplied for Kubernetes."""
+def volume_notes(config: RunConfig, shapes: Shapes, models: int = 0) -> list[str]:
+    """Return a note if the run, with these bytes of `models`, would fill the volume that is supplied for Kubernetes."""
     storage = Storage.of(config, shapes)
-    if is_uri(config.output_dir) or sum(storage) <= SUPPLIED_VOLUME:
+    total = sum(storage) + models
+    if is_uri(config.output_dir) or total <= SUPPLIED_VOLUME:
         return []
-    what = f"the run stores up to {sum(storage) >> 30:,} GiB, and the volume of k8s/ has {SUPPLIED_VOLUME >> 30} GiB"
+    what = f"the run stores up to {total >> 30:,} GiB, and the volume of k8s/ has {SUPPLIED_VOLUME >> 30} GiB"
     return [f"{what}: use a larger one, or {storage.advice(config)}"]
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from actors._internal.cluster.autoscaler import seconds_to_wait
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.ray_transport import RayTransport
 from tests.support.journal import CONFIG, journal_of
@@ -28,3 +30,20 @@ def test_the_log_says_soon_and_regularly_that_replicas_are_missing(
     assert list(logged) == [10, 310, 610, 790]
     assert all(fact in logged[610] for fact in ("1 of 3", "2 waiting", f"{CONFIG.threads_per_replica} CPU"))
     assert "2 of 3" in logged[790]
+
+
+@pytest.mark.parametrize(("limit", "sizes"), [("", [8, 4, 2]), ("10", [8, 8, 8]), ("5", [3, 3, 3])])
+def test_a_request_is_halved_only_if_the_clusters_limit_is_unknown(limit, sizes, monkeypatch):
+    monkeypatch.setenv("ZORAY_MAX_REPLICAS", limit)
+    monkeypatch.setattr("actors._internal.cluster.ray_transport.time", Mock(monotonic=iter([0, 0, 30, 60]).__next__))
+    transport = RayTransport(ReplicaPool(), Mock())
+    monkeypatch.setattr(transport, "_ask", ask := Mock())
+    for _ in sizes:
+        transport.request(Mock(), Mock(target=10, lacking=lambda: ({"": 8}, frozenset())))
+    assert [len(call.args[1]) for call in ask.call_args_list] == sizes
+
+
+@pytest.mark.parametrize(("minutes", "seconds"), [("", 1800), ("90", 5400), ("0", float("inf"))])
+def test_a_start_waits_for_a_machine_as_long_as_it_is_told(minutes, seconds, monkeypatch):
+    monkeypatch.setenv("ZORAY_WAIT_MINUTES", minutes)
+    assert seconds_to_wait(1800) == seconds

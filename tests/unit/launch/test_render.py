@@ -18,6 +18,7 @@ import yaml
 from typer.testing import CliRunner
 
 from launch._internal.kubernetes.disk import worker_disk
+from launch._internal.kubernetes.nodes import SPOT_LABELS
 from launch._internal.kubernetes.templates import PodOptions
 from launch._internal.kubernetes.transfer import VolumePod
 from launch.cli import app
@@ -61,6 +62,27 @@ def test_only_the_head_avoids_spot_machines(write: Write) -> None:
     spot, _ = render(write(), "--memory", "16Gi", "--spot")
     head = spot["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]["spec"]
     assert "NotIn" in str(head["affinity"]) and "NotIn" not in str(workers(spot))
+
+
+@pytest.mark.parametrize("provider", SPOT_LABELS)
+def test_a_provider_gets_only_its_own_spot_label(write, provider):
+    job, _ = render(write(), "--memory=16Gi", "--spot-only", f"--provider={provider}")
+    assert [name for name, (label, _) in SPOT_LABELS.items() if label in str(job)] == [provider]
+
+
+@pytest.mark.parametrize("options", [["--provider=gke"], ["--spot", "--provider=auto"]])
+def test_a_provider_that_chooses_nothing_is_refused(write, options):
+    with pytest.raises(ConfigError, match="--provider"):
+        render(write(), "--memory=16Gi", *options)
+
+
+@pytest.mark.parametrize(("option", "minutes"), [("--spot", "0"), ("--wait=90", "90")])
+def test_the_run_waits_for_workers_and_not_kuberay(write, option, minutes):
+    job, _ = render(write(), "--memory=16Gi", option)
+    assert (workers(job)["replicas"], workers(job)["minReplicas"]) == (0, 0)
+    assert environment(job["spec"]["rayClusterSpec"]["headGroupSpec"]["template"])["ZORAY_WAIT_MINUTES"] == minutes
+    queued, _ = render(write(), "--memory=16Gi", option, "--queue=a")
+    assert queued["spec"].get("preRunningDeadlineSeconds", 0) == 60 * int(minutes)
 
 
 def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
