@@ -100,7 +100,7 @@ def test_a_run_is_evaluated_exported_served_continued_and_verified(tmp_path: Pat
     for command, shown in commands:
         if command.startswith("zoray serve"):
             assert ask_the_server((command, shown), next(commands), folder)
-        else:
+        elif not command.startswith(("ollama", "llama-server")):  # tests/neighbors runs those
             printed[command] = shell(command, folder)
             check_output(shown, printed[command])
     assert printed["python ask_model.py"].strip() == printed["python ask_adapter.py"].strip() != ""

@@ -24,6 +24,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.model_card import Usage
 from zoray._core.run.usage.code import Code, code_of
 from zoray._core.run.usage.comparison import first_difference
+from zoray._core.run.usage.servers import server_notes
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.reward import RewardTask
@@ -90,6 +91,8 @@ def usage_of(folder: RunFolder, config: RunConfig, header: Header, tokenizer: An
     paragraphs = [_ROWS, *_remarks(config, header, codes[0]), scores]
     for other in others:
         paragraphs += ["## Rows with other columns", "Load the model as above.", f"```python\n{other}\n```"]
+    if codes[0].generates:
+        paragraphs += server_notes(config, header, tokenizer)
     return Usage(script, "\n\n".join(paragraphs))
 
 

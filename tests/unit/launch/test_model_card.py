@@ -1,5 +1,8 @@
 """The code in an export's README.md loads the model that was trained."""
 
+import json
+import shlex
+
 import pytest
 import torch
 
@@ -8,6 +11,7 @@ from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
+from zoray._core.run.usage import servers
 
 
 def loss_of(code, batches):
@@ -61,3 +65,14 @@ def test_a_model_in_four_bits_gets_the_dtype_of_the_run(tmp_path, monkeypatch):
         monkeypatch.chdir(base)
         code = (base / "README.md").read_text().split("```python")[1].split("```")[0]
         assert loss_of(code, batches) == pytest.approx(run.evaluations[1].loss, abs=1e-4)
+
+
+def test_a_chat_runs_card_names_the_options_of_other_servers(monkeypatch):
+    monkeypatch.setattr(servers, "template_text", lambda *_: "{{ enable_thinking }} {{ style }}")
+    variables = {"enable_thinking": False, "style": "it's\n`a`", "unread": 1}
+    *_, command = "\n".join(servers.server_notes(None, {"prompting": {"chat_template_kwargs": variables}}, None)).split(
+        "\n"
+    )
+    del variables["unread"]
+    assert shlex.split(command) == ["--chat-template-kwargs", json.dumps(variables), "--reasoning", "off"]
+    assert servers.server_notes(None, {}, None) == []
