@@ -20,6 +20,7 @@ from actors._internal.cluster.ray_private import without_monitors
 from launch._internal.kubernetes import lean_ray
 
 _SWITCH = 0
+_ON_LOOPBACK = "ZORAY_TEST_ON_LOOPBACK"
 
 
 def address(host: int) -> str:
@@ -42,6 +43,20 @@ def hosts(numbers: Sequence[int], megabits: int) -> Iterator[None]:
             _run(host, f"ip address add {address(host)}/24 dev eth0", f"tc qdisc add dev eth0 {limit}")
             _run(host, "ip link set eth0 up", "ip link set lo up")
         yield
+
+
+def on_loopback(*command: str) -> list[str]:
+    """Return the command that runs another with no network but loopback, and with mounts and processes of its own.
+
+    All that it has started ends with it.
+    """
+    apart = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "env", f"{_ON_LOOPBACK}=1"]
+    return [*apart, "sh", "-c", 'ip link set lo up && "$@"; exit $?', "sh", *command]  # the shell reaps orphans
+
+
+def is_on_loopback() -> bool:
+    """Return whether this process was started within the command of `on_loopback`."""
+    return os.environ.get(_ON_LOOPBACK) == "1"
 
 
 def traffic() -> dict[int, tuple[int, int]]:

@@ -1,0 +1,94 @@
+"""Ollama and llama-server: they serve an export as docs/results.md says, and they judge."""
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+import requests
+from transformers import pipeline
+
+from tests.neighbors.servers import MARKS, apart, of_conda_forge, serve
+from tests.support.commands import shell
+from tests.support.manual import DOCS, guide_commands, tutorial_files
+from zoray._core.run.folder import RunFolder
+from zoray.rewards import llm_judge
+
+pytestmark = MARKS
+
+GUIDE = DOCS / "results.md"
+REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+OLLAMA = "http://127.0.0.1:11434"
+LLAMA_SERVER = "http://127.0.0.1:8080"
+
+
+@pytest.fixture
+def model(tmp_path, monkeypatch):
+    """The real model's folder, with the servers on the PATH."""
+    programs = of_conda_forge("servers", "ollama=0.24.0=cpu*", "llama.cpp=9222=cpu*")
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}")
+    settings = {"OLLAMA_NO_CLOUD": "1", "OLLAMA_MODELS": str(tmp_path / "ollama"), "OLLAMA_CONTEXT_LENGTH": "1024"}
+    for name, value in (settings | {"LLAMA_OFFLINE": "1", "LLAMA_ARG_THREADS": "1"}).items():
+        monkeypatch.setenv(name, value)
+    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
+    command = [sys.executable, "-c", code, REAL_MODEL, "*config.json", "token*", "special*", "model.safetensors"]
+    return subprocess.check_output(command, env=os.environ | {"HF_HUB_OFFLINE": "0"}, text=True).strip()
+
+
+def answer(url, messages):
+    body = {"model": "my-model", "messages": messages, "temperature": 0, "max_tokens": 20}
+    return requests.post(f"{url}/v1/chat/completions", json=body, timeout=300).json()["choices"][0]["message"][
+        "content"
+    ]
+
+
+@apart
+def test_both_servers_answer_as_transformers_does(model, tmp_path):
+    serve("ollama serve", OLLAMA, tmp_path)
+    (tmp_path / "Modelfile").write_text(tutorial_files(GUIDE)["Modelfile"] + "PARAMETER num_thread 1\n")
+    for command, _ in guide_commands(GUIDE):
+        if command.startswith("llama-server"):
+            serve(command, f"{LLAMA_SERVER}/health", tmp_path)
+        elif command.startswith(
+            ("zoray init", "zoray train run.yaml run_name=first", "zoray export first --to", "ollama")
+        ):
+            shell(command, tmp_path)
+    chats = [json.loads(line)["messages"][:-1] for line in (tmp_path / "eval.jsonl").read_text().splitlines()]
+    generate = pipeline("text-generation", str(tmp_path / "my-model"), max_new_tokens=20, do_sample=False)
+    expected = [generate(chat)[0]["generated_text"][-1]["content"] for chat in chats]
+    assert len(expected) == 24 and len(set(expected)) > 1
+    for url in (OLLAMA, LLAMA_SERVER):
+        assert [answer(url, chat) for chat in chats] == expected
+
+
+@apart
+def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(model, tmp_path, monkeypatch):
+    serve("ollama serve", OLLAMA, tmp_path)
+    shutil.copytree(model, tmp_path / "base")
+    (tmp_path / "Modelfile").write_text("FROM ./base\nPARAMETER num_thread 1\n")
+    shell("ollama create judge", tmp_path)
+    monkeypatch.setenv("ZORAY_JUDGE_URL", f"{OLLAMA}/v1")
+    assert asyncio.run(llm_judge("What is 2 + 2?", "5" + " well" * 400, "4")) in ("first", "second", "tie")
+    with pytest.raises(ValueError, match="OLLAMA_CONTEXT_LENGTH"):
+        asyncio.run(llm_judge("What is 2 + 2?", "5" + " well" * 1000, "4"))
+
+    # Its four slots share a context that holds fewer questions.
+    weights = "$(ollama show --modelfile judge | sed -n 's/^FROM //p')"
+    serve(f'llama-server --port 8080 -c 512 -m "{weights}"', f"{LLAMA_SERVER}/health", tmp_path)
+    monkeypatch.setenv("ZORAY_JUDGE_URL", f"{LLAMA_SERVER}/v1")
+    rows = [{"prompt": f"Where is the {word}? " * 12} for word in ("name", "size", "type", "path")]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    task = {"prompts": "rows.jsonl", "judge": "zoray.rewards:llm_judge", "samples": 2, "max_new_tokens": 8}
+    keys = {
+        "model": model,
+        "task": task | {"reward_timeout": 600},
+        "optimizer": "adamw",
+        "batch_size": 4,
+        "replicas": 1,
+    }
+    (tmp_path / "run.yaml").write_text(json.dumps(keys | {"per_pass_batch_size": 4}))
+    printed = shell("zoray train run.yaml run_name=a max_steps=3", tmp_path)
+    assert RunFolder(tmp_path / "runs" / "a").read_state()["state"] == "done" and "the server replies" not in printed
