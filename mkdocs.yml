@@ -54,6 +54,7 @@ nav:
       - Scaling a run: docs/scaling.md
       - Ray clusters: docs/cluster.md
       - Kubernetes manifests: k8s/README.md
+      - Slurm: docs/slurm.md
       - Runs in a bucket: docs/buckets.md
       - Guests: docs/guests.md
       - Sites: docs/sites.md

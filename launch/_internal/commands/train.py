@@ -31,6 +31,9 @@ def train(
     or_resume: Annotated[
         bool, typer.Option("--or-resume", help="Continue the run of this run_name if there is one: safe to repeat.")
     ] = False,
+    or_join: Annotated[
+        bool, typer.Option("--or-join", help="As --or-resume, but work as a guest while another job has the run.")
+    ] = False,
 ) -> None:
     """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
     from launch._internal.runtime.cluster import importing_ahead
@@ -39,7 +42,11 @@ def train(
         from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
         from launch._internal.training import repeat, train
 
-        if or_resume:
+        if or_join:
+            from launch._internal.training.alike import train_or_join
+
+            train_or_join(config, overrides or [])
+        elif or_resume:
             repeat.train_or_resume(config, overrides or [])
         else:
             warn_if_unscheduled()

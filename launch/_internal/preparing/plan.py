@@ -9,7 +9,6 @@ from dataclasses import asdict, dataclass
 from math import floor, prod
 from typing import Any
 
-import psutil
 from pydantic import ValidationError
 from rich.console import Console
 from rich.table import Table
@@ -29,6 +28,7 @@ from zoray._core.loading.memory_plan import Needs, ledger_bytes, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantized_bits
 from zoray._core.loading.step_cost import moved_bytes
 from zoray._core.schema import RunConfig
+from zoray._core.system.devices import free_host_bytes
 from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
@@ -162,7 +162,7 @@ def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
 
 
 def _machine(config: RunConfig, device_memory: str | None, host_memory: str | None, devices: int | None) -> Machine:
-    host = psutil.virtual_memory().available if host_memory is None else _bytes(host_memory, "--host-memory")
+    host = free_host_bytes() if host_memory is None else _bytes(host_memory, "--host-memory")
     if not config.gpus_per_replica:
         return Machine(host)
     memory = None if device_memory is None else _bytes(device_memory, "--device-memory")

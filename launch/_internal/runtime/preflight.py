@@ -8,8 +8,6 @@ import re
 import socket
 from importlib.util import find_spec
 
-import psutil
-
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import Storage
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
@@ -25,6 +23,7 @@ from zoray._core.schema.tasks.base import PromptTask
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask, LabelWordsTask
 from zoray._core.system import files as stores
+from zoray._core.system.devices import free_host_bytes
 from zoray._core.user_code.functions import import_function, is_model
 from zoray._core.user_code.judges import JudgeProcess
 from zoray._core.user_code.rewards import RewardProcess
@@ -165,7 +164,7 @@ def _check_memory(config: RunConfig, shapes: Shapes) -> None:
     sizes = needs(config, shapes).host
     per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
     per_replica *= policy_of(config).replica_groups()  # this machine runs them all
-    free = psutil.virtual_memory().available
+    free = free_host_bytes()
     need = config.replicas * per_replica
     if need > free:
         what = f"{config.replicas} replicas need {need / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} GiB are free."
@@ -178,7 +177,7 @@ def _check_memory_beside_gpus(config: RunConfig, shapes: Shapes) -> None:
     sizes = needs(config, shapes).host
     processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
     estimate = processes * sum(sizes.values())
-    free = psutil.virtual_memory().available
+    free = free_host_bytes()
     what = f"The run needs up to {estimate / 2**30:.1f} GiB of host memory, and {free / 2**30:.1f} GiB are free"
     advice = "use fewer replicas, quantization, memory.nvme_path or more memory; see `zoray plan`"
     if least_host_bytes(sizes, processes) > free:

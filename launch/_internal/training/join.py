@@ -78,12 +78,12 @@ def join(run: str, output_dir: str, offer: Offer) -> None:
 
 
 def join_own_run(folder: RunFolder, config: RunConfig, job: str = "") -> None:
-    """Work for a run that a guest leads, with its own configuration. Raise as `join` does.
+    """Work for a run that another job leads, with its own configuration. Raise as `join` does.
 
     Args:
         job: Id of this process's job, if it has led the run. The replicas of that job make room.
     """
-    plain_console().print(f"{folder.name} has guests that lead it, and this machine becomes a guest")
+    plain_console().print(f"{folder.name} is led by another job, and this machine becomes a guest")
     if job:
         from actors._internal.cluster.processes import end_replicas_of
 
@@ -160,6 +160,8 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
             exists = guest.work()
     if guest.is_interrupted:
         screen.say(f"this guest has left; {folder.name} goes on as long as it has other machines")
+        if embedded:
+            exit_now()  # Slurm and systemd send the signal to that Ray too, and its shutdown would then hang
         raise SystemExit(STOPPED)
     if exists:
         _show_end(guest.folder)

@@ -31,6 +31,9 @@ from zoray.errors import ConfigError, RunError, ZorayError
 LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
 
+MAKING_SECONDS = 1.0
+"""Seconds in which a process that has just made a run's folder takes its lock, or hands it to the coordinator."""
+
 _CORRECTED_DEFAULTS = {
     "calibrated": ("directions",),
     "head": ("directions", "directions_per_pass"),
@@ -49,38 +52,56 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         Stopped: It was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
             scheduler does not start it again.
     """
-    run_file = RunFile(config_path, overrides)
-    config = with_lasting_folder(run_file.complete())
-    if config.run_name is None:
-        what = "--or-resume cannot tell which run to continue: run_name is not given."
-        raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
-    folder = RunFolder.at(config.output_dir, config.run_name)
-    folder.store.check_access()
-    _wait_for_other(folder)
-    if not folder.store.has_ledger() and folder.store.exists():
-        # Another process may have made it a moment ago, or be handing its lock to the coordinator.
-        time.sleep(1.0)
-        _wait_for_other(folder)
-    before = folder.read_state()
-    try:
-        if folder.store.has_ledger():
-            continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file.has_rate))
-        elif is_being_prepared(folder):
-            train(config_path, overrides, again=True)
-        else:
-            if _is_abandoned(folder):
-                _delete(folder)
-            train(config_path, overrides)
-    except Stopped as stopped:
-        if stopped.by_signal:
+    run = NamedRun(config_path, overrides)
+    store = run.folder.store
+    _wait_for_other(run.folder)
+    if not store.has_ledger() and store.exists():
+        time.sleep(MAKING_SECONDS)
+        _wait_for_other(run.folder)
+    run.start_or_continue()
+
+
+class NamedRun:
+    """The run that a run file names, whether it has begun or not."""
+
+    def __init__(self, config_path: str, overrides: list[str]) -> None:
+        self._path = config_path
+        self._overrides = overrides
+        self._file = RunFile(config_path, overrides)
+        self._config = with_lasting_folder(self._file.complete())
+        if self._config.run_name is None:
+            what = "--or-resume and --or-join cannot tell which run to continue: run_name is not given."
+            raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
+        self.folder = RunFolder.at(self._config.output_dir, self._config.run_name)
+        self.folder.store.check_access()
+
+    def as_begun(self) -> RunConfig:
+        """Return the configuration with which the run goes on. It raises if that would compute something else."""
+        return _as_begun(self.folder, self._config, self._path, self._overrides, self._file.has_rate)
+
+    def start_or_continue(self) -> None:
+        """Do what `train_or_resume` does once no other job has the run."""
+        folder = self.folder
+        before = folder.read_state()
+        try:
+            if folder.store.has_ledger():
+                continue_run(folder, self.as_begun())
+            elif is_being_prepared(folder):
+                train(self._path, self._overrides, again=True)
+            else:
+                if _is_abandoned(folder):
+                    _delete(folder)
+                train(self._path, self._overrides)
+        except Stopped as stopped:
+            if stopped.by_signal:
+                raise
+        except StorageError:
+            raise  # there is no place for it
+        except ZorayError as error:
+            with suppress(StorageError):
+                if _has_failed_to_start(folder, before):
+                    write_start_error(folder, error, policy_of(self._config).stored_error(error))
             raise
-    except StorageError:
-        raise  # there is no place for it
-    except ZorayError as error:
-        with suppress(StorageError):
-            if _has_failed_to_start(folder, before):
-                write_start_error(folder, error, policy_of(config).stored_error(error))
-        raise
 
 
 def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[str], has_rate: bool) -> RunConfig:

@@ -300,6 +300,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             display.close()
             advice = f"nothing that was committed is lost: continue with `zoray resume {folder.reference}`"
             console.print(f"stopped by a signal to all processes of this command; {advice}")
+            lock.release()  # or other machines would wait until it expires
             os._exit(STOPPED)
         display.show_warnings()
     lock.release()

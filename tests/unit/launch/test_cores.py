@@ -7,7 +7,7 @@ import pytest
 from launch._internal.training import repeat, train
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run, write_config
-from zoray._core.system import cpus
+from zoray._core.system import cpus, devices
 
 
 @pytest.fixture
@@ -47,6 +47,17 @@ V1 = {"proc/self/cgroup": "4:memory:/a\n2:cpu,cpuacct:/docker/a\n", "sys/fs/cgro
 def test_cores_are_counted_within_the_affinity_and_the_quota(machine, allowed, files, cores):
     machine(allowed, files)
     assert cpus.physical_cores() == cores
+
+
+@pytest.mark.parametrize(
+    ("line", "folder", "limit", "used"),
+    [("0::", "", "memory.max", "anon"), ("4:memory:", "memory/", "memory.limit_in_bytes", "total_rss")],
+)
+def test_free_memory_is_within_the_limit_of_the_job_above_this_process(machine, line, folder, limit, used):
+    job = f"sys/fs/cgroup/{folder}slurm/job"
+    files = {f"{job}/{limit}": "1000\n", f"{job}/memory.stat": f"{used} 300\n", f"{job}/step/{limit}": "max\n"}
+    machine(files={"proc/self/cgroup": f"{line}/slurm/job/step\n", **files})
+    assert devices.free_host_bytes() == 700
 
 
 @pytest.mark.parametrize(

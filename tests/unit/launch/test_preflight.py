@@ -107,9 +107,7 @@ def test_more_replicas_than_memory(
     run = config(tiny_model("llama", tmp_path), replicas=3)
     sizes = needs(run, shapes_of(run)).host
     three = 3 * (sum(sizes.values()) - sizes["activations"])
-    monkeypatch.setattr(
-        "launch._internal.runtime.preflight.psutil.virtual_memory", lambda: SimpleNamespace(available=three)
-    )
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=three))
     check_machine(run)
     three -= 1
     with pytest.raises(ResourceError, match="3 replicas need") as caught:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.training import repeat, train
+from launch._internal.training import alike, repeat, train
 from launch._internal.training.train import Stopped
 from tests.support.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
@@ -208,3 +208,33 @@ def test_a_start_that_is_stopped_keeps_its_tokens_and_goes_on(built, tmp_path, m
         monkeypatch.setattr(time, "sleep", lambda seconds: None)
         repeat.train_or_resume(*arguments)
     assert found == [b"draft", None]
+
+
+def test_or_join_works_for_the_job_that_has_the_run_and_otherwise_leads(built, monkeypatch):
+    done = []
+    monkeypatch.setattr(alike, "join_own_run", lambda folder, config: done.append(("joins", config.replicas)))
+    monkeypatch.setattr(repeat, "continue_run", lambda folder, config: done.append(("leads", config.replicas)))
+    built.folder.write_state({"state": "running"})
+    with FolderLock(built.folder.path):
+        alike.train_or_join(*words(built, "replicas=3"))
+        with pytest.raises(RunError, match="another run under the same name"):
+            alike.train_or_join(*words(built, "epsilon=0.5"))
+    alike.train_or_join(*words(built, "replicas=4"))
+    assert done == [("joins", 3), ("leads", 4)]
+
+
+def test_or_join_joins_the_job_that_has_won_the_lock(built, monkeypatch):
+    joined = []
+    lock = FolderLock(built.folder.path)
+
+    def lose(folder, config):
+        lock.acquire()
+        folder.store.lock().acquire()
+
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    monkeypatch.setattr(repeat, "continue_run", lose)
+    monkeypatch.setattr(alike, "join_own_run", lambda folder, config: joined.append(folder.path))
+    built.folder.write_state({"state": "running"})
+    alike.train_or_join(*words(built))
+    lock.release()
+    assert joined == [built.folder.path]

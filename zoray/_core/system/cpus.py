@@ -40,7 +40,7 @@ def _within_quota(count: int) -> int:
 
 def _quotas() -> Iterator[float]:
     """Yield the limits of this process's cgroup and of those above it, in CPUs."""
-    for folder in _cgroups():
+    for folder in cgroups("cpu"):
         # The files of cgroup v2, and of v1. Without a limit they say "max" and -1.
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):
@@ -49,11 +49,12 @@ def _quotas() -> Iterator[float]:
                     yield quota / period
 
 
-def _cgroups() -> Iterator[Path]:
+def cgroups(controller: str) -> Iterator[Path]:
+    """Yield the folder of this process's cgroup, and those above it. A limit in any of them applies."""
     with suppress(OSError):
         for line in (_ROOT / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            if not controllers or "cpu" in controllers.split(","):
+            if not controllers or controller in controllers.split(","):
                 own = Path(path.lstrip("/"))
-                mount = _ROOT / "sys/fs/cgroup" / ("cpu" if controllers else "")
+                mount = _ROOT / "sys/fs/cgroup" / (controller if controllers else "")
                 yield from (mount / folder for folder in (own, *own.parents))

@@ -13,11 +13,11 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import psutil
 
+from zoray._core.system.cpus import cgroups
 from zoray.errors import ResourceError, reason
 
 if TYPE_CHECKING:
@@ -213,14 +213,15 @@ def free_bytes(device: torch.device) -> int:
 
 
 def free_host_bytes() -> int:
-    """Return how much more memory this process can take, within the limit of its container."""
+    """Return how much more memory this process can take, within the limit of its container or its Slurm job."""
     free: int = psutil.virtual_memory().available
-    # The files of cgroup v2, and of v1.
-    for folder, limit, used in (("", "memory.max", "anon"), ("memory", "memory.limit_in_bytes", "total_rss")):
-        cgroup = Path("/sys/fs/cgroup", folder)
-        with suppress(OSError, ValueError):  # no container, or "max"
-            statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
-            free = min(free, int((cgroup / limit).read_text()) - int(statistics.get(used, 0)))
+    for cgroup in cgroups("memory"):
+        # The files of cgroup v2, and of v1.
+        for limit, used in (("memory.max", "anon"), ("memory.limit_in_bytes", "total_rss")):
+            with suppress(OSError, ValueError):  # the other version, or "max"
+                most = int((cgroup / limit).read_text())
+                statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+                free = min(free, most - int(statistics.get(used, 0)))
     return free
 
 
