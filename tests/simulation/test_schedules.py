@@ -38,6 +38,10 @@ def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     )
 
 
+def test_a_liar_whose_weights_flip_may_end_before_its_first_check():
+    assert any_schedule(947091771).run().happened["undetectable wrong results"]
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
     assert any_schedule(135716292).run().happened["wrong results with a warning"]
 

@@ -211,7 +211,9 @@ class WatchedCoordinator(Coordinator):
                 if record.evaluation != world.expected.evaluations.get(record.step) and not world.wrong:
                     world.fail(f"the evaluation of step {record.step} differs from the undisturbed run's")
             case m.Release(name, reason) if "differ" in reason and "majority" not in reason and name in world.named:
-                world.result.convicted.add(world.named[name])
+                replica = world.named[name]
+                if "its weights" not in reason or replica.lies_from == NEVER:  # a digest tells nothing of slopes
+                    world.result.convicted.add(replica)
             case m.Rewind():
                 world.happened["rewinds"] += 1
             case m.Finish():
