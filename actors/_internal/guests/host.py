@@ -53,7 +53,7 @@ class TurnedAway(RunError):
 
 
 class GuestHost:
-    """One guest, from its first message to its last. Other threads may read its attributes, and call `leave`.
+    """One guest, from its first message to its last. Other threads may read its attributes, and tell it to leave.
 
     Args:
         say: Function that shows a line to the guest's user.
@@ -96,6 +96,7 @@ class GuestHost:
         self._sequence = 0
         self._written_size = 0
         self._farewell = ""
+        self._is_abandoning = False
         self._error: ZorayError | None = None
         self._failing_since = math.inf
         self._has_warned = False
@@ -120,6 +121,10 @@ class GuestHost:
         self._farewell = self._farewell or farewell
         self._replicas.is_leaving = True
 
+    def abandon(self) -> None:
+        """After `leave`, wait for no answer any more."""
+        self._is_abandoning = True
+
     async def run(self) -> None:
         """Serve one lead after the other, until `leave`.
 
@@ -131,6 +136,8 @@ class GuestHost:
         try:
             while not self._replicas.is_leaving or any(map(_is_work, self._running.values())):
                 await asyncio.sleep(0.25)
+                for work in self._running if self._is_abandoning else ():
+                    work.cancel()
                 for task in tasks:
                     if task.done():
                         task.result()

@@ -26,6 +26,7 @@ from actors._internal.reporting.status import RunStatus
 from zoray._core.protocol.membership import guest_machine
 from zoray._core.protocol.messages import replica_owner
 from zoray._core.schema import RunConfig
+from zoray._core.store.base import RunStore
 from zoray._core.store.lock import Term
 from zoray._core.store.mail import GUESTS, MAX_NAMES, MAX_SESSIONS, Mailboxes, MailError
 from zoray._core.transport import mail, records
@@ -524,3 +525,9 @@ class _Guest:
 
     def _new_polls(self) -> Polls:
         return Polls(self._least_interval, _POLL_GROWTH)
+
+
+def write_last_orders(store: RunStore) -> None:
+    """Tell the guests that the lead writes no more, in place of a coordinator that has died."""
+    with suppress(MailError):
+        store.mailboxes().write(mail.CURRENT, records.write_reply(Orders(secrets.token_hex(8), {}, b"", is_last=True)))

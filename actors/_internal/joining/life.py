@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol
 
+from actors._internal.cluster.own_ray import OwnRay
 from actors._internal.guests.host import GuestHost
 from actors._internal.joining.succession import hand_on, has_ended
 from actors._internal.joining.terms import Accepted, Offer, on_machines
@@ -42,6 +43,9 @@ Others wait longer for the lock, since they have only the two machines' clocks t
 
 _RETRY_INTERVAL = 60.0
 """Seconds before a guest that has failed to lead tries again. Another guest may do better meanwhile."""
+
+_FAREWELL_SECONDS = 3.0
+"""Seconds in which a guest whose Ray has ended tells the lead that it leaves."""
 
 _RUN_ENDED = "the run has ended"
 _RUN_DELETED = "the run is deleted"
@@ -122,6 +126,7 @@ class Guest:
         from actors._internal.cluster.ray_transport import RayTransport
 
         self._embedded = embedded
+        self._own_ray = OwnRay()
         gpus = int(ray.cluster_resources().get("GPU", 0))  # type: ignore[no-untyped-call]
         terms = on_machines(self._accepted, self._offer, gpus)
         config = terms.config
@@ -142,6 +147,10 @@ class Guest:
             self._show(self._host.status)
             self._watch_lead()
             self._thread.join(_SHOW_INTERVAL)
+            if self.is_interrupted and self._own_ray.has_ended:  # the pass will not end
+                self._host.abandon()
+                self._thread.join(_FAREWELL_SECONDS)
+                return True
         if self._farewell in (_RUN_ENDED, _RUN_DELETED):
             self._host.remove_outbox()
         if self._error is not None:

@@ -18,9 +18,11 @@ from ray.experimental import internal_kv
 
 from actors._internal.cluster.autoscaler import request_machines
 from actors._internal.cluster.failures import as_zoray_error
+from actors._internal.cluster.own_ray import OwnRay
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.cluster.ray_transport import prepare_first_machines
+from actors._internal.guests.reception import write_last_orders
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.storage.handover import read_handover, remove_handover
 from actors._internal.storage.run_log import file_logger
@@ -78,7 +80,8 @@ class Supervisor:
         self._lock = lock
         self._embedded = embedded
         self._show = show
-        self._term = lock.supervise(_HeadNotes())
+        self._own_ray = OwnRay()
+        self._term = lock.supervise(_HeadNotes(self._own_ray))
         self._log = file_logger(folder, "supervisor", private=config.privacy is not None)
         self._candidates = Candidates(folder, config, embedded, self._log)
         self._target = ScrapeTarget(folder.address, self._log)
@@ -92,6 +95,10 @@ class Supervisor:
         return self
 
     def __exit__(self, *raised: object) -> None:
+        if self._own_ray.has_ended:  # and with it all processes
+            if self._term.holds():
+                self._target.remove()
+            return
         if self._active is not None:
             ray.kill(self._active.actor)
         self._candidates.close()
@@ -220,7 +227,7 @@ class Supervisor:
         """Return the coordinator's status. Take in what it has written: the log to show, and the lock's renewal."""
         call = actor.poll.remote(self._folder.store.version())
         # Time without a reply is counted in polls, because this process may have been suspended too.
-        if not any(is_ready(call, _POLL_SECONDS) for _ in range(int(timeout / _POLL_SECONDS))):
+        if not any(self._has_replied(call) for _ in range(int(timeout / _POLL_SECONDS))):
             if self._active is not None:
                 self._candidates.unusable.add(self._active.node)  # Ray lists a silent machine for another minute
             raise _TermEnded(f"has not replied for {timeout:g} s")
@@ -228,6 +235,11 @@ class Supervisor:
         status, changes = ray.get(call)
         self._folder.store.adopt(changes)
         return status
+
+    def _has_replied(self, call: Any) -> bool:
+        if self._stops and self._own_ray.has_ended:
+            raise _TermEnded("has ended with its Ray")
+        return is_ready(call, _POLL_SECONDS)
 
     def _note(self, status: RunStatus) -> None:
         self.progress = status.progress
@@ -266,6 +278,8 @@ class Supervisor:
             known = {"trainable": self.progress.trainable}
             self._folder.write_state({"state": how, "at": at, **known, "step": step, "text": text})
             self._log.info(f"{how}: {text}")
+            if self.progress.has_had_guests:
+                write_last_orders(self._folder.store)
         return Finish(how, step, text)
 
 
@@ -275,20 +289,22 @@ class _HeadNotes(JobNotes):
     It drops notes and finds none while the head does not reply. A job does not outlive its head anyway.
     """
 
+    def __init__(self, own_ray: OwnRay) -> None:
+        self._own_ray = own_ray
+
     def get(self, key: str) -> bytes | None:
-        note: bytes | None = _ask_head("internal_kv_get", key)
+        note: bytes | None = self._ask("internal_kv_get", key)
         return note
 
     def put(self, key: str, note: bytes) -> None:
-        _ask_head("internal_kv_put", key, note, True)
+        self._ask("internal_kv_put", key, note, True)
 
     def delete(self, key: str) -> None:
-        _ask_head("internal_kv_del", key, False)
+        self._ask("internal_kv_del", key, False)
 
-
-def _ask_head(method: str, key: str, *arguments: object) -> Any:
-    head = internal_kv.internal_kv_get_gcs_client()  # type: ignore[no-untyped-call]
-    with suppress(RayError):
-        if head is not None:
-            return getattr(head, method)(f"zoray/{key}".encode(), *arguments, namespace=None, timeout=_NOTE_TIMEOUT)
-    return None
+    def _ask(self, method: str, key: str, *arguments: object) -> Any:
+        head = internal_kv.internal_kv_get_gcs_client()  # type: ignore[no-untyped-call]
+        with suppress(RayError):
+            if head is not None and not self._own_ray.has_ended:
+                return getattr(head, method)(f"zoray/{key}".encode(), *arguments, namespace=None, timeout=_NOTE_TIMEOUT)
+        return None
