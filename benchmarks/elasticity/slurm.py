@@ -1,11 +1,12 @@
 """Measure how long a run on a Slurm job array pauses when its jobs are requeued.
 
-    python -m benchmarks.elasticity.slurm [--model MODEL]
+    python -m benchmarks.elasticity.slurm
 
 configs/slurm.sbatch runs as an array of four jobs, of which three fit on the node. Each running job is requeued in
 turn, the lead last, and then all together. A pause is the longest time between two commits, from the signal until
 three jobs work again. The exit is the time from the signal until the job's processes are gone. The ledger is compared
-with that of one undisturbed replica. benchmarks/support/slurm.py says what this needs.
+with that of one undisturbed replica. The model is tiny, so the times have no loading of large weights in them.
+benchmarks/support/slurm.py says what this needs.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ import psutil
 from benchmarks.elasticity.faults import beside_undisturbed, settings
 from benchmarks.support import slurm
 from benchmarks.support.commands import rows, zoray
-from benchmarks.support.common import MODEL, ROOT
+from benchmarks.support.common import ROOT
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.namespaces import is_on_loopback, on_loopback
+from tests.support.paths import MODEL
 from zoray._core.run.folder import RunFolder
 
 RUNNING = 3
@@ -74,11 +76,11 @@ def requeue(run: Path, jobs: list[str]) -> dict[str, float]:
     return {"pause": max(later - earlier for earlier, later in pairwise(times)), "exit": left}
 
 
-def measure(folder: Path, model: str) -> list[Figure]:
+def measure(folder: Path) -> list[Figure]:
     """Requeue the jobs, stop the run, and compare its ledger. This process must be `on_loopback`."""
     slurm.start(folder / "slurm", RUNNING)
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    keys = [*settings(folder), f"model={model}", "directions=6", f"output_dir={folder / 'runs' / 'all'}"]
+    keys = [*settings(folder), f"model={MODEL}", "directions=6", f"output_dir={folder / 'runs' / 'all'}"]
     script = str(ROOT / "configs" / "slurm.sbatch")
     array = slurm.command("sbatch", "--parsable", "--cpus-per-task=1", script, *keys, folder=folder)
     run = folder / "runs" / "all" / f"slurm-{array}"
@@ -106,15 +108,13 @@ def measure(folder: Path, model: str) -> list[Figure]:
 
 def main() -> None:
     """Measure in namespaces of its own, and record the figures."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default=MODEL, help="a name in the hub's cache, or an absolute path")
-    options = parser.parse_args()
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     if not is_on_loopback():
-        command = on_loopback(sys.executable, "-m", __spec__.name, *sys.argv[1:])
+        command = on_loopback(sys.executable, "-m", __spec__.name)
         sys.exit(subprocess.call(command, env=os.environ | {"HF_HUB_OFFLINE": "1"}))
     with tempfile.TemporaryDirectory() as folder:
-        figures = measure(Path(folder), options.model)
-    record(__file__, figures, is_trial=options.model != MODEL)
+        figures = measure(Path(folder))
+    record(__file__, figures)
 
 
 if __name__ == "__main__":

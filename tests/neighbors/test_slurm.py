@@ -3,7 +3,6 @@
 from benchmarks.elasticity.slurm import measure
 from benchmarks.support.slurm import PROGRAMS
 from tests.neighbors.servers import MARKS, apart, of_debian
-from tests.support.paths import MODEL
 
 pytestmark = MARKS
 
@@ -15,7 +14,7 @@ def test_requeued_jobs_leave_the_ledger_of_an_undisturbed_run(tmp_path):
 
 @apart
 def requeue_all(folder):
-    *_, run = measure(folder, str(MODEL))
+    *_, run = measure(folder)
     assert run.values["ledger"] == "identical"
     outputs = "".join(path.read_text() for path in folder.glob("zoray-*.out"))
     assert "is silent" not in outputs and "Traceback" not in outputs
