@@ -21,6 +21,7 @@ pytestmark = MARKS
 
 GUIDE = DOCS / "results.md"
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+VERSIONS = {"ollama": "0.24.0", "llama.cpp": "9222"}
 OLLAMA = "http://127.0.0.1:11434"
 LLAMA_SERVER = "http://127.0.0.1:8080"
 
@@ -28,8 +29,9 @@ LLAMA_SERVER = "http://127.0.0.1:8080"
 @pytest.fixture
 def model(tmp_path, monkeypatch):
     """The real model's folder, with the servers on the PATH."""
-    programs = of_conda_forge("servers", "ollama=0.24.0=cpu*", "llama.cpp=9222=cpu*")
-    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}")
+    # In one environment, Ollama would load the other's version of ggml, and crash.
+    programs = [of_conda_forge(name, f"{name}={version}=cpu*") for name, version in VERSIONS.items()]
+    monkeypatch.setenv("PATH", ":".join(map(str, [os.environ["PATH"], *programs])))
     settings = {"OLLAMA_NO_CLOUD": "1", "OLLAMA_MODELS": str(tmp_path / "ollama"), "OLLAMA_CONTEXT_LENGTH": "1024"}
     for name, value in (settings | {"LLAMA_OFFLINE": "1", "LLAMA_ARG_THREADS": "1"}).items():
         monkeypatch.setenv(name, value)

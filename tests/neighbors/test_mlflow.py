@@ -9,7 +9,7 @@ import requests
 
 from tests.neighbors.servers import MARKS, apart, of_conda_forge, serve
 from tests.support.commands import ZORAY
-from tests.support.paths import MODEL
+from tests.support.paths import MODEL, ROOT
 
 pytestmark = MARKS
 
@@ -30,8 +30,8 @@ def programs(monkeypatch):
     folder = of_conda_forge("mlflow", "python=3.11", "mlflow")
     client = folder.with_name("client")
     if not client.exists():
-        packages = ["--no-deps", f"--target={client}", "mlflow-skinny", "databricks-sdk", "sqlparse", "python-dotenv"]
-        subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *packages, "cachetools"], check=True)
+        options = ["--quiet", f"--target={client}", f"--constraint={ROOT / 'constraints.txt'}"]
+        subprocess.run([sys.executable, "-m", "uv", "pip", "install", *options, "mlflow-skinny"], check=True)
     monkeypatch.setenv("PYTHONPATH", str(client))
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false")
