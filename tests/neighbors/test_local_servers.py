@@ -3,17 +3,17 @@
 import asyncio
 import json
 import os
-import shutil
 import subprocess
 import sys
 
 import pytest
 import requests
-from transformers import pipeline
+from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, pipeline, set_seed
 
 from tests.neighbors.servers import MARKS, apart, of_conda_forge, serve
 from tests.support.commands import shell
 from tests.support.manual import DOCS, guide_commands, tutorial_files
+from tests.support.paths import MODEL
 from zoray._core.run.folder import RunFolder
 from zoray.rewards import llm_judge
 
@@ -22,22 +22,37 @@ pytestmark = MARKS
 GUIDE = DOCS / "results.md"
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 VERSIONS = {"ollama": "0.24.0", "llama.cpp": "9222"}
+TEMPLATE = "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}\n{% endfor %}assistant:"
 OLLAMA = "http://127.0.0.1:11434"
 LLAMA_SERVER = "http://127.0.0.1:8080"
 
 
 @pytest.fixture
-def model(tmp_path, monkeypatch):
-    """The real model's folder, with the servers on the PATH."""
+def servers(tmp_path, monkeypatch):
+    """Put the servers on the PATH."""
     # In one environment, Ollama would load the other's version of ggml, and crash.
     programs = [of_conda_forge(name, f"{name}={version}=cpu*") for name, version in VERSIONS.items()]
     monkeypatch.setenv("PATH", ":".join(map(str, [os.environ["PATH"], *programs])))
     settings = {"OLLAMA_NO_CLOUD": "1", "OLLAMA_MODELS": str(tmp_path / "ollama"), "OLLAMA_CONTEXT_LENGTH": "1024"}
     for name, value in (settings | {"LLAMA_OFFLINE": "1", "LLAMA_ARG_THREADS": "1"}).items():
         monkeypatch.setenv(name, value)
-    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
+
+
+@pytest.fixture
+def downloaded():
+    code = "import sys, huggingface_hub as hub; hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:])"
     command = [sys.executable, "-c", code, REAL_MODEL, "*config.json", "token*", "special*", "model.safetensors"]
-    return subprocess.check_output(command, env=os.environ | {"HF_HUB_OFFLINE": "0"}, text=True).strip()
+    subprocess.run(command, env=os.environ | {"HF_HUB_OFFLINE": "0"}, check=True)
+
+
+def save_random_llama(folder):
+    """Ollama does not convert the family of the tests' model, and reads a template only in tokenizer_config.json."""
+    tokenizer = AutoTokenizer.from_pretrained(MODEL, chat_template=TEMPLATE)
+    tokenizer.save_pretrained(folder, save_jinja_files=False)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 1}
+    ends = dict.fromkeys(("bos_token_id", "eos_token_id"), tokenizer.eos_token_id)
+    set_seed(0)
+    LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes, **ends)).save_pretrained(folder)
 
 
 def answer(url, messages):
@@ -48,7 +63,7 @@ def answer(url, messages):
 
 
 @apart
-def test_both_servers_answer_as_transformers_does(model, tmp_path):
+def test_both_servers_answer_as_transformers_does(servers, downloaded, tmp_path):
     serve("ollama serve", OLLAMA, tmp_path)
     (tmp_path / "Modelfile").write_text(tutorial_files(GUIDE)["Modelfile"] + "PARAMETER num_thread 1\n")
     for command, _ in guide_commands(GUIDE):
@@ -67,15 +82,15 @@ def test_both_servers_answer_as_transformers_does(model, tmp_path):
 
 
 @apart
-def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(model, tmp_path, monkeypatch):
+def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(servers, tmp_path, monkeypatch):
     serve("ollama serve", OLLAMA, tmp_path)
-    shutil.copytree(model, tmp_path / "base")
+    save_random_llama(tmp_path / "base")
     (tmp_path / "Modelfile").write_text("FROM ./base\nPARAMETER num_thread 1\n")
     shell("ollama create judge", tmp_path)
     monkeypatch.setenv("ZORAY_JUDGE_URL", f"{OLLAMA}/v1")
-    assert asyncio.run(llm_judge("What is 2 + 2?", "5" + " well" * 400, "4")) in ("first", "second", "tie")
+    assert asyncio.run(llm_judge("What is 2 + 2?", "5" + " the" * 400, "4")) in ("first", "second", "tie")
     with pytest.raises(ValueError, match="OLLAMA_CONTEXT_LENGTH"):
-        asyncio.run(llm_judge("What is 2 + 2?", "5" + " well" * 1000, "4"))
+        asyncio.run(llm_judge("What is 2 + 2?", "5" + " the" * 1000, "4"))
 
     # Its four slots share a context that holds fewer questions.
     weights = "$(ollama show --modelfile judge | sed -n 's/^FROM //p')"
@@ -85,7 +100,7 @@ def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(model
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     task = {"prompts": "rows.jsonl", "judge": "zoray.rewards:llm_judge", "samples": 2, "max_new_tokens": 8}
     keys = {
-        "model": model,
+        "model": str(MODEL),
         "task": task | {"reward_timeout": 600},
         "optimizer": "adamw",
         "batch_size": 4,
