@@ -6,7 +6,7 @@ A step has 8 rows of 450 tokens from Python's own manual, of which the last 25 a
 tokens, or none. Both sides take their steps in turn on all cores, and the first step is not counted.
 
 - trl: AdamW beside TRL, as in `real_length`. The rows have one length, so TRL spends nothing on padding. Zoray runs
-  them in one pass, and also in its default four.
+  them in one pass, and also in its default passes of four rows.
 - unshared: a pass on rows that share nothing, beside the same pass of a run that never looks for a prefix.
 - calibrated: likewise, a pass of SPSA on two rows that share their prefix.
 """
