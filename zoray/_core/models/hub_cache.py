@@ -11,6 +11,7 @@ from filelock import FileLock
 
 SMALL_FILES = (
     "config.json",
+    "adapter_config.json",
     "generation_config.json",
     "tokenizer.json",
     "tokenizer_config.json",

@@ -118,6 +118,10 @@ def _commit_of(config: SourceKeys, settings_file: str = "config.json") -> str | 
         return None
     # The cache records a branch's commit only when a file is downloaded by the branch's name. Offline runs need it.
     model_file({**source, "revision": config.revision}, settings_file)
+    if settings_file == "config.json" and not source["local_files_only"]:
+        for name in hub_cache.SMALL_FILES:  # so that the cache knows which of them the commit lacks
+            with suppress(ModelError):  # loading says so if it needs the file
+                model_file(source, name)
     return str(source["revision"])
 
 
@@ -217,9 +221,11 @@ def local_folder(config: SourceKeys) -> Path:
     name = source["pretrained_model_name_or_path"]
     if "revision" not in source:
         return Path(name)
-    commit, only_in_cache = find_snapshot(name, source["revision"])  # `find` has not looked for all these files
+    is_local = not _has_hub(source)
     patterns = ["*.safetensors", "*.json"]
-    return Path(snapshot_download(name, allow_patterns=patterns, revision=commit, local_files_only=only_in_cache))
+    return Path(
+        snapshot_download(name, allow_patterns=patterns, revision=source["revision"], local_files_only=is_local)
+    )
 
 
 def needs_download(config: SourceKeys) -> bool:
@@ -257,7 +263,7 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
 def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
     """Return a model's files whose names match a pattern, or raise ModelError. Those on the hub are downloaded."""
     source = find(config, weights=False)
-    if "revision" in source and not find_snapshot(config.model, source["revision"], weights=False).only_in_cache:
+    if "revision" in source and _has_hub(source):
         from huggingface_hub import snapshot_download
 
         try:
@@ -269,6 +275,14 @@ def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
     settings = model_file(source, "config.json") or model_file(source, ADAPTER_CONFIG)
     assert settings is not None
     return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
+
+
+def _has_hub(source: Mapping[str, Any]) -> bool:
+    """Return whether the hub can be asked for further files of a model. `find` may have had no need to try it."""
+    name, commit = source["pretrained_model_name_or_path"], source["revision"]
+    if (name, commit) in _unasked:
+        return not find_snapshot(name, commit, weights=False).only_in_cache
+    return not source["local_files_only"]
 
 
 def is_path(name: str) -> bool:

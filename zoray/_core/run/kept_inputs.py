@@ -16,6 +16,7 @@ from typing import Literal
 from zoray._core.config.uploads import INPUTS
 from zoray._core.models.adapter_source import weight_file
 from zoray._core.models.bucket import ADAPTER_CONFIG
+from zoray._core.models.hub_cache import has_whole
 from zoray._core.models.source import matching_files, tokenizer_keys
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
@@ -136,6 +137,8 @@ def _tokenizer_change(copy: str, config: RunConfig) -> str:
     """Say whose tokenizer differs from the run's, if it does. A missing model is reported by what loads it."""
     try:
         source = tokenizer_keys(config.model_keys)
+        if has_whole(source.model, source.revision):  # a commit's files do not change, and listing them asks the hub
+            return ""
         if copy.endswith(_digest(_files("tokenizer", source))):
             return ""
     except ModelError:
