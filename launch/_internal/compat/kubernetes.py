@@ -7,10 +7,22 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
-from launch._internal.kubernetes import archive, transfer
+from launch._internal.kubernetes import archive, nodes, transfer
 from launch._internal.kubernetes.nodes import WorkerNodes
 from launch._internal.kubernetes.render import render_run
-from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
+from launch._internal.kubernetes.templates import ClusterOptions, Object, PodOptions
+
+SPOT_LABELS = dict(nodes.SPOT_LABELS.values())
+
+
+def prefer_spot(pod: Object, required: bool = False) -> None:
+    """Let a pod run on the spot machines of all providers, and prefer or require them."""
+    WorkerNodes(spot=True, spot_only=required).place(pod)
+
+
+def avoid_spot(pod: Object) -> None:
+    """Keep a pod off the spot machines."""
+    WorkerNodes(spot=True).place_head(pod)
 
 
 def check_options(given: dict[str, str | None]) -> None:
