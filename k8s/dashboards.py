@@ -237,6 +237,7 @@ def overview_panels() -> list[Panel]:
 
 def scaling_panels() -> list[Panel]:
     """Return the panels of what replicas buy: the batch, the waiting and the noise scale."""
+    transfers = ("share of the passes' time", latest("transfer_wait_ratio"))
     return [
         stairs(
             "Replicas at work",
@@ -249,8 +250,9 @@ def scaling_panels() -> list[Panel]:
             "Batch and noise scale",
             ("examples in a step", latest("step_examples")),
             ("noise scale, {{bound}}", latest("noise_scale_examples", "bound")),
-        ).span(12),
-        graph("Gain of a step", ("steps of the first size that learn as much", latest("step_gain"))).span(12),
+        ),
+        graph("Gain of a step", ("steps of the first size that learn as much", latest("step_gain"))),
+        graph("Waiting for weights or activations", transfers, unit="percentunit"),
     ]
 
 
@@ -347,12 +349,10 @@ def speed_panels() -> list[Panel]:
     phases = rate("step_phase_seconds_total", "run, phase")
     steps = rate("step_duration_seconds_count", "run")
     by_phase = ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}")
-    transfers = ("share of the passes' time", latest("transfer_wait_ratio"))
     return [
-        stack("Time of a step, per replica", by_phase, unit="s").span(6),
-        graph("Waiting for weights or activations", transfers, unit="percentunit").span(6),
-        graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s").span(6),
-        graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s").span(6),
+        stack("Time of a step, per replica", by_phase, unit="s"),
+        graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s"),
+        graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s"),
         logarithmic(
             "Throughput",
             ("tokens per second", rate("tokens_total")),

@@ -15,7 +15,9 @@ ROOT = Path(__file__).parents[2]
 
 _OF_REWARDS = re.compile(r"zoray_(\w*reward|answer|completion)")
 _OF_GROUPS = re.compile(r"zoray_(groups_without|cut_completions|entropy)")
-_OF_OTHER_RUNS = re.compile(r"zoray_(site|privacy|guest|episode|gpu)_|ray_node_|replica_stuck|machine_left_out")
+_OF_OTHER_RUNS = re.compile(
+    r"zoray_(site|privacy|guest|episode|gpu|transfer)_|ray_node_|replica_stuck|machine_left_out"
+)
 _OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
 _OF_NOISE = re.compile(r"zoray_(noise_scale|useful_replicas)")
 _OF_WAITING = re.compile(r"zoray_(waiting|advised)_")
@@ -82,9 +84,9 @@ class Api:
 def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bool = False) -> list[tuple[str, str]]:
     """Title and expression of each query of the dashboards that should have a finite value for a run, and has none.
 
-    Left out are the queries for GPUs, sites, privacy, guests, episodes, the other estimator, scores, and losses or for
-    `rewards`. So are those for waiting, which takes some steps with the same replicas, and those for the noise scale,
-    which takes some steps of two passes, unless `noise` asks for them.
+    Left out are the queries for GPUs, sites, privacy, guests, episodes, transfers, the other estimator, scores, and
+    losses or for `rewards`. So are those for waiting, which takes some steps with the same replicas, and those for the
+    noise scale, which takes some steps of two passes, unless `noise` asks for them.
     """
     missing = []
     estimators = {labels["estimator"] for labels, _ in api.now(f'zoray_run_info{{run="{run}"}}')}
