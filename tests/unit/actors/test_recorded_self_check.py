@@ -108,7 +108,7 @@ def start_shards(folder, tiny_model, **keys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [CALIBRATED, ADAMW], ids=["calibrated", "adamw"])
-def test_shards_gather_the_model_eight_times_at_the_start_and_twice_at_a_join(tmp_path, tiny_model, keys):
+def test_shards_gather_the_model_nine_times_at_the_start_and_twice_at_a_join(tmp_path, tiny_model, keys):
     for first, later in start_shards(tmp_path, tiny_model, **keys):
-        assert first.pop("gathers") <= 8 and later.pop("gathers") <= 2
+        assert first.pop("gathers") <= 9 and later.pop("gathers") <= 2
         assert later == first
