@@ -65,7 +65,7 @@ def wait_for_all(run: Path, since: float) -> None:
     slurm.until(have_worked)
 
 
-def requeue(run: Path, jobs: list[str]) -> dict[str, float]:
+def requeue(run: Path, jobs: list[str]) -> tuple[float, float]:
     """Requeue some jobs, and return the run's pause and the time of their exit."""
     theirs = [process for process, job in processes().items() if job in jobs]
     step = len(rows(run))
@@ -73,7 +73,7 @@ def requeue(run: Path, jobs: list[str]) -> dict[str, float]:
     left = slurm.until(lambda: not any(process.is_running() for process in theirs))
     wait_for_all(run, time.time())
     times = [row["time"] for row in rows(run)[step - 1 :]]
-    return {"pause": max(later - earlier for earlier, later in pairwise(times)), "exit": left}
+    return max(later - earlier for earlier, later in pairwise(times)), left
 
 
 def measure(folder: Path) -> list[Figure]:
@@ -88,10 +88,9 @@ def measure(folder: Path) -> list[Figure]:
         wait_for_all(run, 0.0)
         first_lead = lead(run)
         guests = [requeue(run, [job]) for job in running() if job != first_lead]
-        figures = [Figure("guest", **{name: max(guest[name] for guest in guests) for name in guests[0]})]
-        figures.append(Figure("lead", **requeue(run, [first_lead])))
-        figures.append(Figure("second-lead", **requeue(run, [lead(run)])))
-        figures.append(Figure("all", **requeue(run, running())))
+        times = {"guest": tuple(map(max, zip(*guests, strict=True))), "lead": requeue(run, [first_lead])}
+        times["second-lead"] = requeue(run, [lead(run)])
+        times["all"] = requeue(run, running())
         assert zoray("stop", str(run), folder=folder).returncode == 0
         ended = slurm.until(lambda: not slurm.jobs())
     finally:
@@ -103,6 +102,7 @@ def measure(folder: Path) -> list[Figure]:
             )
     seconds = sorted(row["seconds"] for row in rows(run))
     ledger = beside_undisturbed(SimpleNamespace(path=run), [*keys, "threads_per_replica=1"])
+    figures = [Figure(who, pause=pause, exit=left) for who, (pause, left) in times.items()]
     return [*figures, Figure("run", ledger=ledger, step=seconds[len(seconds) // 2], end=ended)]
 
 

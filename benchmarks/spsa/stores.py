@@ -187,7 +187,9 @@ def main() -> None:
     for part in args.parts:
         origin = current_origin()
         figures = memory(args.data) if part == "memory" else in_processes(partial(timed[part], args.data))[0]
-        record(__file__, [Figure(figure.key, origin, **figure.values) for figure in figures])
+        for figure in figures:
+            figure.origin = origin
+        record(__file__, figures)
 
 
 if __name__ == "__main__":
