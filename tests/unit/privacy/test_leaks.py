@@ -150,7 +150,8 @@ def test_the_plot_and_tensorboard_work_without_times(project):
 
 def test_a_remote_tracker_works_and_gets_a_warning(project, monkeypatch):
     steps = []
-    tracker = SimpleNamespace(log=lambda values, step: steps.append(step), finish=lambda: None)
+    tracker = SimpleNamespace(log=lambda values, step: steps.append(step), run=SimpleNamespace())
+    tracker.run.finish = lambda exit_code: None
     monkeypatch.setattr(Trackers, "_start", lambda *_: tracker)
     (warning,) = reported(load(project / "run.yaml", ["report_to=wandb"]), None).progress.warnings
     assert warning.startswith("wandb") and steps == [10, 20]
