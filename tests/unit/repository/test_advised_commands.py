@@ -23,8 +23,8 @@ VERBS = typer.main.get_command(app).commands
 GAP = "\0"
 COMMAND = re.compile(r"(?:`|^ *)zoray (\w+)([^`]*)")
 SETTING = re.compile(r"(?<![\w./{-])(?<!-- )([a-z_]+(?:\.[a-z_]+)*)=('[^']*'|[^\s,;`)]*[^\s,;`).])")
-NO_YAML = re.compile(f"[A-Z%{GAP}]|^{{'")
-"""A value with a placeholder, or an argument in Python."""
+NO_YAML = re.compile(f"[A-Z%&{GAP}]|^{{'|^'{{|^'__|:$")
+"""A value with a placeholder, an argument in Python, a URL's query, or a value with its sentence's colon."""
 
 TEXTS = {"kind": "causal_lm", "train": "rows.jsonl", "prompt": "{prompt}", "text_column": "chosen"}
 LABELS = {"kind": "classification", "train": "rows.jsonl", "text_column": "chosen"}
