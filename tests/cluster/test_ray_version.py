@@ -28,7 +28,7 @@ resolve = pkgutil.resolve_name
 def resolve_name(name):
     # These keep the test from asking the clouds' metadata addresses, and from listening on the network.
     is_kept = "start_api_server" in name or "ray_constants" in name
-    if name.startswith("ray._") and ":" in name and not is_kept:
+    if name.startswith("ray.") and ":" in name and not is_kept:
         raise AttributeError(name)
     return resolve(name)
 
@@ -70,7 +70,7 @@ def actor_names(jobs: JobServer) -> list[str]:
 
 
 def test_this_ray_has_all_private_parts() -> None:
-    names = re.findall(r'(?<!f)"(ray\._[\w.]+:[\w.]+)"', Path(ray_private.__file__).read_text())
+    names = re.findall(r'(?<!f)"(ray\.(?:_|experimental)[\w.]+:[\w.]+)"', Path(ray_private.__file__).read_text())
     assert len(names) > 10
     for name in names:
         pkgutil.resolve_name(name.partition(".node.get_")[0])  # this process has no node

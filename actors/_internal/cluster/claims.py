@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 import fsspec
 import ray
 from ray.exceptions import RayError
-from ray.experimental import internal_kv
 
 from actors._internal.cluster.objects import SplitReply, split_reply
+from actors._internal.cluster.ray_private import delete_note, get_note, id_of, put_note
 from actors._internal.cluster.server import ReplicaServer
 from actors._internal.cluster.tokenizing import as_ray_tasks
 from actors._internal.storage.routes import HEAD_PROTOCOL
@@ -78,9 +78,9 @@ class ClaimedReplicaActor(ReplicaServer):
                 if pulse == published:
                     continue
                 if pulse is None:
-                    internal_kv._internal_kv_del(key)
+                    delete_note(key)
                 else:
-                    internal_kv._internal_kv_put(key, write_reply(pulse))
+                    put_note(key, write_reply(pulse))
                 published = pulse
 
     def _end_as_orphan(self, timeout: int) -> None:
@@ -99,22 +99,22 @@ class ProgressNotes(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Replace the line."""
         key = _progress_key(str(ray.get_runtime_context().get_actor_id()))
-        internal_kv._internal_kv_put(key, record.getMessage())
+        put_note(key, record.getMessage())
 
 
 def take_progress_note(actor: Any) -> str | None:
     """Return what a process has said of its progress since the last call."""
-    key = _progress_key(actor._actor_id.hex())
-    note: bytes | None = internal_kv._internal_kv_get(key)
-    if note is None:
+    actor_id = id_of(actor)
+    if actor_id is None or (note := get_note(_progress_key(actor_id))) is None:
         return None
-    internal_kv._internal_kv_del(key)
+    delete_note(_progress_key(actor_id))
     return note.decode()
 
 
 def read_pulse(actor: Any) -> Pulse | None:
     """Return what a process has last said of its request, unless that is a short one."""
-    data: bytes | None = internal_kv._internal_kv_get(_pulse_key(actor._actor_id.hex()))
+    actor_id = id_of(actor)
+    data = None if actor_id is None else get_note(_pulse_key(actor_id))
     return None if data is None else read_value(data, Pulse)
 
 

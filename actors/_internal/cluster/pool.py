@@ -6,11 +6,11 @@ from collections import defaultdict
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors._internal.cluster.claims import ClaimedReplicaActor
 from actors._internal.cluster.fork_servers import ForkServers
 from actors._internal.cluster.machines import ACCELERATOR_SHARE
+from actors._internal.cluster.ray_private import only_on
 from actors._internal.cluster.remote import remote_class
 from actors._internal.reporting.device_count import ACCELERATOR
 from zoray._core.schema import RunConfig
@@ -81,7 +81,7 @@ class ReplicaPool:
             **CALL_OPTIONS,
             "runtime_env": self.fork_servers.runtime_env(node),
             # If other work has just taken the machine, the run must look for another one, and not wait for this one.
-            "scheduling_strategy": place or NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True),
+            "scheduling_strategy": place or only_on(node),
         }
         if name is not None:
             options |= {"name": name, "namespace": NAMESPACE, "lifetime": "detached"}

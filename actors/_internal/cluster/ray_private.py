@@ -1,21 +1,20 @@
-"""All uses of `ray._private`, each for something that Ray has no option or public function for.
+"""All uses of Ray's private parts, each for something that Ray has no option or public function for.
 
-Any release of Ray may remove them, so each is optional: `_find` warns of a missing one, and the run goes on without it.
+Any release of Ray may remove them, so each is optional: `find` warns of a missing one, and the run goes on without it.
 `make other-rays` checks that the oldest and the newest Ray have them all.
 """
 
 from __future__ import annotations
 
-import functools
-import logging
+import inspect
 import os
-import pkgutil
 import socket
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
-from unittest.mock import patch
+
+from zoray._core.lookup.borrowed import find, replacing, warn_of_missing
 
 WORKER_MODULES = ("ray._private.node", "actors._internal.cluster.claims")
 """What a worker imports of Ray. Ray reads its environment then, so a fork server that has them serves one job."""
@@ -26,30 +25,7 @@ _HEAD_TIMEOUT = 30.0
 """Seconds without a reply after which Ray's head counts as gone."""
 
 _SLOWER = "Ray starts more slowly"
-
-
-def _find(name: str, loss: str) -> Any:
-    """Return a private part of Ray, or None after a warning.
-
-    Args:
-        name: Its place, as `module:attribute`.
-        loss: What follows for the user if it is missing.
-    """
-    try:
-        return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
-        _warn_once(f"this version of Ray lacks {name}, so {loss}")
-        return None
-
-
-def _replacing(name: str, replacement: object, loss: str) -> AbstractContextManager[object]:
-    """Replace a private part during the block, if `_find` finds it."""
-    return nullcontext() if _find(name, loss) is None else patch(name.replace(":", "."), replacement)
-
-
-@functools.cache
-def _warn_once(text: str) -> None:
-    logging.getLogger("zoray").warning(text)
+_NO_NOTES = "replicas cannot tell their progress, and slow work needs a longer stall_timeout"
 
 
 def _do_nothing(*_: object, **__: object) -> None:
@@ -58,32 +34,70 @@ def _do_nothing(*_: object, **__: object) -> None:
 
 def free_by_machine() -> dict[str, dict[str, float]] | None:
     """Return what is free on each machine, by its id, or None if Ray does not tell. It takes milliseconds."""
-    available = _find("ray._private.state:available_resources_per_node", "replicas may be tried on full machines")
+    available = find("ray._private.state:available_resources_per_node", "replicas may be tried on full machines")
     return None if available is None else dict(available())
 
 
 def draining_nodes() -> Collection[str]:
     """Return the ids of the machines that are about to be taken away."""
-    draining = _find("ray._private.state:state.get_draining_nodes", "replicas stay on machines that drain")
+    draining = find("ray._private.state:state.get_draining_nodes", "replicas stay on machines that drain")
     return set() if draining is None else set(draining())
 
 
 def channel_to(address: str, options: Collection[tuple[str, int]]) -> Any:
     """Return a gRPC channel to one of Ray's servers, with the cluster's TLS and token, or None if Ray offers none."""
-    connect = _find("ray._private.grpc_utils:init_grpc_channel", "a silent machine is noticed only after a minute")
+    connect = find("ray._private.grpc_utils:init_grpc_channel", "a silent machine is noticed only after a minute")
     return None if connect is None else connect(address, options)
+
+
+def put_note(key: str, note: bytes | str) -> None:
+    """Keep a note in the head's key-value store. An actor can leave one there while it cannot reply."""
+    if put := find("ray.experimental.internal_kv:_internal_kv_put", _NO_NOTES):
+        put(key, note)
+
+
+def get_note(key: str) -> bytes | None:
+    """Return what `put_note` has kept, or None."""
+    get = find("ray.experimental.internal_kv:_internal_kv_get", _NO_NOTES)
+    note: bytes | None = get(key) if get else None
+    return note
+
+
+def delete_note(key: str) -> None:
+    """Remove what `put_note` has kept."""
+    if delete := find("ray.experimental.internal_kv:_internal_kv_del", _NO_NOTES):
+        delete(key)
+
+
+def id_of(actor: Any) -> str | None:
+    """Return the id of a handle's actor, as its runtime context has it, or None if Ray does not tell."""
+    if not hasattr(actor, "_actor_id"):
+        warn_of_missing("ray.actor:ActorHandle._actor_id", _NO_NOTES)
+        return None
+    return str(actor._actor_id.hex())
+
+
+def only_on(node: str) -> Any:
+    """Return a scheduling strategy for one machine. If other work has just taken its room, the actor fails at once."""
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    if "_fail_on_unavailable" in inspect.signature(NodeAffinitySchedulingStrategy).parameters:
+        return NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True)
+    name = "ray.util.scheduling_strategies:NodeAffinitySchedulingStrategy._fail_on_unavailable"
+    warn_of_missing(name, "a replica whose room other work has taken waits for it, until its start times out")
+    return NodeAffinitySchedulingStrategy(node, soft=False)
 
 
 def listen_on_loopback() -> None:
     """Apply `RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0` to this process, which read the variable when it imported Ray."""
     loss = "Ray may listen on the network"
-    if _find("ray._private.ray_constants:ENABLE_RAY_CLUSTER", loss):
-        _find("ray._private.ray_constants", loss).ENABLE_RAY_CLUSTER = False
+    if find("ray._private.ray_constants:ENABLE_RAY_CLUSTER", loss):
+        find("ray._private.ray_constants", loss).ENABLE_RAY_CLUSTER = False
 
 
 def demand_token() -> None:
     """Turn token authentication on for a Ray that starts here, unless the user has chosen. Newer ones do so anyway."""
-    read_settings = _find("ray._raylet:Config.initialize", "Ray's default decides whether it demands a token")
+    read_settings = find("ray._raylet:Config.initialize", "Ray's default decides whether it demands a token")
     if read_settings is not None and "RAY_AUTH_MODE" not in os.environ:
         os.environ["RAY_AUTH_MODE"] = "token"
         read_settings("")  # this process has read them when it imported Ray
@@ -99,7 +113,7 @@ def without_api_server() -> AbstractContextManager[object]:
     def start_nothing(node: Any, **_: object) -> None:
         node._webui_url = ""  # what Ray sets when there is no dashboard
 
-    return _replacing("ray._private.node:Node.start_api_server", start_nothing, "it may ask metadata addresses")
+    return replacing("ray._private.node:Node.start_api_server", start_nothing, "it may ask metadata addresses")
 
 
 @contextmanager
@@ -113,8 +127,8 @@ def without_monitors(logs: bool = False) -> Iterator[None]:
     """
     with ExitStack() as patches:
         for name in ("start_monitor",) if logs else ("start_monitor", "start_log_monitor"):
-            patches.enter_context(_replacing(f"ray._private.node:Node.{name}", _do_nothing, _SLOWER))
-        patches.enter_context(_replacing("ray._private.utils:get_dashboard_dependency_error", ImportError, _SLOWER))
+            patches.enter_context(replacing(f"ray._private.node:Node.{name}", _do_nothing, _SLOWER))
+        patches.enter_context(replacing("ray._private.utils:get_dashboard_dependency_error", ImportError, _SLOWER))
         yield
 
 
@@ -124,14 +138,14 @@ def noting_processes(note: Callable[[int], None]) -> AbstractContextManager[obje
     A `ray.init` that fails leaves them running, and returns nothing by which to find them.
     """
     loss = "a start of Ray that fails is not tried again"
-    start = _find("ray._private.services:start_ray_process", loss)
+    start = find("ray._private.services:start_ray_process", loss)
 
     def start_and_note(*arguments: Any, **options: Any) -> Any:
         started = start(*arguments, **options)
         note(started.process.pid)
         return started
 
-    return _replacing("ray._private.services:start_ray_process", start_and_note, loss)
+    return replacing("ray._private.services:start_ray_process", start_and_note, loss)
 
 
 def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
@@ -140,8 +154,8 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
     Its agents are given free ports: a raylet aborts if they take 15 s to choose their own.
     """
     loss = "a slow raylet gets no more time"
-    start = _find("ray._private.node:Node.start_ray_processes", loss)
-    get_node = _find("ray._private.services:get_node", loss)
+    start = find("ray._private.node:Node.start_ray_processes", loss)
+    get_node = find("ray._private.services:get_node", loss)
     if get_node is None:
         return nullcontext()
 
@@ -150,7 +164,7 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
             for name in _AGENT_PORTS:
                 listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
                 setattr(node._ray_params, name, listener.getsockname()[1])
-        start_process = _find("ray._private.services:start_ray_process", loss)
+        start_process = find("ray._private.services:start_ray_process", loss)
 
         def start_with_port(command: list[str], process_type: str, **options: Any) -> Any:
             # Ray gives this port to the agent alone, and the raylet would wait for it. Older ones lack the flag.
@@ -159,7 +173,7 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
                 command = [*command, f"--undefok={flag}", f"--{flag}={getattr(node._ray_params, flag)}"]
             return start_process(command, process_type, **options)
 
-        with _replacing("ray._private.services:start_ray_process", start_with_port, loss):
+        with replacing("ray._private.services:start_ray_process", start_with_port, loss):
             start(node)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline and not node.dead_processes():
@@ -168,12 +182,12 @@ def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
                 return
             time.sleep(0.1)
 
-    return _replacing("ray._private.node:Node.start_ray_processes", start_and_wait, loss)
+    return replacing("ray._private.node:Node.start_ray_processes", start_and_wait, loss)
 
 
 def without_client_server() -> AbstractContextManager[object]:
     """Start head nodes without the server of Ray Client during the block."""
-    return _replacing("ray._private.node:Node.start_ray_client_server", _do_nothing, "the head also serves Ray Client")
+    return replacing("ray._private.node:Node.start_ray_client_server", _do_nothing, "the head also serves Ray Client")
 
 
 def without_raylet_messages() -> AbstractContextManager[object]:
@@ -182,7 +196,7 @@ def without_raylet_messages() -> AbstractContextManager[object]:
     They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
     and Ray's logs keep the rest. `log_to_driver` does not cover them.
     """
-    return _replacing("ray._private.worker:listen_error_messages", _do_nothing, "Ray prints its own reports of faults")
+    return replacing("ray._private.worker:listen_error_messages", _do_nothing, "Ray prints its own reports of faults")
 
 
 def logs_folder() -> str:
@@ -191,7 +205,7 @@ def logs_folder() -> str:
     Raises:
         FileNotFoundError: Ray does not tell.
     """
-    folder = _find("ray._private.worker:global_worker.node.get_logs_dir_path", "the dashboard lacks the run's files")
+    folder = find("ray._private.worker:global_worker.node.get_logs_dir_path", "the dashboard lacks the run's files")
     if folder is None:
         raise FileNotFoundError("the folder of Ray's logs is not known")
     return str(folder())
@@ -199,7 +213,7 @@ def logs_folder() -> str:
 
 def can_watch_jobs() -> bool:
     """Return whether `watch_job` works."""
-    return _find("ray._raylet:GcsClient", "replicas start more slowly") is not None
+    return find("ray._raylet:GcsClient", "replicas start more slowly") is not None
 
 
 def watch_job(gcs_address: str, job: str) -> Callable[[], bool]:

@@ -35,6 +35,7 @@ from tests.support.directions import commit_of
 from tests.support.local_run import LocalRun
 from tests.support.memory import batch_of, load
 from tests.support.quantized_stores import quantized_config, trained
+from tests.support.renamed import renamed
 from tests.support.run_builder import write_config
 from tests.support.sharded_adapters import check_continued_adapter
 from zoray._core.config.load import load as load_config
@@ -184,6 +185,15 @@ def check_backprop(folder: Path, dtype: str, recipe: Recipe, **keys: Any) -> Non
         resident.apply(commit)
         assert sharded.digest() == resident.digest() != before
         assert sharded.evaluate(batch(RANK)).summary() == resident.evaluate(batch(RANK)).summary()
+
+
+def check_without_a_private_function(folder: Path, name: str) -> None:
+    """If transformers renames it, shards still load a resident replica's weights, and warn."""
+    resident = Replica(load(folder, "float32").to(DEVICE), 7)
+    with renamed(name), patch("logging.Logger.warning") as warning, partitioned_loading(torch.float32):
+        model = load(folder, "float32")
+    assert name in str(warning.call_args_list)
+    assert Replica(model, 7, memory=Zero3).base_digest() == resident.base_digest()
 
 
 def check_token_rows(folder: Path) -> None:
@@ -533,6 +543,8 @@ def all_checks(folder: Path) -> Iterator[partial[None]]:
     yield partial(check_without_checkpointing, folder / "gpt2", optimizer="muon")
     yield partial(check_without_checkpointing, folder / "mixtral", optimizer="muon")
     yield partial(check_policy_gradient, folder / "llama", gradient_checkpointing=False)
+    yield partial(check_without_a_private_function, folder / "llama", "_load_state_dict_into_zero3_model")
+    yield partial(check_without_a_private_function, folder / "llama", "_initialize_weights")
     yield partial(check_token_rows, folder / "gpt2")
     yield partial(check_token_rows, folder / "llama")
     yield partial(check_continued_adapter, folder / "gpt2", DEVICE)

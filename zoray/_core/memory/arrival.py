@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from zoray._core.lookup.borrowed import replacing
 from zoray._core.system.progress import Ticker, share_line
 
 _NO_THREADS = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -89,15 +90,9 @@ def loading_to_host() -> Iterator[None]:
 @contextmanager
 def reserving_nothing() -> Iterator[None]:
     """Keep `from_pretrained` from reserving a GPU's memory for the whole model during the block."""
-    from transformers import modeling_utils
-
-    library: Any = modeling_utils
-    reserve = library.caching_allocator_warmup
-    library.caching_allocator_warmup = lambda *_, **__: None
-    try:
+    loss = "loading a quantized model may reserve more of a GPU's memory than it needs"
+    with replacing("transformers.modeling_utils:caching_allocator_warmup", lambda *_, **__: None, loss):
         yield
-    finally:
-        library.caching_allocator_warmup = reserve
 
 
 @contextmanager

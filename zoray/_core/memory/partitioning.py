@@ -6,7 +6,7 @@ import gc
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, partialmethod
 from importlib import import_module
 from typing import Any
 from unittest.mock import patch
@@ -17,6 +17,7 @@ from torch import distributed, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 
 from zoray._core.directions import shape_of
+from zoray._core.lookup.borrowed import find, replacing, wrapping
 from zoray._core.memory.arrival import announce, on_arrival
 from zoray._core.memory.base import is_partitioned
 from zoray._core.system.devices import pin_exact_sizes, returning_freed_memory, trim_heap
@@ -110,10 +111,12 @@ def _sending_only_parts() -> Iterator[None]:
     it has values, and transformers gathers it, overwrites it in process 0, and broadcasts it again.
     """
     from deepspeed import zero
-    from transformers import modeling_utils
 
-    library: Any = modeling_utils
-    load_state = library._load_state_dict_into_zero3_model
+    loader = "transformers.modeling_utils:_load_state_dict_into_zero3_model"
+    loss = "shards send each other the whole model three times while they load it"
+    if (load_state := find(loader, loss)) is None:
+        yield
+        return
 
     def partition(partitioner: Any, parameter: Any) -> None:
         partitioner._convert_to_deepspeed_param(parameter)
@@ -130,10 +133,7 @@ def _sending_only_parts() -> Iterator[None]:
 
     # DeepSpeed is changed only within `construct` and `load`. Elsewhere a parameter's values count.
     construct = patch.object(zero.Init, "_zero_init_param", partition)(zero.Init._post_init_method)
-    with (
-        patch.object(zero.Init, "_post_init_method", construct),
-        patch.object(library, "_load_state_dict_into_zero3_model", load),
-    ):
+    with patch.object(zero.Init, "_post_init_method", construct), replacing(loader, load, loss):
         yield
 
 
@@ -168,12 +168,8 @@ def _initialized_on_the_cpu() -> Iterator[None]:
     float32. Then the base model would differ from that of other replicas.
     """
     from deepspeed.runtime.zero import partition_parameters as parameters
-    from transformers import PreTrainedModel
 
-    model_class: Any = PreTrainedModel
-    initialize = model_class._initialize_weights
-
-    def initialize_on_cpu(model: Any, module: nn.Module, *args: Any) -> None:
+    def initialize_on_cpu(model: Any, initialize: Any, module: nn.Module, *args: Any) -> None:
         tensors = [] if getattr(module, "_is_hf_initialized", False) else [*module.parameters(), *module.buffers()]
         moved = [(t, t.data) for t in tensors if t.device.type != "cpu" and not getattr(t, "_is_hf_initialized", False)]
         for tensor, values in moved:
@@ -188,11 +184,12 @@ def _initialized_on_the_cpu() -> Iterator[None]:
     # The default argument by which `zero.Init` changes dtype and device of new tensors. transformers passes no other.
     overrides = list(parameters.DEFAULT_TENSOR_OVERRIDES)
     parameters.DEFAULT_TENSOR_OVERRIDES.clear()
-    model_class._initialize_weights = initialize_on_cpu
+    name = "transformers.modeling_utils:PreTrainedModel._initialize_weights"
+    loss = "shards on GPUs initialize new weights there, and may be refused beside whole replicas"
     try:
-        yield
+        with wrapping(name, partial(partialmethod, initialize_on_cpu), loss):
+            yield
     finally:
-        model_class._initialize_weights = initialize
         parameters.DEFAULT_TENSOR_OVERRIDES.extend(overrides)
 
 

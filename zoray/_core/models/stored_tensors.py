@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
+
+from zoray._core.lookup.borrowed import wrapping
+from zoray.errors import ModelError
 
 _LOADERS = ("convert_and_load_state_dict_in_model", "_load_state_dict_into_zero3_model")
 """The functions of transformers, one of which fills a model."""
@@ -52,22 +55,30 @@ def has_codes(tensor: Any) -> bool:
 
 
 @contextmanager
-def rewriting(rewrite: Callable[[Places, dict[str, Any]], None]) -> Iterator[None]:
+def rewriting(rewrite: Callable[[Places, dict[str, Any]], None], is_optional: bool = False) -> Iterator[None]:
     """Let a function change the meta-device model and the stored tensors, when `from_pretrained` has both.
 
     A stored tensor is a slice of safetensors, or has `shape` and `dtype`. It gives its values when indexed with `...`.
-    """
-    from transformers import modeling_utils
 
-    library: Any = modeling_utils
-    loaders = {name: getattr(library, name) for name in _LOADERS}
+    Args:
+        is_optional: Whether the model is right without the function.
+
+    Raises:
+        ModelError: The function is not optional, and this version of transformers has given it no turn.
+    """
+    has_run = False
 
     def load_rewritten(load: Any, model: Any, state_dict: dict[str, Any], load_config: Any, **others: Any) -> Any:
+        nonlocal has_run
+        has_run = True
         rewrite(Places(model, load_config.weight_mapping), state_dict)
         return load(model, state_dict, load_config, **others)
 
-    vars(library).update({name: partial(load_rewritten, load) for name, load in loaders.items()})
-    try:
+    loss = "the checkpoint's tensors may not be checked before they are loaded"
+    names = [f"transformers.modeling_utils:{name}" for name in _LOADERS]
+    with ExitStack() as patches:
+        wrapped = [patches.enter_context(wrapping(name, partial(partial, load_rewritten), loss)) for name in names]
         yield
-    finally:
-        vars(library).update(loaders)
+    if None in wrapped and not (has_run or is_optional):
+        what = "This version of transformers does not let Zoray read this checkpoint as the run needs it."
+        raise ModelError(what, where="model", advice="install the version of transformers that constraints.txt names")

@@ -44,7 +44,7 @@ def checking_tensors(config: ModelKeys, replaces_head: bool = False) -> Iterator
             refuse_misreading(config, fault)
         left_out.update(_unexpected(places.model, {name for name in targets if not targets[name]}))
 
-    with rewriting(check):
+    with rewriting(check, is_optional=True):
         yield left_out
 
 
