@@ -1,6 +1,7 @@
 """Defaults of `rules` are for programs of earlier releases. A call of ours that relied on one would get old rules."""
 
 import ast
+import re
 
 import pytest
 
@@ -94,3 +95,11 @@ def test_an_omission_is_found(use):
     defining = "def read(x, rules=3): ...\nclass Reader:\n    rules: int = 3"
     using = f"from p import a\nfrom p.a import read\nread(x, rules)\n{use}"
     assert faults({"p.a": defining, "p.b": using}) == ["p.b:4"]
+
+
+def test_only_one_module_compares_versions():
+    name = r"""(?:\b(?:data_|model_)?rules|_rules\(\w+\)|_rules"\))"""
+    comparison = re.compile(rf"{name} (?:[<>]=?|[=!]=|(?:not )?in) (?:\d|\(\d|range)")
+    paths = [path for package in ("zoray", "actors", "launch") for path in (ROOT / package).rglob("*.*")]
+    sources = [path for path in paths if path.suffix in (".py", ".jinja") and "compat" not in path.parts]
+    assert [path.name for path in sources if comparison.search(path.read_text("utf-8"))] == ["versions.py"]

@@ -18,7 +18,7 @@ from zoray._core.data.preparation import Preparation, preparing
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray._core.data.prompting import template_inputs
 from zoray._core.directions import shape_of
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import Rule, rules_bound_to_key, versioned
 from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
 from zoray._core.privacy.binding import bind, is_bound_to
@@ -103,15 +103,14 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
 
 
 def _bound_rules(config: RunConfig) -> int:
-    """Return the `data_rules` that a key is bound to. 5 and 6 differ only for several forms or labels."""
     looks_ahead = config.task.other_forms or getattr(config.task, "multi_label", False)
-    return 5 if config.data_rules == 6 and not looks_ahead else config.data_rules
+    return rules_bound_to_key(config.data_rules, bool(looks_ahead))
 
 
 def _key_keeps_rules_5(config: RunConfig) -> bool:
     """Return whether a site's key has met its rows under rules 5, so that the run's rules would ask a new question."""
     assert config.privacy is not None and config.site is not None
-    if _bound_rules(config) != 6:
+    if not Rule.SEVERAL_FORMS.holds_in(_bound_rules(config)):
         return False
     return is_bound_to(read_key(config.privacy.key, config.site), config.site, "encoding", {"data_rules": 5})
 
@@ -133,7 +132,7 @@ def _allowed_rows(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Priv
     loaded = {"the tokenizer": fingerprint([], tokenizer, _file_digests(config, tokenizer.vocab_files_names.values()))}
     bind(key, site, f"tokenizer-{versions}", loaded)
     rows = PrivateRows(config)
-    check_rows(key, site, rows.digest, has_old_rules=config.data_rules < 4)
+    check_rows(key, site, rows.digest, has_old_rules=not Rule.WHOLE_PRIVATE_ROWS.holds_in(config))
     return rows
 
 

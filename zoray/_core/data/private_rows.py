@@ -27,6 +27,7 @@ from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_fil
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
 from zoray._core.ledger.header import Prompting
+from zoray._core.lookup.versions import Rule
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
 from zoray._core.schema.section import Paths
 from zoray._core.schema.sites import data_section
@@ -90,7 +91,7 @@ class PrivateSplit(HiddenSplit):
         """Yield the rows, and a long `.txt` file as one."""
         rows = super().rows(encoder, files, warn)
         has_prompt = getattr(encoder.task, "prompt", None) is not None  # or else text is packed, and refused
-        return whole_rows(rows) if has_prompt and encoder.rules >= 4 else rows
+        return whole_rows(rows) if has_prompt and Rule.WHOLE_PRIVATE_ROWS.holds_in(encoder.rules) else rows
 
     def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
         """Encode each row by itself."""

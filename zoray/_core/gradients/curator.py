@@ -21,6 +21,7 @@ from zoray._core.data.load import encoding_of
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
+from zoray._core.lookup.versions import Rule, rules_of_noise
 from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
@@ -134,8 +135,8 @@ class Curator:
         """Return the release of the replica's step. Other weights, as after a rollback, get another one."""
         keys = fixed_keys(self._config)
         keys.pop("privacy.parts", None)  # they only divide the work
-        if keys.get("model_rules") in (4, 5, 6):  # they differ from 3 only in quantization, which `base_digest` tells
-            keys["model_rules"] = 3
+        if "model_rules" in keys:
+            keys["model_rules"] = rules_of_noise(self._config.model_rules)
         run = (json.dumps(keys, sort_keys=True), base_digest)
         sample_size = self.budget.account.request.terms.size_at(replica.step)
         # Where a run ends decides the size of its last step, and is not always a fixed key.
@@ -226,7 +227,7 @@ def request_of(config: RunConfig, rows: PrivateRows) -> BudgetRequest:
         files=rows.files,
         units=rows.units,
         columns=rows.columns,
-        has_old_rules=config.data_rules < 4,
+        has_old_rules=not Rule.WHOLE_PRIVATE_ROWS.holds_in(config),
     )
 
 

@@ -1,7 +1,8 @@
 """The one place that chooses between today's code and the frozen code of `rules_1` to `rules_5`.
 
 A run keeps the `data_rules` and `model_rules` that it began with. Today's code implements the newest rules alone, and
-marks what an older run needs in another form. That form is imported on first use.
+marks what an older run needs in another form. That form is imported on first use. Where the difference is a single
+condition, the code asks for a `Rule` by its name. No other module compares versions.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from enum import Enum
 from pkgutil import resolve_name
 from typing import Any, TypeVar, cast
 
@@ -17,6 +19,48 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 ANY_RULES = sys.maxsize
 """The rules of a call that runs today's code in every run. A change to that code must give it the run's own rules."""
+
+
+class Rule(Enum):
+    """What runs do from some version on: the key of that version, its first value, and the rule."""
+
+    ONE_BOS = "data_rules", 2, "A prompt that begins with the BOS token gets no second one."
+    RECORDED_CHATS = "data_rules", 3, "The header has `prompting` if any row was a chat."
+    SHARED_CHOICE_PROMPT = "data_rules", 3, "A row's choices continue one prompt."
+    UNSTRIPPED_COMPLETIONS = "data_rules", 3, "A reward gets a completion with the white space around it."
+    FRAMED_TEXTS = "data_rules", 4, "Special tokens that a text or a prompt already has are recognized."
+    VERBATIM_PREFERENCES = "data_rules", 4, "The prompt and the choices of TRL's pairs are joined as they are."
+    WHOLE_PRIVATE_ROWS = "data_rules", 4, "A private run takes a long text file as one row."
+    PROMPT_ONCE = "data_rules", 5, "Choices that all repeat their prompt have it only once."
+    SEVERAL_FORMS = "data_rules", 6, "Rows are looked at by the run's own rules, for several forms or labels."
+    CHECKED_VOCABULARY = "data_rules", 6, "A reward model without a vocabulary is refused."
+    TODAYS_DEFAULTS = "data_rules", 6, "Unwritten keys get the defaults of release 0.6.0 and later."
+    TODAYS_PROBE = "data_rules", 6, "A linear probe combines with everything that the manual lists."
+    NAMED_HEAD = "model_rules", 2, "`trainable: head` is a linear probe, and no pattern of names."
+    REPLACED_HEAD = "model_rules", 2, "A checkpoint's head for other classes is replaced."
+    QUANTIZED_IN_DTYPE = "model_rules", 4, "Quantized layers compute in the run's `dtype`."
+    RECORDED_TOOLS = "model_rules", 6, "The header has the schemas of the tools."
+    FAST_BASE_DIGEST = "model_rules", 6, "The base model's digest hashes rows and columns, and not each index."
+
+    def holds_in(self, run: Any) -> bool:
+        """Return whether a run follows the rule.
+
+        Args:
+            run: Its configuration, its keys as a mapping, or its version. Keys that name none are those of a new run.
+        """
+        key, first, _ = self.value
+        version = run.get(key) if isinstance(run, Mapping) else getattr(run, key, run)
+        return version not in range(1, first)
+
+
+def rules_bound_to_key(data_rules: int, looks_ahead: bool) -> int:
+    """Return the `data_rules` that a privacy key is bound to. 5 and 6 differ only for several forms or labels."""
+    return 5 if data_rules == 6 and not looks_ahead else data_rules
+
+
+def rules_of_noise(model_rules: int) -> int:
+    """Return the `model_rules` that choose a private step's noise. What 4 to 6 change, the base's digest tells."""
+    return 3 if model_rules in (4, 5, 6) else model_rules
 
 
 def versioned(

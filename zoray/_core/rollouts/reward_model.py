@@ -13,7 +13,7 @@ from typing import Any, Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.memory.arrival import loading_to_device
 from zoray._core.models.checks import describe_loading
 from zoray._core.models.diagnosis import cause_in_model
@@ -64,7 +64,7 @@ class RewardModel(Scorer):
         with _about_reward():
             check_reward_model(model)
             self._tokenizer: Any = load_tokenizer(self._keys)
-            if config.data_rules >= 6:
+            if Rule.CHECKED_VOCABULARY.holds_in(config):
                 require_vocabulary(model, self._tokenizer)
 
     @classmethod

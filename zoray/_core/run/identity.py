@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from zoray._core import __version__
 from zoray._core.ledger.header import Header, RecordedIdentity
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.models.adapter_source import adapter_digest, adapter_settings
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
@@ -158,7 +158,7 @@ def ledger_header(
         header["prompting"] = prompting
     if prompt := _few_shot_prompt(config, task):
         header["prompt"] = prompt
-    if isinstance(config.task, RewardTask) and config.task.has_turns and config.model_rules > 5:
+    if isinstance(config.task, RewardTask) and config.task.has_turns and Rule.RECORDED_TOOLS.holds_in(config):
         header["tools"] = json.dumps(config.task.toolbox.schemas())
     if core:
         header["scale"] = hashlib.sha256(core).hexdigest()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zoray._core.config.uploads import as_submitted
+from zoray._core.lookup.versions import Rule
 from zoray._core.models.adapter_embeddings import resized_rows
 from zoray._core.models.adapter_source import leaves_adapter_out
 from zoray._core.models.bnb import four_bit_type, quantization_arguments, quantized_layers, unquantized_modules
@@ -114,7 +115,7 @@ def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequenc
         imports=f"AutoTokenizer, {model_class}", model_class=model_class, trust=_trust(config), arguments=arguments
     )
     if quantized_layers(model):
-        if config.model_rules > 3:
+        if Rule.QUANTIZED_IN_DTYPE.holds_in(config):
             code += "\n" + _USE_DTYPE.format(model="model", dtype=config.dtype)
         code += _EXACT_FOUR_BITS
     _write(config, folder, "transformers", "A model", code, notes, usage)
@@ -168,7 +169,7 @@ def write_adapter_card(
         notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
-    if stored.get("quant_method") == "bitsandbytes" and config.model_rules > 3:
+    if stored.get("quant_method") == "bitsandbytes" and Rule.QUANTIZED_IN_DTYPE.holds_in(config):
         after_loading.append(_USE_DTYPE.format(model="base", dtype=config.dtype))
     code = _LOAD_ADAPTER.format(
         imports=imports, model_class=model_class, trust=_trust(config), arguments=",\n    ".join(arguments)

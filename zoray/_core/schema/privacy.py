@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import field_validator
 
 from zoray._core.lookup.registry import ESTIMATORS, TRAINABLES
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.schema import section
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import Section, refuse_credentials
@@ -143,7 +143,7 @@ def _suits_a_probe(given: Mapping[str, Any]) -> bool:
     kind = memory.get("kind") if isinstance(memory, Mapping) else getattr(memory, "kind", None)
     return (
         issubclass(section_of(given.get("task")), ClassificationTask)
-        and given.get("model_rules") != 1  # there, `head` is a pattern
+        and Rule.NAMED_HEAD.holds_in(given)
         and kind in (None, "resident")
         and not any(given.get(key) for key in _NOT_FOR_A_PROBE)
     )

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from zoray._core.lookup.versions import Rule
 from zoray._core.methods import METHODS
 from zoray._core.schema.defaults import noise_factor, rules_for
 from zoray._core.schema.tasks import section_of
@@ -29,7 +30,7 @@ CRITICAL_DIRECTIONS = 256
 
 def is_new_run(given: Mapping[str, Any]) -> bool:
     """Return whether a run's keys get today's defaults. A run of release 0.5.0 or earlier keeps those of its time."""
-    return given.get("data_rules") not in range(1, 6)
+    return Rule.TODAYS_DEFAULTS.holds_in(given)
 
 
 def rate_for_length(rate: float, max_steps: Any, directions: int) -> float:

@@ -15,6 +15,7 @@ from functools import cache
 
 import torch
 
+from zoray._core.lookup.versions import Rule
 from zoray._core.system import pulse
 
 _CHUNK = 1 << 15
@@ -57,7 +58,7 @@ def base_tensor_digest(name: str, values: torch.Tensor, start: int, model_rules:
     Hashing the index of each weight takes longer than loading it. So from `model_rules: 6` on, r_i is the product of
     two odd hashes: one of the name and i // 4096, and one of i % 4096 from a table.
     """
-    if model_rules < 6:
+    if not Rule.FAST_BASE_DIGEST.holds_in(model_rules):
         return tensor_digest(name, values, start)
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
     first_row, offset = divmod(start, _ROW)

@@ -20,6 +20,7 @@ from zoray._core.data.encoders.masked import MaskedEncoder
 from zoray._core.data.prompting import own_template, stop_tokens_of
 from zoray._core.data.tokens import closes_texts, token_ids
 from zoray._core.ledger.header import Header
+from zoray._core.lookup.versions import Rule
 from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import padding_id
@@ -94,7 +95,8 @@ def code_of(config: RunConfig, tokenizer: Any, header: Header) -> Code:
         header: The ledger's header, with the `prompt` and the `tools` that an older run has not recorded.
     """
     task = config.task
-    facts: dict[str, Any] = {"task": task, "rules": config.data_rules, "pad": padding_id(tokenizer), "tools": None}
+    rules = {rule.name for rule in Rule if rule.holds_in(config)}
+    facts: dict[str, Any] = {"task": task, "rules": rules, "pad": padding_id(tokenizer), "tools": None}
     if isinstance(task, ClassificationTask):
         facts |= _of_head(config, task, tokenizer)
     else:
@@ -186,7 +188,7 @@ def _of_chats(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, An
             roles.setdefault(role, []).append(alias)
     if seq2seq or not (own_template(config) or tokenizer.chat_template):
         return {"chats": task.chat or seq2seq, "roles": roles}
-    if "prompting" not in header and config.data_rules > 2:
+    if "prompting" not in header and Rule.RECORDED_CHATS.holds_in(config):
         return {}  # no row was a chat
     source = TemplateSource(tokenizer, own_template(config))
     if not source.knows_developer:
@@ -204,7 +206,7 @@ def _of_chats(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, An
         "roles": roles,
         "has_template": True,
         "needs_parts": source.needs_parts,
-        "opening": config.data_rules > 3 and opening,
+        "opening": Rule.FRAMED_TEXTS.holds_in(config) and opening,
         # The exported template has the recorded variables as its defaults.
         "variables": {} if "prompting" in header else {"enable_thinking": False},
         "tools": json.loads(header.get("tools", "[]")) if getattr(task, "has_turns", False) else None,
@@ -234,7 +236,7 @@ def _of_label_words(config: RunConfig, task: LabelWordsTask, tokenizer: Any, pro
 
 def _of_choices(config: RunConfig, task: MultipleChoiceTask, tokenizer: Any) -> dict[str, Any]:
     choices = task.choices if isinstance(task.choices, str) else f"[{', '.join(task.choices)}]"
-    shares_prompt = config.data_rules > 2 and not is_seq2seq(config.model_keys)
+    shares_prompt = Rule.SHARED_CHOICE_PROMPT.holds_in(config) and not is_seq2seq(config.model_keys)
     has_fixed_answer = isinstance(task.choices, list) and (task.answer in task.choices or task.answer.isdecimal())
     preferences = shares_prompt and (has_fixed_answer or config.loss == "dpo")
     has_trl_prompt = (sole_expression(task.prompt or "") or "").lower() == "prompt"
@@ -244,7 +246,7 @@ def _of_choices(config: RunConfig, task: MultipleChoiceTask, tokenizer: Any) -> 
         "columns": sorted(columns(f"{task.prompt or ''}{task.choice_text}{{ {choices} }}") - task.given),
         "shares_prompt": shares_prompt,
         "preferences": preferences,
-        "verbatim": preferences and has_trl_prompt and not task.chat and config.data_rules > 3,
+        "verbatim": preferences and has_trl_prompt and not task.chat and Rule.VERBATIM_PREFERENCES.holds_in(config),
         "has_eos": bool(tokenizer.eos_token),
         "reserved": 0,
     }
@@ -260,7 +262,7 @@ def _added_tokens(tokenizer: Any) -> tuple[list[str], list[str]]:
 
 def _frame_pattern(config: RunConfig, tokenizer: Any) -> str:
     """Return a pattern of what `without_frame` removes from a text, or an empty text."""
-    if config.data_rules < 4:
+    if not Rule.FRAMED_TEXTS.holds_in(config):
         return ""
     leading, trailing = ("|".join(map(re.escape, tokens)) for tokens in _added_tokens(tokenizer))
     return "|".join(filter(None, [leading and rf"^(\s*({leading})\s*)+", trailing and rf"(\s*({trailing}))+\s*$"]))
