@@ -1,15 +1,14 @@
-"""`docs/metrics.md`, generated from the exporter's help texts and from the alerting rules."""
+"""`docs/metrics.md`, generated from the table of metrics and from the alerting rules."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from ruamel.yaml import YAML
 
-from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.metrics import Declared, exported
 
 _RULES = Path(__file__).parents[1] / "k8s" / "monitoring" / "rules.yaml"
 
@@ -37,22 +36,14 @@ _ALERTS = """
 """
 
 
-class _ListingExporter(Exporter):
-    """Keeps a row of the table for each metric. A registry gives no labels of a metric that has no series yet."""
-
-    def __init__(self) -> None:
-        self.rows: list[str] = []
-        super().__init__("run", "model", max_steps=1)
-
-    def _make(self, kind: Callable[..., Any], name: str, text: str, *labels: str) -> Any:
-        label_names = ", ".join(f"`{label}`" for label in labels)
-        self.rows.append(f"| `zoray_{name}` | {kind.__name__.lower()} | {label_names} | {text} |\n")
-        return super()._make(kind, name, text, *labels)
-
-
 def markdown() -> str:
     """Return the whole page."""
-    return "".join([_HEAD, *sorted(_ListingExporter().rows), _ALERTS, *_alert_rows()])
+    return "".join([_HEAD, *sorted(map(_row, exported())), _ALERTS, *_alert_rows()])
+
+
+def _row(metric: Declared) -> str:
+    labels = ", ".join(f"`{label}`" for label in metric.labels)
+    return f"| `zoray_{metric.name}` | {metric.kind} | {labels} | {metric.help} |\n"
 
 
 def _alert_rows() -> Iterator[str]:

@@ -18,6 +18,8 @@ from grafana_foundation_sdk.models import common as styles
 from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
+from actors._internal.reporting.metrics import METRICS
+
 FOLDER = Path(__file__).parent / "monitoring"
 DESCRIPTIONS = Path(__file__).with_name("panels.toml")
 TITLES = {"zoray-run": "Zoray / one run", "zoray-fleet": "Zoray / all runs"}
@@ -28,6 +30,9 @@ ACTIVE = ',state="active"'
 TAKEOVERS = ',kind="takeovers"'
 SLOW = "15m"
 """Window for what each step adds to: a step may take minutes."""
+
+UNITS = {"number": "short", "scientific": "sci", "share": "percentunit", "seconds": "s", "bytes": "bytes"}
+"""Grafana's name for each unit of metrics.toml."""
 
 Query = tuple[str, str]
 """A legend and a PromQL expression."""
@@ -138,6 +143,16 @@ def logarithmic(title: str, *queries: Query, unit: str = "short") -> timeseries.
     return graph(title, *queries, unit=unit).scale_distribution(scale)
 
 
+def plain_panels(row: str) -> list[Panel]:
+    """Return the graphs of single metrics that metrics.toml puts into a row."""
+    panels: list[Panel] = []
+    for metric in METRICS:
+        if metric.panel and metric.panel.row == row:
+            query = (metric.panel.legend, latest(metric.name, ", ".join(metric.labels) or "run"))
+            panels.append(graph(metric.panel.title, query, unit=UNITS[metric.unit]).span(metric.panel.width))
+    return panels
+
+
 def run_table(title: str, labels: str, columns: dict[str, tuple[str, str]]) -> table.Panel:
     """A panel with a line per run.
 
@@ -199,6 +214,7 @@ def as_json(builder: dashboard.Dashboard) -> dict[str, Any]:
     """The dashboard as Grafana reads it, with an id and a description for each panel."""
     content = dict(json.loads(JSONEncoder().encode(builder.build())))
     descriptions = tomllib.loads(DESCRIPTIONS.read_text())
+    descriptions |= {metric.panel.title: metric.panel.description for metric in METRICS if metric.panel}
     panels = [panel for outer in content["panels"] for panel in (outer, *outer.get("panels", ()))]
     for panel_id, panel in enumerate(panels, start=1):
         panel["id"] = panel_id
@@ -237,7 +253,6 @@ def overview_panels() -> list[Panel]:
 
 def scaling_panels() -> list[Panel]:
     """Return the panels of what replicas buy: the batch, the waiting and the noise scale."""
-    transfers = ("share of the passes' time", latest("transfer_wait_ratio"))
     return [
         stairs(
             "Replicas at work",
@@ -251,18 +266,7 @@ def scaling_panels() -> list[Panel]:
             ("examples in a step", latest("step_examples")),
             ("noise scale, {{bound}}", latest("noise_scale_examples", "bound")),
         ),
-        graph("Gain of a step", ("steps of the first size that learn as much", latest("step_gain"))),
-        graph("Waiting for weights or activations", transfers, unit="percentunit"),
-    ]
-
-
-def learning_panels() -> list[Panel]:
-    """Scores, and what a step spends."""
-    return [
-        graph("Held-out accuracy", ("accuracy", latest("eval_accuracy_ratio")), unit="percentunit").span(6),
-        graph("Held-out score", ("score", latest("eval_score"))).span(6),
-        graph("Learning rate", ("learning rate", latest("learning_rate")), unit="sci").span(6),
-        graph("Privacy budget spent", ("epsilon", latest("privacy_epsilon"))).span(6),
+        *plain_panels("Scaling"),
     ]
 
 
@@ -322,7 +326,7 @@ def reward_panels() -> list[Panel]:
             ("tool errors", latest("episode_tool_errors")),
             ("cut replies", latest("episode_cut_replies")),
         ),
-        graph("Time in tools", ("mean of an episode", latest("episode_tool_seconds")), unit="s"),
+        *plain_panels("Rewards"),
         run_table("Sample completions", samples, {"reward": ("none", samples)}).height(5),
     ]
 
@@ -331,8 +335,7 @@ def site_panels() -> list[Panel]:
     """Return the panels of a run with sites."""
     return [
         stairs("Sites: replicas", ("{{site}}", latest("site_replicas", "site"))),
-        graph("Sites: held-out loss", ("{{site}}", latest("site_eval_loss", "site"))),
-        graph("Sites: held-out accuracy", ("{{site}}", latest("site_eval_accuracy_ratio", "site")), unit="percentunit"),
+        *plain_panels("Sites"),
     ]
 
 
@@ -372,6 +375,7 @@ def speed_panels() -> list[Panel]:
             ("coordinator", latest("coordinator_memory_bytes")),
             unit="bytes",
         ),
+        *plain_panels("Speed and memory"),
     ]
 
 
@@ -411,7 +415,7 @@ def fault_panels() -> list[Panel]:
             ("{{kind}}", latest("faults_total", "kind")),
             ("skipped steps", latest("skipped_steps_total")),
         ),
-        graph("Goodput", ("share of the replicas' time", latest("goodput_ratio")), unit="percentunit").span(6),
+        *plain_panels("Replicas and faults"),
         graph("Memory by host", ("{{host}} {{kind}}", host_memory), unit="bytes").span(6),
         graph("GPU utilization by host", ("{{host}}{{ip}}", utilization), unit="percentunit").span(6),
         graph("GPU memory by host", ("{{host}}{{ip}}", gpu_memory), unit="bytes").span(6),
@@ -424,7 +428,7 @@ def run() -> dict[str, Any]:
     """The dashboard of one run."""
     rows = {"Overview": overview_panels(), "Replicas and faults": fault_panels(), "Speed and memory": speed_panels()}
     collapsed = {
-        "Scores, learning rate and privacy": learning_panels(),
+        "Scores, learning rate and privacy": plain_panels("Scores, learning rate and privacy"),
         "Scaling": scaling_panels(),
         "Estimator: SPSA": spsa_panels(),
         "Estimator: backprop": backprop_panels(),

@@ -1,4 +1,4 @@
-"""The metrics of a run for Prometheus. `server` serves them, and `docs/metrics.md` is made of their help texts."""
+"""The metrics of a run for Prometheus. metrics.toml declares them, and `frontend` serves them."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import psutil
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
+from actors._internal.reporting.metrics import exported
 from actors._internal.reporting.status import Progress, Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
@@ -35,90 +37,10 @@ _SAMPLE_LENGTH = 200
 _PRIVATE_RESOLUTION = 600
 """Seconds to which a private run rounds down the time of its last commit. The alert on stalls needs no more."""
 
-_OF_COLUMNS = {
-    "learning_rate": "learning_rate",
-    "gradient_rms": "projected_gradient_rms",
-    "gradient_noise": "gradient_noise_ratio",
-    "step_factor": "step_factor",
-    "goodput": "goodput_ratio",
-    "epsilon": "privacy_epsilon",
-    "completion_length": "completion_tokens",
-    "cut_share": "cut_completions_ratio",
-    "no_signal_share": "groups_without_signal_ratio",
-    "entropy": "entropy",
-    "turns": "episode_turns",
-    "tool_calls": "episode_tool_calls",
-    "tool_errors": "episode_tool_errors",
-    "tool_seconds": "episode_tool_seconds",
-    "cut_replies": "episode_cut_replies",
-    "batch_size": "step_examples",
-    "examples_per_second": "examples_per_second",
-    "distinct_examples": "step_distinct_examples",
-    "forwards": "step_forwards",
-    "passes": "step_passes",
-    "gain": "step_gain",
-}
-"""The gauge of each column that a step's row may have."""
-
-_GAUGES = {
-    "loss": "Mean training loss of the last step; none with rewards or privacy.",
-    "eval_loss": "Held-out loss of the latest evaluation; none with rewards.",
-    "eval_accuracy_ratio": "Share of held-out examples classified right in the latest evaluation, once above 0.",
-    "eval_score": "Latest eval score: F1 of generated text, or that of a function. None before it is nonzero.",
-    "reward": "Mean reward of the last step's completions.",
-    "eval_reward": "Mean reward of held-out prompts in the latest evaluation.",
-    "reward_spread": "Standard deviation of the rewards in a recent pass.",
-    "completion_tokens": "Mean length of the last step's completions.",
-    "cut_completions_ratio": "Share of the last step's completions that reached max_new_tokens.",
-    "groups_without_signal_ratio": "Share of the last step's prompts whose completions all have one reward.",
-    "entropy": "Mean -log p of the tokens that the last step sampled, in nats.",
-    "episode_turns": "Mean number of the model's turns in an episode of the last step.",
-    "episode_tool_calls": "Mean number of tool calls in an episode of the last step.",
-    "episode_tool_errors": "Mean number of calls in an episode that failed, hung or were malformed.",
-    "episode_tool_seconds": "Mean time that tools and the environment took in an episode.",
-    "episode_cut_replies": "Mean number of replies in an episode that were too long, and were cut.",
-    "privacy_epsilon": "Privacy budget that is spent; with sites, the most of any.",
-    "learning_rate": "Learning rate of the last step.",
-    "projected_gradient_rms": "Root mean square of the last step's slopes; with adamw, of a pass's gradient.",
-    "gradient_noise_ratio": "Share of the batches' noise in the last step's squared slopes. Average it over steps.",
-    "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
-    "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
-    "waiting_ratio": "Share of the replicas' time that recent steps spent waiting.",
-    "transfer_wait_ratio": "Share of the time of recent passes in which they waited for weights or activations.",
-    "advised_delay": "The delay with which a new run would wait less; 0 if none is advised.",
-    "step_examples": "Examples in the last step, with SPSA once for each direction; with sites, at each.",
-    "step_distinct_examples": "Different examples in the last step; with sites, at each.",
-    "step_forwards": "Losses of single examples that SPSA computed in the last step; 0 with backprop.",
-    "examples_per_second": "Speed of recent steps in zoray_step_examples, without evaluations; with sites, at each.",
-    "step_passes": "Passes in the last step.",
-    "step_gain": "Steps of the first size that would learn as much as the last step.",
-    "max_steps": "Length of the run, in steps of its first size.",
-    "progress_steps": "Progress in steps of the first size. The run is complete at max_steps.",
-    "committed_steps": "Steps in the ledger.",
-    "remaining_seconds": "Estimated time that the remaining steps will take, without evaluations.",
-    "next_step_seconds": "Estimated time of the next step.",
-    "target_replicas": "Replicas there should be, with those of guests.",
-    "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
-    "coordinator_memory_bytes": "Memory of the coordinator.",
-}
-_OF_GPUS = {
-    "gpu_utilization_ratio": "Utilization of a GPU in one of the run's machines, as Ray measures it.",
-    "gpu_memory_bytes": "Used memory of a GPU in one of the run's machines, as Ray measures it.",
-}
-_TOTALS = {
-    "tokens_total": "Training tokens.",
-    "examples_total": "Training examples; with sites, of each.",
-    "directions_total": "Directions probed; with backprop, slopes committed.",
-    "gathered_bytes_total": "Bytes inside replicas: all weights that shards have gathered. Reported every 15 s.",
-    "activation_bytes_total": "Bytes inside replicas: all that the shards of pipelines have sent. Reported every 15 s.",
-    "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
-    "nonfinite_directions_total": "Directions left out because a loss was not finite.",
-    "skipped_steps_total": "Steps without a finite probe.",
-    "checks_total": "Passes that another replica has repeated, to check their slopes.",
-    "outlier_passes_total": "Passes five times as far from a robust aggregate as the median pass.",
-    "answers_total": "Completions generated.",
-    "answer_tokens_total": "Tokens of generated completions.",
-    "failed_rewards_total": "Completions without a reward.",
+_KINDS: dict[str, Callable[..., Any]] = {
+    "gauge": Gauge,
+    "counter": Counter,
+    "histogram": partial(Histogram, buckets=_BUCKETS),
 }
 
 
@@ -133,71 +55,32 @@ class Exporter:
         self._faults = Counters()
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         self._shard_sizes: dict[str, list[dict[str, float]]] = {}
-        make = self._make
-        self._state = make(
-            Gauge, "run_state", "Always 1; the run is starting, running, stopping, done, stopped or failed.", "state"
-        )
-        self._set_state("starting")
-        self._site_replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
-        self._site_loss = make(
-            Gauge, "site_eval_loss", "Latest held-out loss of a site, or its negative reward.", "site"
-        )
-        self._site_accuracy = make(Gauge, "site_eval_accuracy_ratio", "Latest held-out accuracy of a site.", "site")
         self._has_accuracy = False
-        self._guest_replicas = make(Gauge, "guest_replicas", "Replicas of a guest, by state.", "guest", "state")
-        self._guest_passes = make(Counter, "guest_passes_total", "Committed passes of a guest.", "guest")
-        info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
-        info.labels(run, __version__, model, estimator).set(1)
-        self._failure = make(
-            Gauge,
-            "failure_timestamp_seconds",
-            "When the run failed. The reason is numerics, reward, storage or failed.",
-            "reason",
-        )
-        # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
-        self._gauges = {name: make(Gauge, name, text) for name, text in _GAUGES.items()}
-        self._totals = {name: make(Counter, name, text).labels(run) for name, text in _TOTALS.items()}
-        self._functions = make(Gauge, "function_reward", "Mean of a reward function in the last step.", "function")
-        self._samples = make(
-            Gauge,
-            "sample_reward",
-            "Reward of the best and the worst completion of a recent pass.",
-            "rank",
-            "completion",
-        )
         self._samples_updated = -_SAMPLE_INTERVAL
-        self._noise_scale = make(Gauge, "noise_scale_examples", "Batch with as much noise as signal.", "bound")
-        self._useful_replicas = make(Gauge, "useful_replicas", "Replicas the run can use: about, or at least.", "bound")
-        self._replicas = make(Gauge, "replicas", "Replicas that are starting, active or leaving, with guests.", "state")
-        self._stuck = make(Gauge, "replica_stuck", "1 for a replica without progress.", "replica", "host", "phase")
-        self._left_out = make(Gauge, "machine_left_out", "1 for a machine that is faulty, or is excluded.", "host")
-        self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
-        self._memory = make(Gauge, "replica_memory_bytes", "Memory: resident, its peak, on GPUs.", "replica", "kind")
-        self._host_memory = make(Gauge, "host_memory_bytes", "Memory of the replicas on a host.", "host", "kind")
-        self._machine_seconds = make(
-            Gauge, "machine_seconds", "Machine time so far: passes, starting, waiting, evaluating, repeated.", "use"
-        )
-        self._gpus = {name: make(Gauge, name, text, "host", "gpu") for name, text in _OF_GPUS.items()}
-        self._replica_events = make(Counter, "replica_events_total", "Replicas started, joined, left or lost.", "event")
-        self._step_seconds = make(
-            Histogram, "step_duration_seconds", "Duration of a step, without evaluations."
-        ).labels(run)
-        self._append_seconds = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
-        self._phase_seconds = make(
-            Counter, "step_phase_seconds_total", "A replica's seconds in passes (probe), commit and wait.", "phase"
-        )
-        self._bytes = make(Counter, "exchanged_bytes_total", "Bytes between replicas, also to summers.", "flow")
-        self._faults_by_kind = make(Counter, "faults_total", "Faults; docs/operations.md has the kinds.", "kind")
-        for counter, values in (
-            (self._replica_events, ("started", "joined", "left", "lost")),
-            (self._bytes, ("sent", "received")),
-            (self._faults_by_kind, [kind for kind in Counters.__slots__ if kind != "checks"]),
+        self._metrics = {
+            metric.name: _KINDS[metric.kind](
+                f"zoray_{metric.name}", metric.help, ("run", *metric.labels), registry=self.registry
+            )
+            for metric in exported()
+        }
+        self._of_columns = [metric for metric in exported() if metric.column and metric.name != LOSS.name]
+        self._set_state("starting")
+        self._series("run_info", __version__, model, estimator).set(1)
+        # A counter that starts at 0 shows its first increase. A gauge has no series before its first value, since a
+        # loss of 0 would be the best there ever was.
+        for metric in exported():
+            if metric.kind != "gauge" and not metric.labels:
+                self._series(metric.name)
+        for name, values in (
+            ("replica_events_total", ("started", "joined", "left", "lost")),
+            ("exchanged_bytes_total", ("sent", "received")),
+            ("faults_total", [kind for kind in Counters.__slots__ if kind != "checks"]),
         ):
             for value in values:
-                counter.labels(run, value)  # a counter that starts at 0 shows its first increase
+                self._series(name, value)
         self._set(max_steps=max_steps, committed_steps=0, progress_steps=0)
         self._set(last_commit_timestamp_seconds=time.time())
-        self._gauges["coordinator_memory_bytes"].labels(run).set_function(lambda: psutil.Process().memory_info().rss)
+        self._series("coordinator_memory_bytes").set_function(lambda: psutil.Process().memory_info().rss)
 
     def update(self, members: Membership, state: State) -> None:
         """Note what the training loop knows of faults and replicas."""
@@ -210,50 +93,48 @@ class Exporter:
         self.count_replicas(members)
         replying = [member.owner for member in state.members.values() if member.is_sound]
         for site in state.settings.sites:
-            self._site_replicas.labels(self._run, site).set(replying.count(site))
-        self._lag.clear()
-        self._memory.clear()
+            self._series("site_replicas", site).set(replying.count(site))
+        self._clear("replica_lag_steps", "replica_memory_bytes")
         for name, member in state.live.items():
-            self._lag.labels(self._run, name).set(state.step - member.held)
+            self._series("replica_lag_steps", name).set(state.step - member.held)
             for kind, size in self._memory_sizes.get(name, {}).items():
-                self._memory.labels(self._run, name, kind).set(size)
-        self._host_memory.clear()
+                self._series("replica_memory_bytes", name, kind).set(size)
+        self._clear("host_memory_bytes")
         for name, place in members.everyone.items():
             for node, sizes in zip(place.nodes, self._shard_sizes.get(name, ()), strict=False):
                 for kind, part in sizes.items():
-                    self._host_memory.labels(self._run, members.host(node), kind).inc(part)
+                    self._series("host_memory_bytes", members.host(node), kind).inc(part)
 
     def count_replicas(self, members: Membership) -> None:
         """Record how many replicas there should be, and how many there are."""
         self._set(target_replicas=members.wanted + len(members.guests))
         phases = [replica.phase for replica in members.everyone.values()]
         for phase in ReplicaPhase:
-            self._replicas.labels(self._run, phase.value).set(phases.count(phase))
-        self._guest_replicas.clear()
+            self._series("replicas", phase.value).set(phases.count(phase))
+        self._clear("guest_replicas")
         for name, place in members.guests.items():
-            self._guest_replicas.labels(self._run, replica_guest(name), place.phase.value).inc()
+            self._series("guest_replicas", replica_guest(name), place.phase.value).inc()
 
     def count_sick(self, members: Membership) -> None:
         """Record which replicas are stuck, and which machines get no replica."""
-        self._stuck.clear()
+        self._clear("replica_stuck")
         for name, place in members.everyone.items():
             if place.stuck_in:
-                self._stuck.labels(self._run, name, members.hosts_of(name), place.stuck_in).set(1)
-        self._left_out.clear()
+                self._series("replica_stuck", name, members.hosts_of(name), place.stuck_in).set(1)
+        self._clear("machine_left_out")
         for node in members.unusable.intersection(members.hosts):
-            self._left_out.labels(self._run, members.host(node)).set(1)
+            self._series("machine_left_out", members.host(node)).set(1)
 
     def count_machine_time(self, seconds: Mapping[str, float]) -> None:
         """Record the run's machine-seconds by use. They are no counters: a rollback turns passes into repeated ones."""
         for use, total in seconds.items():
-            self._machine_seconds.labels(self._run, use).set(total)
+            self._series("machine_seconds", use).set(total)
 
     def gpus_read(self, readings: Iterable[tuple[str, str, str, float]]) -> None:
         """Replace the series of GPUs by these, each given as its gauge, host, GPU and value."""
-        for gauge in self._gpus.values():
-            gauge.clear()
+        self._clear("gpu_utilization_ratio", "gpu_memory_bytes")
         for name, host, gpu, value in readings:
-            self._gpus[name].labels(self._run, host, gpu).set(value)
+            self._series(name, host, gpu).set(value)
 
     def ended(self, reason: str) -> None:
         """Record that the run is "done" or "stopped"."""
@@ -264,13 +145,13 @@ class Exporter:
         if counters is self._faults:
             return
         for kind, value in asdict(counters).items():
-            counter = self._totals["checks_total"] if kind == "checks" else self._faults_by_kind.labels(self._run, kind)
+            counter = self._series("checks_total") if kind == "checks" else self._series("faults_total", kind)
             counter.inc(value - getattr(self._faults, kind))
         self._faults = counters
 
     def failed(self, reason: str) -> None:
         """Record that the run ends with an error. `reason` is that of `Finish`, or `reward`."""
-        self._failure.labels(self._run, reason).set_to_current_time()
+        self._series("failure_timestamp_seconds", reason).set_to_current_time()
         self._set_state("failed")
 
     def estimated(self, remaining: float) -> None:
@@ -285,14 +166,13 @@ class Exporter:
         """Record the run's progress, its noise scale and its waiting. These have no series while they are not known."""
         self._set(progress_steps=progress.completed)
         bound = "at least" if progress.noise_is_lower_bound else "about"
-        values = {self._noise_scale: progress.noise_scale, self._useful_replicas: progress.useful_replicas}
-        for gauge, value in values.items():
-            gauge.clear()
+        values = {"noise_scale_examples": progress.noise_scale, "useful_replicas": progress.useful_replicas}
+        for name, value in values.items():
+            self._clear(name)
             if value is not None:
-                gauge.labels(self._run, bound).set(value)
+                self._series(name, bound).set(value)
         if progress.waiting is None:
-            self._gauges["waiting_ratio"].clear()
-            self._gauges["advised_delay"].clear()
+            self._clear("waiting_ratio", "advised_delay")
         else:
             self._set(waiting_ratio=progress.waiting, advised_delay=progress.advised_delay)
 
@@ -306,7 +186,7 @@ class Exporter:
 
     def changed(self, event: str) -> None:
         """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
-        self._replica_events.labels(self._run, event).inc()
+        self._series("replica_events_total", event).inc()
 
     def memory(self, replica: str, sizes: Mapping[str, int], shards: Sequence[Mapping[str, int]] = ()) -> None:
         """Record how many bytes of memory a replica uses, by kind: in all, and in each of its processes."""
@@ -315,16 +195,16 @@ class Exporter:
 
     def exchanged(self, sent: int, received: int) -> None:
         """Count bytes that were exchanged with replicas."""
-        self._bytes.labels(self._run, "sent").inc(sent)
-        self._bytes.labels(self._run, "received").inc(received)
+        self._series("exchanged_bytes_total", "sent").inc(sent)
+        self._series("exchanged_bytes_total", "received").inc(received)
 
     def gathered(self, size: int) -> None:
         """Count bytes that were exchanged inside a replica."""
-        self._totals["gathered_bytes_total"].inc(size)
+        self._series("gathered_bytes_total").inc(size)
 
     def transferred(self, activation_bytes: int, waiting_share: float | None) -> None:
         """Count the bytes of activations inside a replica, and record the share of waiting for any transfer."""
-        self._totals["activation_bytes_total"].inc(activation_bytes)
+        self._series("activation_bytes_total").inc(activation_bytes)
         if waiting_share is not None:
             self._set(transfer_wait_ratio=waiting_share)
 
@@ -333,7 +213,7 @@ class Exporter:
         """Record a complete evaluation."""
         for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
             # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
-            if value or any(metric.samples for metric in self._gauges[name].collect()):
+            if value or any(metric.samples for metric in self._metrics[name].collect()):
                 self._set(**{name: value})
         self._set_metric("eval_", metric, evaluation.loss)
 
@@ -341,26 +221,26 @@ class Exporter:
         """Record each site's part of an evaluation."""
         self._has_accuracy |= any(evaluation.correct for evaluation in evaluations.values())
         for site, evaluation in evaluations.items():
-            self._site_loss.labels(self._run, site).set(evaluation.loss)
+            self._series("site_eval_loss", site).set(evaluation.loss)
             if self._has_accuracy:
-                self._site_accuracy.labels(self._run, site).set(evaluation.accuracy)
+                self._series("site_eval_accuracy_ratio", site).set(evaluation.accuracy)
 
     def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
         """Set a metric's gauge. One without a gauge of its own is exported as the loss that it stands for."""
-        exported = metric if metric.name in self._gauges else LOSS
-        self._set(**{prefix + exported.name: exported.value(loss)})
+        shown = metric if metric.name in self._metrics else LOSS
+        self._set(**{prefix + shown.name: shown.value(loss)})
 
     def count_completions(self, report: CompletionReport) -> None:
         """Count the completions that a replica has reported."""
         self._set(reward_spread=report.spread)
-        self._totals["answers_total"].inc(report.answers)
-        self._totals["answer_tokens_total"].inc(report.tokens)
-        self._totals["failed_rewards_total"].inc(report.failed)
+        self._series("answers_total").inc(report.answers)
+        self._series("answer_tokens_total").inc(report.tokens)
+        self._series("failed_rewards_total").inc(report.failed)
         if math.isfinite(report.best[0]) and time.monotonic() - self._samples_updated >= _SAMPLE_INTERVAL:
             self._samples_updated = time.monotonic()
-            self._samples.clear()
+            self._clear("sample_reward")
             for rank, (reward, text) in (("best", report.best), ("worst", report.worst)):
-                self._samples.labels(self._run, rank, text[:_SAMPLE_LENGTH]).set(reward)
+                self._series("sample_reward", rank, text[:_SAMPLE_LENGTH]).set(reward)
 
     @old_arguments(rewards="metric")
     def committed(
@@ -368,39 +248,45 @@ class Exporter:
     ) -> None:
         """Record a committed step. `row` is its row of `metrics/steps.jsonl`."""
         assert record.update is not None
-        self._set(**{gauge: row[column] for column, gauge in _OF_COLUMNS.items() if column in row})
+        is_private = "epsilon" in row
+        for gauge in self._of_columns:
+            if gauge.column in row and (gauge.with_privacy or not is_private):
+                self._series(gauge.name).set(row[gauge.column])
         for function, mean in by_function(row).items():
-            self._functions.labels(self._run, function).set(mean)
+            self._series("function_reward", function).set(mean)
         for guest, passes in record.guest_passes.items():
-            self._guest_passes.labels(self._run, guest).inc(passes)
+            self._series("guest_passes_total", guest).inc(passes)
         now = time.time()
-        if "epsilon" in row:  # a private run tells neither its loss nor its times
+        if is_private:  # a private run tells neither its loss nor its times
             now -= now % _PRIVATE_RESOLUTION
         else:
             self._set_metric("", metric, row["loss"])
-            self._step_seconds.observe(split.total)
+            self._series("step_duration_seconds").observe(split.total)
             for phase in ("probe", "commit", "wait"):
-                self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
+                self._series("step_phase_seconds_total", phase).inc(getattr(split, phase))
         self._set(committed_steps=record.step + 1, last_commit_timestamp_seconds=now)
-        self._append_seconds.observe(record.durable - record.decided)
-        self._totals["tokens_total"].inc(row["tokens"])
-        self._totals["examples_total"].inc(row.get("batch_size", 0))
-        self._totals["directions_total"].inc(row["directions"])
-        self._totals["nonfinite_directions_total"].inc(row["nonfinite"])
-        self._totals["outlier_passes_total"].inc(record.update.outliers)
+        self._series("ledger_append_seconds").observe(record.durable - record.decided)
+        self._series("tokens_total").inc(row["tokens"])
+        self._series("examples_total").inc(row.get("batch_size", 0))
+        self._series("directions_total").inc(row["directions"])
+        self._series("nonfinite_directions_total").inc(row["nonfinite"])
+        self._series("outlier_passes_total").inc(record.update.outliers)
         if not record.update.commit.applied:
-            self._totals["skipped_steps_total"].inc()
+            self._series("skipped_steps_total").inc()
         # Data-parallel training sends each gradient as 2 bytes from every replica.
-        self._totals["data_parallel_bytes_total"].inc(2 * trainable * record.replicas)
+        self._series("data_parallel_bytes_total").inc(2 * trainable * record.replicas)
 
-    def _make(self, kind: Callable[..., Any], name: str, text: str, *labels: str) -> Any:
-        options = {"buckets": _BUCKETS} if kind is Histogram else {}
-        return kind(f"zoray_{name}", text, ("run", *labels), registry=self.registry, **options)
+    def _series(self, name: str, *labels: str) -> Any:
+        return self._metrics[name].labels(self._run, *labels)
+
+    def _clear(self, *names: str) -> None:
+        for name in names:
+            self._metrics[name].clear()
 
     def _set_state(self, state: str) -> None:
-        self._state.clear()
-        self._state.labels(self._run, state).set(1)
+        self._clear("run_state")
+        self._series("run_state", state).set(1)
 
     def _set(self, **values: float) -> None:
         for name, value in values.items():
-            self._gauges[name].labels(self._run).set(value)
+            self._series(name).set(value)

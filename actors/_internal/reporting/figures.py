@@ -127,7 +127,7 @@ class Speed:
         self._processes = processes
 
     def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the goodput and the speed to a step's row. Return the progress with them and the time left."""
+        """Add the goodput and the speed to a step's row. Return the progress with the times that no row has."""
         self._count_time()
         self._useful += record.probe_seconds + record.apply_seconds
         row["useful_seconds"] = round(self._useful, 3)
@@ -141,13 +141,12 @@ class Speed:
         ahead = _times_ahead(record, progress, mean.total)
         self.next_step_seconds = ahead[0][1] if ahead else None
         is_warm = record.step >= self._first_warm_step
+        self._waiting.add(record, split, row, progress)
         return replace(
-            self._waiting.add(record, split, row, progress),
+            progress,
             tokens_per_second=row["tokens"] * steps_per_second,
-            examples_per_second=row["examples_per_second"],
             split=mean,
             remaining=math.fsum(steps * seconds for steps, seconds in ahead) if is_warm else None,
-            goodput=row["goodput"],
         )
 
     def _count_time(self) -> None:

@@ -15,8 +15,10 @@ import numpy as np
 
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.figures import Completions, Curve, Speed
+from actors._internal.reporting.from_rows import with_figures_of
 from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
 from actors._internal.reporting.machine_time import MachineTime, latest_totals
+from actors._internal.reporting.metrics import METRICS
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors._internal.reporting.timeline import EventWriter
 from actors._internal.reporting.trackers import Trackers
@@ -339,7 +341,7 @@ class Journal:
     def _committed(self, record: StepRecord, update: StepUpdate) -> None:
         split = self._splitter.split(record)
         self._count_bytes()
-        self._warn_of_update(record.step, update)
+        self._warn_of_update(record.step + 1, update)
         row = self._step_row(record, update, split)
         self.progress = self._growth.add(record, row, self.progress)
         lines, warnings = self._growth.remarks(record, self.progress)
@@ -365,9 +367,8 @@ class Journal:
         self.events.step = record.step + 1
         self._curve.add(record.step, row["loss"])
         self.progress = replace(
-            self.progress,
+            with_figures_of(self.progress, row),
             step=record.step + 1,
-            loss=row["loss"],
             replica_steps=self.progress.replica_steps + record.replicas,
             curve=self._curve.points,
             machine_seconds=self.machine_time.seconds,
@@ -378,12 +379,13 @@ class Journal:
         """Add the largest epsilon so far, and hide the loss and the times. A time tells of a sampled long row."""
         # A site that is away has still spent what it had.
         earlier = self.progress.epsilon or (self.folder.last("steps") or {}).get("epsilon", 0.0)
-        row |= dict.fromkeys(("loss", "seconds", "probe_seconds", "wait_seconds", "time"), math.nan)
+        hidden = [metric.column for metric in METRICS if metric.column in row and not metric.with_privacy]
+        row |= dict.fromkeys((*hidden, "time"), math.nan)
         row["commit_seconds"] = round(record.durable - record.decided, 6)  # all of it: passes hide a part
         row["epsilon"] = max([earlier, *(math.ceil(1000 * spent) / 1000 for spent in record.epsilons)])
-        self.progress = replace(self.progress, epsilon=row["epsilon"])
 
     def _warn_of_update(self, step: int, update: StepUpdate) -> None:
+        """Warn of what is unusual in a step, whose number counts from 1."""
         if update.step_factor < self._step_factor:
             factor = f"{update.step_factor:g}"
             self.warn(f"step {step}: the loss has risen, so the step size is multiplied by {factor} from here on")

@@ -15,13 +15,14 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
+from actors._internal.reporting.metrics import METRICS
 from actors._internal.reporting.overview import flatten
 from actors._internal.reporting.public import public_keys
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.evaluation import LOSS, Evaluation, Metric
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.messages import Counters
-from zoray._core.rollouts.statistics import is_of_completions
+from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.keys import TrackerName
@@ -36,24 +37,6 @@ _TIMEOUT = 30.0
 
 _UPLOAD_INTERVAL = 120.0
 """Seconds between two uploads of TensorBoard's events, if they are not written to the run's own folder."""
-
-_MEANS = {
-    "train/loss": "loss",
-    "train/learning_rate": "learning_rate",
-    "train/projected_gradient_rms": "gradient_rms",
-    "train/gradient_noise_ratio": "gradient_noise",
-    "train/step_factor": "step_factor",
-    "train/nonfinite_directions": "nonfinite",
-    "train/batch_size": "batch_size",
-    "train/gain": "gain",
-    "time/step_seconds": "seconds",
-    "time/probe_seconds": "probe_seconds",
-    "time/commit_seconds": "commit_seconds",
-    "time/wait_seconds": "wait_seconds",
-    "time/waiting_ratio": "waiting",
-    "cluster/replicas": "replicas",
-}
-"""Logged names, and the columns of `metrics/steps.jsonl` whose means they show."""
 
 _ALONE = dict.fromkeys(("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"), 1) | {
     "LOCAL_RANK": -1
@@ -140,13 +123,13 @@ class Trackers:
     def _log_rows(self) -> None:
         """Log the means of the steps since the last time."""
         if self._rows:
-            values = {name: self._mean(column) for name, column in _MEANS.items()}
+            values = {metric.tracker: self._mean(metric.column) for metric in METRICS if metric.tracker}
             values[f"train/{self._metric.name}"] = self._metric.value(values["train/loss"])
             seconds = self._mean("seconds") or math.nan
             values["train/tokens_per_second"] = self._mean("tokens") / seconds
             values["train/examples_per_second"] = self._mean("batch_size") / seconds
             values |= _latest(self._rows[-1])
-            columns = {column for row in self._rows for column in row if is_of_completions(column)}
+            columns = {column for row in self._rows for column in row if column.startswith(OF_FUNCTION)}
             values |= {f"train/{column.replace(':', '.')}": self._mean(column) for column in columns}
             values |= {f"faults/{kind}": float(count) for kind, count in asdict(self._counters).items() if count}
             self._log(int(self._rows[-1]["step"]) + 1, values)

@@ -108,8 +108,8 @@ class Waiting:
         self._incidents: tuple[int, ...] = ()
         self._unsettled = 0
 
-    def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the share and its remedy to a step's row, if they are known. Return the progress with them."""
+    def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> None:
+        """Add the share and its remedy to a step's row, if they are known."""
         passes = sum(record.passes.values())
         self._note(record, split, passes)
         if len(self._recent) >= _LEAST_STEPS and (mean := mean_split(self._recent)).total:
@@ -121,7 +121,6 @@ class Waiting:
         lanes = record.replicas if progress.activations else record.processes  # a pipeline's shards share its passes
         if can_be_uneven and passes > lanes and (idle := uneven_share(passes, lanes)) >= _NOTABLE:
             row["uneven_share"] = round(idle, 4)
-        return with_waiting_of(progress, row)
 
     def _note(self, record: StepRecord, split: Split, passes: int) -> None:
         counters = record.counters
@@ -184,3 +183,9 @@ def waiting_facts(progress: Progress) -> list[tuple[str, str]]:
     elif progress.lacks_passes:
         text += "; a step has too few passes for them (docs/scaling.md)"
     return [*rows, ("waiting", text)]
+
+
+def waiting_advice(progress: Progress) -> list[tuple[str, str]]:
+    """Return those of the `waiting_facts` that name a remedy."""
+    has_remedy = progress.advised_delay or progress.lacks_passes
+    return waiting_facts(progress if has_remedy else replace(progress, waiting=None))

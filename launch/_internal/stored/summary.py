@@ -11,11 +11,11 @@ from typing import Any
 
 import pydantic_core
 
-from actors._internal.reporting.growth import with_batch_of, with_pace
+from actors._internal.reporting.from_rows import with_figures_of
+from actors._internal.reporting.growth import with_pace
 from actors._internal.reporting.machine_time import latest_totals, seconds_in
 from actors._internal.reporting.overview import overview
 from actors._internal.reporting.status import Progress, RunStatus, after_row
-from actors._internal.reporting.waiting import with_waiting_of
 from launch._internal.stored.code import Outline, outline, stored_keys
 from zoray._core.evaluation import REWARD, Metric, with_rewards_flag
 from zoray._core.pacing.pace import pace_before
@@ -81,9 +81,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     last = folder.last("steps") or {}
     if last.get("signal_share") == 0 and last.get("gradient_rms"):  # release 0.5.0 stored a guess for SPSA
         last = {name: value for name, value in last.items() if name not in ("noise_scale", "useful_replicas")}
-    progress = Progress(0, 0, loss=last.get("loss"), goodput=last.get("goodput"), epsilon=last.get("epsilon"))
-    progress = replace(progress, activations=last.get("activations", 0), transfer_share=last.get("transfer_share"))
-    progress = after_row(progress, last)
+    progress = after_row(with_figures_of(Progress(0, 0), last), last)
     done = progress.done
     try:
         max_steps, metric, _ = known or outline(folder)
@@ -97,7 +95,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     except ZorayError as error:
         state = "damaged"
         text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
-    progress = replace(with_waiting_of(with_batch_of(progress, last), last), activity=state, hides_times=True)
+    progress = replace(progress, activity=state, hides_times=True)
     return RunStatus(folder.name, state, target=0, replicas=(), progress=progress, faults={}, text=text)
 
 

@@ -33,8 +33,6 @@ class EpisodeSums:
 EPISODE_COLUMNS = tuple(each.name for each in fields(EpisodeSums))
 """The columns with the mean of an episode."""
 
-_COLUMNS = ("completion_length", "cut_share", "no_signal_share", "entropy", *EPISODE_COLUMNS)
-
 
 @dataclass(slots=True)
 class CompletionSums:
@@ -106,11 +104,6 @@ def step_columns(passes: Sequence[CompletionSums], functions: Sequence[str]) -> 
     for name, summed, count in zip(functions, total.rewards[::2], total.rewards[1::2], strict=False):
         ratios[OF_FUNCTION + name] = (summed, count)
     return {name: summed / count for name, (summed, count) in ratios.items() if count}
-
-
-def is_of_completions(column: str) -> bool:
-    """Return whether `step_columns` gives this column."""
-    return column in _COLUMNS or column.startswith(OF_FUNCTION)
 
 
 def by_function(columns: Mapping[str, float]) -> dict[str, float]:

@@ -3,6 +3,12 @@
 
 const PALETTE = ["blue", "amber", "green", "purple", "red", "dim"];
 const NAMED_LANES = 24; // More lanes have no room for a label each.
+const TICKS = {
+  scientific: { tickformat: ".2~e" },
+  share: { tickformat: ".1~%" },
+  seconds: { ticksuffix: " s" },
+  bytes: { tickformat: ".3~s", ticksuffix: "B" },
+}; // by the units of metrics.toml
 
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 const runColor = (index) => color(PALETTE[index % PALETTE.length]);
@@ -43,7 +49,9 @@ function linesOf(run, alone) {
   add(`Eval ${run.metric}`, evaluations, evaluations.loss, { error: evaluations.standard_error });
   add("Eval accuracy", evaluations, unlessZero(evaluations.accuracy), { axis: { tickformat: ".1~%" } });
   add("Eval score", evaluations, unlessZero(evaluations.score));
-  add("Learning rate", steps, steps.learning_rate, { axis: { ...fromZero.axis, tickformat: ".2~e" } });
+  for (const { title, column, unit } of run.charts ?? []) {
+    add(title, steps, steps[column], { axis: { ...fromZero.axis, ...TICKS[unit] } });
+  }
   if (steps.examples_per_second) add("Examples per second", steps, steps.examples_per_second, fromZero);
   else add("Seconds per step", steps, steps.seconds, fromZero);
   if (!alone || !run.lanes?.length) add("Replicas", steps, steps.replicas, { ...fromZero, shape: "hv" });

@@ -10,6 +10,7 @@ from typing import Any
 import pydantic_core
 
 from actors._internal.reporting.class_tables import classes_on_page
+from actors._internal.reporting.metrics import METRICS
 from actors._internal.reporting.overview import flatten, overview
 from actors._internal.reporting.public import public_status, public_text
 from actors._internal.reporting.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
@@ -19,7 +20,7 @@ from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
 from zoray._masking import mask_secrets
 
-_OF_STEPS = ("step", "loss", "learning_rate", "seconds", "replicas", "sent", "received", "gathered", "activations")
+_OF_STEPS = ("step", "loss", "seconds", "replicas", "sent", "received", "gathered", "activations")
 _OF_EVALUATIONS = ("step", "loss", "standard_error", "accuracy", "score", "macro_f1")
 _RANKS = ("best", "worst")
 _TEXT_LENGTH = 2000
@@ -110,12 +111,14 @@ def _history(record: RunRecord) -> Row:
     progress = record.status.progress
     timeline = record.timeline
     functions = [name for row in record.steps[-1:] for name in row if name.startswith(OF_FUNCTION)]
-    steps = _columns(record.steps, (*_OF_STEPS, *functions), progress.metric)
+    charted = [metric for metric in METRICS if metric.chart]
+    steps = _columns(record.steps, (*_OF_STEPS, *(metric.column for metric in charted), *functions), progress.metric)
     if any(speeds := [_distinct_per_second(row) for row in record.steps]):
         steps["examples_per_second"] = speeds
     history = {
         "steps": steps,
         "stride": record.stride,
+        "charts": [{"title": metric.chart, "column": metric.column, "unit": metric.unit} for metric in charted],
         "evaluations": _columns(record.evaluations, _OF_EVALUATIONS, progress.metric),
         "classes": classes_on_page(record.evaluations),
         "lanes": timeline.lanes,
