@@ -18,6 +18,7 @@ from launch._internal.commands.results import answers, compact, copy, delete, ev
 from launch._internal.commands.train import join, resume, scale, stop, train
 from launch._internal.commands.watch import ledger, listing, monitor, plot, status, watch
 from launch._internal.kubernetes import pod_commands
+from launch._internal.terminal.console import print_warnings_once
 from zoray._core import __version__
 from zoray.errors import ZorayError
 
@@ -52,6 +53,7 @@ def main() -> None:
     """Run the command. A ZorayError is printed without a traceback, and decides the exit status."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # as stderr has it: a locale may lack any character
+    print_warnings_once()
     try:
         app()
     except ZorayError as error:

@@ -204,9 +204,9 @@ def liar(folder: Path) -> Iterator[Figure]:
         began = job.step
         job.until(lambda: f"replica {name} is released" in job.log)
         (caught,) = map(int, re.findall(rf"replica {name} is released: its pass \d+ of step (\d+)", job.log))
-        job.until(lambda: job.step > caught + 1)
+        job.until(lambda: job.step > caught)
         job.stop()
-    yield Figure("liar", steps=caught - began, ledger=beside_undisturbed(job, keys))
+    yield Figure("liar", steps=caught - 1 - began, ledger=beside_undisturbed(job, keys))
 
 
 def shards(folder: Path) -> Iterator[Figure]:

@@ -45,7 +45,7 @@ def test_changed_files_are_named_and_not_compared(cluster: Cluster) -> None:
     train.write_text(rows)
     result = cluster.run("resume", "a", f"max_steps={cluster.steps('a') + 2}")
     assert "warning: the held-out" in result and "--step 0" in result and " before:" not in result
-    assert "goodput" in result
+    assert "machine time" in result
 
 
 @pytest.mark.release

@@ -116,14 +116,14 @@ class Handshake:
 
     async def _restore(self, replica: Link, ledger: Ledger) -> int:
         request = records.Join(ledger.header, ledger.genesis, *await self._usable_snapshots(replica, ledger))
-        joined = await self._ask(replica, Stage.REPLAYING, request)
+        joined = await self._ask(replica, _stage_at(ledger), request)
         self._journal.warn(*joined.warnings)
         return await self._follow_ledger(replica, ledger, joined.step)
 
     async def _follow_ledger(self, replica: Link, ledger: Ledger, snapshot: int) -> int:
         """Check that a replica's weights are those of a step in the ledger, and replay the later steps."""
         folder = self._journal.folder
-        position = await self._ask(replica, Stage.REPLAYING, records.GetPosition())
+        position = await self._ask(replica, _stage_at(ledger), records.GetPosition())
         step = position.step
         if step < ledger.first_step:
             what = f"it could load no snapshot from step {ledger.floor_step} on, and earlier commits are dropped"
@@ -234,3 +234,7 @@ class Handshake:
         if replica.has_ended:  # it was stuck until this reply, and its successor has joined meanwhile
             raise asyncio.CancelledError
         return result
+
+
+def _stage_at(ledger: Ledger) -> Stage:
+    return Stage.REPLAYING if ledger.next_step else Stage.JOINING

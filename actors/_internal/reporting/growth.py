@@ -148,7 +148,7 @@ class Growth:
         gain = f"{pace.worth:.3g}"
         steps = "1 step" if gain == "1" else f"{gain} steps"
         worth = f"a step now counts as about {steps} of {pacing.first.examples // per_unit} {unit}"
-        yield f"step {self._size_since}: the batch {verb} {sizes}, in {counted(progress.passes, 'pass')}; {worth}"
+        yield f"after step {self._size_since}: the batch {verb} {sizes}, in {counted(progress.passes, 'pass')}; {worth}"
 
 
 def with_pace(progress: Progress, last: Pace | None) -> Progress:
@@ -335,7 +335,7 @@ def _poor_yield(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progre
     growth = batch / first
     gain = _expected_gain(first, batch, noise)
     facts = (
-        f"step {record.step}: the critical batch size (noise scale) is about {noise:,.0f} examples, so a step of "
+        f"step {record.step + 1}: the critical batch size (noise scale) is about {noise:,.0f} examples, so a step of "
         f"{batch} examples learns as much as {gain:.1f} steps of {first}, not {growth:.3g}"
     )
     if pacing.counts_examples and gain < _POOR_YIELD * growth:
@@ -358,7 +358,7 @@ def _few_steps(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progres
     advice = _advice(record, pacing, pace, pacing.first.examples * left / max(_ENOUGH_STEPS, 2 * steps))
     unit, per_unit = batch_unit(pacing.first)
     return (
-        f"step {record.step}: with {progress.batch_size // per_unit} {unit} in a step, the run has only about "
+        f"step {record.step + 1}: with {progress.batch_size // per_unit} {unit} in a step, the run has only about "
         f"{counted(steps, 'step')} left, in place of {left:.0f}. With so few updates it learns less, even from "
         f"larger batches. For more steps, {advice}"
     )

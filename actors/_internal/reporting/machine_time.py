@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from actors._internal.reporting.status import Progress
 from zoray._core.protocol.membership import SILENCE_TIMEOUT, Membership, ReplicaPhase
 from zoray._core.protocol.messages import Item, Kind, StepRecord
 
@@ -170,3 +171,10 @@ def machine_time_facts(seconds: Mapping[str, float]) -> list[tuple[str, str]]:
     hours = total / 3600
     shares = ", ".join(f"{part / total:.0%} {use}" for use, part in seconds.items())
     return [("machine time", f"{hours:{',.0f' if hours >= 100 else '.3g'}} machine-hours: {shares}")]
+
+
+def time_facts(progress: Progress) -> list[tuple[str, str]]:
+    """Return one account of a run's time: the machine time, or the goodput of a run that has recorded none."""
+    if progress.goodput is None or any(progress.machine_seconds.values()):
+        return machine_time_facts(progress.machine_seconds)
+    return [("goodput", f"{progress.goodput:.1%} of the replicas' time went into committed passes")]

@@ -235,7 +235,7 @@ class _Private(_HiddenData):
         """Log the true duration on this machine, and wait until it is a multiple of `privacy.pass_seconds`."""
         assert self._config.privacy is not None
         fixed = self._config.privacy.pass_seconds
-        text = f"a pass of step {step} took {seconds:.3f} s"
+        text = f"a pass of step {step + 1} took {seconds:.3f} s"
         if fixed is None:
             _keep_here(text)
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import timedelta
 
 from rich.console import Console
@@ -27,3 +28,19 @@ def size(count: float) -> str:
 def clock(seconds: float) -> str:
     """Format a duration as hours, minutes and seconds."""
     return str(timedelta(seconds=round(seconds)))
+
+
+def print_warnings_once() -> None:
+    """Print each warning about the run file only once: a command may read that file several times."""
+    printed: set[str] = set()
+
+    def is_new(record: logging.LogRecord) -> bool:
+        text = record.getMessage()
+        if not record.name.startswith("zoray._core.config"):
+            return True
+        was_printed = text in printed
+        printed.add(text)
+        return not was_printed
+
+    if logging.lastResort is not None:
+        logging.lastResort.filters = [is_new]

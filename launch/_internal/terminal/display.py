@@ -10,7 +10,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.reporting.status import Progress, RunStatus, in_steps
 from actors._internal.storage.run_log import LogLine, LogReader
 from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.view import line, view
@@ -46,6 +46,7 @@ class Display:
             self._new_lines = folder if callable(folder) else LogReader(folder).new_lines
         self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
         self._last_news = ""
+        self._last_step_news = ""
         self._next_line_at = 0.0
         self._phase: str | None = None
         self._phase_began = 0.0
@@ -114,6 +115,8 @@ class Display:
         if now < self._next_line_at:
             return
         text = line(progress)
+        if progress.loss is not None:  # an evaluation or a snapshot comes many times
+            text = f"after {in_steps(progress.step)}: {text}"
         if text != self._last_news:
             self.console.print(text)
         elif now >= self._next_reminder and not progress.hides_times:
@@ -132,7 +135,8 @@ class Display:
             replicas = f"  {active} of {status.target} replicas" if active < status.target else ""
             text += replicas
             news = f"{status.progress.step}{replicas}"  # another estimate alone is no reason to repeat a step
-        if text and news != self._last_news and time.monotonic() >= self._next_line_at:
+        if text and news != self._last_step_news and time.monotonic() >= self._next_line_at:
             self.console.print(text)
-            self._last_news = news
+            self._last_step_news = news
+            self._last_news = ""
             self._next_line_at = time.monotonic() + _LINE_INTERVAL

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
-from actors._internal.reporting.machine_time import machine_time_facts
+from actors._internal.reporting.machine_time import time_facts
 from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
 from actors._internal.reporting.transfers import transfer_facts
 from actors._internal.reporting.waiting import waiting_facts
@@ -42,7 +42,7 @@ def line(progress: Progress) -> str:
     if progress.activity != "training":
         return progress.activity + left if progress.loss is None else progress.activity
     if progress.loss is None:
-        return f"first step{left}" if left else ""
+        return f"{'next' if progress.step else 'first'} step{left}" if left else ""
     where = f"step {position(progress.step, progress.done, progress.max_steps)}"
     figure = " ".join(_main_figure(progress, progress.loss))
     details = "".join(f"  {text}" for _, text in _completions(progress))
@@ -104,9 +104,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
             rows.append(("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")))
         rows.append(("exchanged", exchanged(progress)))
     rows += batch_facts(progress)
-    rows += machine_time_facts(progress.machine_seconds)
-    if progress.goodput is not None:
-        rows.append(("goodput", f"{progress.goodput:.1%}"))
+    rows += time_facts(progress)
     rows += waiting_facts(progress)
     rows += transfer_facts(progress)
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):

@@ -320,7 +320,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
     step = policy_of(config).describe_step(make_recipe(config).description)
-    first = f", continuing with step {progress.step}" if progress.step else ""
+    first = f", continuing after step {progress.step}" if progress.step else ""
     replicas = counted(progress.replicas, "replica")
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
 

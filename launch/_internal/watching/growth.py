@@ -34,7 +34,10 @@ def describe_plan(config: RunConfig) -> Iterator[str]:
     """Yield sentences on the passes of a step, which limit the replicas that can work, and on how they change."""
     plan = config.plan
     for key, sizes in config.scheduled_keys.items():
-        entries = (f"{value} from step {step} ({_passes(plan.resized(value))})" for step, value in sizes.items())
+        entries = (
+            f"{value} {f'after step {step}' if step else 'at first'} ({_passes(plan.resized(value))})"
+            for step, value in sizes.items()
+        )
         yield f"{key} is {', '.join(entries)}."
     if config.grow:
         follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"

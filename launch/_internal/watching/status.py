@@ -10,10 +10,9 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from actors._internal.reporting.growth import batch_facts
-from actors._internal.reporting.machine_time import machine_time_facts
+from actors._internal.reporting.machine_time import time_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
-from actors._internal.reporting.transfers import transfer_facts
-from actors._internal.reporting.waiting import waiting_facts
+from actors._internal.reporting.waiting import waiting_advice
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
 from launch._internal.stored.code import Outline, outline
 from launch._internal.stored.summary import (
@@ -71,7 +70,7 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
         if as_json:
             print(to_json(as_listed(client.folder, status)))
         else:
-            show_end(client.folder, status)
+            show_end(client.folder, status, with_batch=True)
     elif "metrics_url" in client.folder.read_state():
         show_status(client.status(), as_json)
     else:
@@ -80,28 +79,26 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
         plain_console().print(error)
 
 
-def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known: Outline | None = None) -> None:
-    """Say what came of a run that is not in progress, and how it can go on.
+def show_end(
+    folder: RunFolder, status: RunStatus, end: str | None = None, known: Outline | None = None, with_batch: bool = False
+) -> None:
+    """Say what came of a run that is not in progress, where its time went, and how it can go on.
 
     Args:
         end: How it ended, if more is known than what the run's folder tells.
         known: As in `launch._internal.stored.summary.stored_status`.
+        with_batch: Whether to add the last step's batch, and how many replicas the run can use.
     """
     console = plain_console()
     progress = status.progress
     if status.state != "damaged":
         for text in outcome(folder, progress.step, progress.metric):
             console.print(text)
-        for label, text in batch_facts(progress):
+        for label, text in batch_facts(progress) if with_batch else ():
             console.print(f"{label}: {text}")
     if progress.epsilon is not None:
         console.print(f"privacy: epsilon {progress.epsilon:g} is spent")
-    for label, text in machine_time_facts(progress.machine_seconds):
-        console.print(f"{label}: {text}")
-    if progress.goodput is not None:
-        share = f"{progress.goodput:.1%} of the replicas' time went into committed passes"
-        console.print(f"goodput: {share}, counted from when the first replica had loaded the model")
-    for label, text in (*waiting_facts(progress), *transfer_facts(progress)):
+    for label, text in (*time_facts(progress), *waiting_advice(progress)):
         console.print(f"{label}: {text}")
     console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")
     for command in commands_after(folder, status, known):

@@ -77,7 +77,7 @@ class RightResult:
         return [self.world.named[name] for name in state.live]
 
     def _has_warned(self, step: int, replica: Replica) -> bool:
-        of_nan = (f"step {step} leaves out", f"step {step} is skipped") if replica.gives_nan else ()
+        of_nan = (f"step {step + 1} leaves out", f"step {step + 1} is skipped") if replica.gives_nan else ()
         if any("last check" in text and (replica.name in text or "more" in text) for _, text in self.world.warnings):
             return True
         return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)

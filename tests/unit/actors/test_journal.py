@@ -57,7 +57,7 @@ def test_shorter_steps_are_told_once(journal: Journal) -> None:
         assert told.update is not None
         journal.report(replace(told, update=replace(told.update, step_factor=factor)))
     (warning,) = journal.progress.warnings
-    assert "step 1:" in warning and "0.5" in warning
+    assert "step 2:" in warning and "0.5" in warning
     assert "WARNING step 1" in journal.folder.log.read_text()
 
 

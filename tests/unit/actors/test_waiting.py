@@ -66,7 +66,7 @@ def test_a_delay_is_advised_to_a_run_that_waits_and_can_have_it(
     text = dict(facts(progress))["waiting"]
     assert f"{waiting:.0%}" in text and (f"delay: {advised}" in text) == ("delay" in text) == bool(advised)
     show_end(run.journal.folder, stored_status(run.journal.folder))
-    assert text in " ".join(capsys.readouterr().out.split())
+    assert (text in " ".join(capsys.readouterr().out.split())) == ("docs/scaling.md" in text), "only with advice"
 
 
 @pytest.mark.parametrize(("replicas", "delay", "is_told"), [(5, 0, True), (3, 0, False), (5, 1, False)])

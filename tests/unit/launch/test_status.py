@@ -104,14 +104,24 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
         display.show(at(45, "training", step=101))
         display.show(at(60, "training", remaining=5.0))
     assert console.file.getvalue().splitlines() == [  # type: ignore[attr-defined]
-        "loading the model",
+        "after 100 steps: loading the model",
         "replica r1 joins",
         "warning: careful [x]",
-        "evaluating: 0% of 13 batches",
-        "evaluating: 70% of 13 batches",
-        "first step  1:01:01 left",
+        "after 100 steps: evaluating: 0% of 13 batches",
+        "after 100 steps: evaluating: 70% of 13 batches",
+        "next step  1:01:01 left",
         "step 100/400  loss 2.0000  2 s per step  1:01:01 left",
     ]
+
+
+def test_no_line_comes_twice_around_snapshots(folder: RunFolder) -> None:
+    output = io.StringIO()
+    with Display(folder, Console(file=output), follows_log=False) as display:
+        for step in (100, 200):
+            for activity in ("training", "writing a snapshot", "training"):
+                display.show(replace(STATUS, progress=replace(PROGRESS, step=step, activity=activity)))
+    lines = output.getvalue().splitlines()
+    assert len(lines) == len(set(lines)) and sum("snapshot" in line for line in lines) == 2
 
 
 @pytest.mark.parametrize("private", [False, True])

@@ -159,7 +159,7 @@ def decide_commit(
     eta = float32(learning_rate * scale / directions)
     decay = float32(1.0 - learning_rate * weight_decay)
     if not (math.isfinite(eta) and math.isfinite(decay)):
-        what = f"step {step} would scale its update by {eta} and the weights by {decay}"
+        what = f"step {step + 1} would scale its update by {eta} and the weights by {decay}"
         raise NumericsError(what, where="learning_rate", advice="lower it")
     commit = make_commit(step, eta, decay, float32(loss), coefficients, previous, new_state)
     found = method.found_factor(new_state)

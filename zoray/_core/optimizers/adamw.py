@@ -199,7 +199,7 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
         is_skipped = math.isnan(loss)
         rate = 0.0 if is_skipped else float32(step.learning_rate)
         if not math.isfinite(rate):
-            what = f"the learning rate of step {step.number} is more than a float32 holds"
+            what = f"the learning rate of step {step.number + 1} is more than a float32 holds"
             raise NumericsError(what, where="learning_rate", advice="lower it")
         (earlier,) = step.state or (0.0,)
         count = earlier if is_skipped else float32(earlier + 1)

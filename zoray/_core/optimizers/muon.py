@@ -88,7 +88,7 @@ class Muon(GradientOptimizer[SummedSketches]):
         shapes, summed, factor = combined.values
         update = orthogonal_update(summed, shapes.ranks, [step.learning_rate * unit for unit in shapes.units])
         if not all(map(math.isfinite, update.etas)):
-            what = f"step {step.number} would scale its update by more than a float32 holds"
+            what = f"step {step.number + 1} would scale its update by more than a float32 holds"
             raise NumericsError(what, where="learning_rate", advice="lower it")
         loss = combined.loss
         commit = make_commit(step.number, 0.0, step.decay(loss), loss, (), step.previous, sketches=update)

@@ -364,7 +364,7 @@ def request_rewind(state: State, first: int, fault: str, actions: list[Action]) 
         fault: What the replica had, for the warning: "wrong weights" or "wrong slopes".
     """
     if first < state.floor:
-        text = f"a replica with {fault} took part from step {first} on, when nobody could check it"
+        text = f"a replica with {fault} took part after step {first}, when nobody could check it"
         actions.append(Warn(f"{text}; the steps before {state.floor} are compacted, and cannot be computed again"))
         first = state.floor
     if first < state.step:

@@ -340,7 +340,7 @@ def _may_convict_by_bits(
         state.bits_differed_at = state.counters.checks
         return True
     state.unrepeatable |= {state.platforms[differing[0].replica]}
-    text = f"replicas {' and '.join(_voters(differing))} have like machines, and differ slightly in step {state.step}"
+    text = f"replicas {' and '.join(_voters(differing))} have like machines, and differ slightly at step {state.step}"
     actions.append(Warn(f"{text}. Unless one is faulty, their kernels are not deterministic: checks now allow that"))
     return False
 

@@ -69,7 +69,7 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
     for name in sorted({result.replica for result in results if is_among(result, error.malformed)}):
         if name in state.members:
             state.count("failed")
-            release(state, name, f"its gradient for step {state.step} is malformed", actions, fault=True)
+            release(state, name, f"its gradient for step {state.step + 1} is malformed", actions, fault=True)
     for item, votes in tuple(state.votes.items()):
         if any(is_among(vote, unusable) for vote in votes):
             del state.votes[item]
@@ -83,7 +83,9 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
     state.computing = None
     if dropped:
         names = shorten(sorted(set(dropped.values())))
-        actions.append(Warn(f"step {state.step}: passes of {names} run again, because their gradients cannot be read"))
+        actions.append(
+            Warn(f"step {state.step + 1}: passes of {names} run again, because their gradients cannot be read")
+        )
 
 
 def _decide(state: State, now: float, actions: list[Action]) -> None:
@@ -108,7 +110,9 @@ def _decide(state: State, now: float, actions: list[Action]) -> None:
         return
     if state.update.commit.applied:
         for name in sorted(state.doubted & state.members.keys()):
-            reason = f"step {step} had NaN or infinite values until the guests' passes, including its own, were redone"
+            reason = (
+                f"step {step + 1} had NaN or infinite values until the guests' passes, including its own, were redone"
+            )
             release(state, name, reason, actions, fault=True)
     state.phase = Phase.COMMITTING
     state.decided = state.computing.since if state.computing else now  # the sum counts as the commit's time
@@ -146,7 +150,7 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     if state.skipped:
         metric = state.settings.metric
         why = "none of its losses is finite" if metric == LOSS else f"no completion has a {metric.name}"
-        text = f"step {step} is skipped: {why}"
+        text = f"step {step + 1} is skipped: {why}"
         actions.append(Warn(f"{text} ({state.skipped} in a row, {MAX_SKIPPED_STEPS} end the run)"))
     state.replay_seconds += record.apply_seconds / max(1, record.processes)
     keep_digests(state)
@@ -206,7 +210,7 @@ def give_up(state: State, actions: list[Action]) -> None:
         text = f"no loss was finite from the first step on ({skipped} steps)"
         advice = "the model overflows before any update: set dtype to bfloat16 or float32, or with spsa lower epsilon"
     else:
-        text = f"no loss was finite in the {skipped} steps from step {step - skipped} on"
+        text = f"no loss was finite in the {skipped} steps after step {step - skipped}"
         advice = "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows"
         if step - skipped > state.floor:
             advice += f"; `zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"

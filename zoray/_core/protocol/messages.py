@@ -30,7 +30,7 @@ class Kind(IntEnum):
 
 
 class Item(NamedTuple):
-    """One unit of work. For example, `Item(Kind.PASS, 7, 2)` is pass 2 of step 7.
+    """One unit of work. For example, `Item(Kind.PASS, 7, 2)` is pass 2 of the step that follows 7 committed ones.
 
     Attributes:
         part: Number of the pass within its step, or of the eval batch. It is 0 for other items, except for the digests
@@ -47,7 +47,8 @@ class Item(NamedTuple):
 
     def __str__(self) -> str:
         part = {Kind.PASS: f" {self.part}", Kind.EVAL: f" batch {self.part}"}.get(self.kind, "")
-        return f"{self.kind.name.lower()}{part} of step {self.step}"
+        # Output counts steps from 1. A pass leads to the next step's weights, and other items read those of their own.
+        return f"{self.kind.name.lower()}{part} of step {self.step + (self.kind is Kind.PASS)}"
 
 
 @dataclass(frozen=True, slots=True)

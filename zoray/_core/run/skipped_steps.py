@@ -42,4 +42,4 @@ def take_back_skipped(ledger: Ledger, folder: RunFolder, config: RunConfig) -> N
     # This comes first, because after the cut nothing shows the fault.
     folder.forget("digests", max(ledger.floor_step, step - 1))
     ledger.cut(step)
-    ledger.warnings.append(f"the run had skipped its last step, {end - 1}, so it computes again from step {step} on")
+    ledger.warnings.append(f"the run had skipped its last step, {end}, so it goes back to step {step}")

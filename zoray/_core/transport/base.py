@@ -76,6 +76,7 @@ class Stage(Enum):
     TRAINABLE = "preparing the trained parameters on the first examples"
     CHECKING = "running the self-check"
     VLLM = "starting vLLM, which can take minutes"
+    JOINING = "joining the run"
     REPLAYING = "replaying commits"
 
 
