@@ -18,6 +18,7 @@ def output_dir(runs, one_race):
     return runs
 
 
+@pytest.mark.release
 def test_a_copy_keeps_the_size(runs, start, tmp_path):
     folder = build_run(tmp_path, max_steps=1).folder
     record_scaling(folder, 0, 3, None)

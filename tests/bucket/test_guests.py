@@ -105,6 +105,7 @@ def test_the_policy_of_the_manual_lets_a_guest_read_only_the_run_and_its_uploads
         lead.objects.remove(list(lead.objects.sizes()))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("weights", "shards", "passes"),
     [
@@ -154,6 +155,7 @@ def test_neither_short_pages_nor_the_objects_of_one_guest_hide_another(runs, pro
     assert others < listed.keys() and len(listed) == len(others) + 4 and all(listed.values())
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("ahead", [0.0, 3600.0])
 def test_a_guest_takes_a_silent_lock_sooner_than_others_whatever_the_leads_clock(runs, monkeypatch, ahead):
     lead, guest, other = (RunFolder(f"{runs}/tiny").store for _ in range(3))

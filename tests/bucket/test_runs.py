@@ -58,6 +58,7 @@ def undisturbed(path, steps, pool):
     return head_of(folder.address)
 
 
+@pytest.mark.release
 def test_an_outage_a_snapshot_and_a_rewind_never_block_the_event_loop(runs, proxy, pool, tmp_path, monkeypatch):
     path = write_config(tmp_path, max_steps=16, save_steps=2, replicas=2, **ADAMW)
     config = load(path, [f"output_dir={runs}", "report_to=tensorboard"])

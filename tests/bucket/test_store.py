@@ -177,6 +177,7 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
     folder.store.lock().acquire().release()
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("last_state", ["stopped", "running"], ids=["ended", "killed"])
 def test_a_reader_that_finds_a_job_gone_has_its_last_state(runs, proxy, monkeypatch, last_state):
     monkeypatch.setattr(manifest, "READ_INTERVAL", 3600.0)
@@ -292,7 +293,7 @@ def test_a_reader_sees_a_run_and_cannot_take_it(runs, proxy, monkeypatch):
         RunFolder.find(f"{runs}/b")
 
 
-@pytest.mark.every(2)
+@pytest.mark.release
 @pytest.mark.parametrize(("blocks", "packs"), [(0, 1), (5000, 0)])
 def test_cuts_and_new_writers_give_the_ledger_of_a_folder(runs, proxy, tmp_path, blocks, packs):
     folder = new_run(runs)
@@ -312,6 +313,7 @@ def test_cuts_and_new_writers_give_the_ledger_of_a_folder(runs, proxy, tmp_path,
     assert len(folder.store.names("ledger/packs")) == packs and (len(proxy.requests) < 25) == bool(packs)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(("slot", "content", "kept"), [(3, b"damaged", 2), (3, None, 2), (5, b"", 4), (0, None, 0)])
 def test_damage_is_named_and_repaired(runs, slot, content, kept):
     folder = new_run(runs)

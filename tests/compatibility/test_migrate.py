@@ -51,6 +51,7 @@ def held_out_loss(folder, capsys):
     return json.loads(capsys.readouterr().out)["loss"]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["signs", "signs-lora-bfloat16"])
 def test_a_ledger_that_today_reproduces_is_carried_over(old, name, tmp_path, capsys):
@@ -140,8 +141,7 @@ def test_another_base_model_is_refused(old, tmp_path):
         migrate(str(old("default").path), overrides=[f"model={other}"])
 
 
-@pytest.mark.every(2, start=1)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "overrides", "end"), [("signs-lora-bfloat16", ["max_steps=5"], 5), ("default", [], 1)]
 )

@@ -54,6 +54,7 @@ assert pickle.loads(pickle.dumps(estimator)) == estimator
 }
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_a_program_imports(program):
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -78,6 +78,7 @@ def test_the_loop_of_the_manual(old, new, configure):
     assert programs.plain(load_model(config), old, batch, [0.01] * 2) == expected
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "keys",
     [
@@ -108,6 +109,7 @@ PARTS = {
 }
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(("keys", "old", "new"), PARTS.values(), ids=PARTS)
 def test_a_run_file_names_old_parts(keys, old, new, configure):
     expected = commits(configure(keys | new))
@@ -116,6 +118,7 @@ def test_a_run_file_names_old_parts(keys, old, new, configure):
         assert programs.train(configure(keys | old)) == expected
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("keys", [ADAMW, ADAMW | SITES, MUON | SITES], ids=["adamw", "adamw at sites", "muon at sites"])
 def test_a_subclass_of_backprop_in_the_registry(keys, configure, monkeypatch):
     expected = commits(configure(keys))

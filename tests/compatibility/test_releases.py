@@ -95,6 +95,7 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
 ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head", "v7-calibrated")
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "name", [name if name in ONE_OF_EACH else pytest.param(name, marks=pytest.mark.release) for name in RUNS]
 )
@@ -119,6 +120,7 @@ def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, 
     assert tensors(tmp_path / "export") == RUNS["core-label-words"]["tensors"]
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "name", runnable(name for name in RUNS if name not in ("full-bfloat16", "v3-sites", "v3-private"))
 )
@@ -149,6 +151,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
     assert commit.coefficients == pytest.approx(stored.coefficients, abs=3)
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "name",
     [

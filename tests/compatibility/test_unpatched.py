@@ -12,6 +12,7 @@ def run_alone(program, stdin=b""):
     subprocess.run([sys.executable, "-c", program], input=stdin, check=True)
 
 
+@pytest.mark.release
 def test_only_an_old_path_changes_a_private_module():
     run_alone("""
 import sys, types

@@ -51,6 +51,7 @@ def test_each_name_that_the_manual_teaches_has_an_example() -> None:
     assert sorted(name for name in names if not has_an_example(name)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out is set to False")  # PEFT, for GPT-2's layers
 @pytest.mark.parametrize("name", [name for name in examples() if name not in ON_A_RUN])
 def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch) -> None:

@@ -27,7 +27,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_trains_with_the_users_own_parts(folder, tmp_path_factory):
     elsewhere = tmp_path_factory.mktemp("elsewhere")  # Ray's workers would find modules in the working directory
     (commands,) = code_blocks(PAGE, "sh")

@@ -33,6 +33,7 @@ def test_passes_that_are_added_as_they_arrive_give_the_commits_of_one_process(in
         assert list(ledger.commits()) == [update.commit for update in in_one_process]
 
 
+@pytest.mark.release
 def test_two_ranks_give_the_resident_ledger_in_bfloat16(inputs, launch):
     keys = {**ADAMW, "replicas": 1, "dtype": "bfloat16", "max_steps": 4}
     sharded = launch(inputs.config(memory={"kind": "zero3", "shards": 2}, **keys))
@@ -41,7 +42,7 @@ def test_two_ranks_give_the_resident_ledger_in_bfloat16(inputs, launch):
     assert sharded.folder.last("evaluations") == resident.folder.last("evaluations")
 
 
-@pytest.mark.every(2)
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["wrong_slopes", "diverged"])
 def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, launch):
     def damage_moments(actor):

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 KEYS = {"trainable": {"calibrated": {"examples": 8}}, "method": None, "learning_rate": None, "replicas": 1, "delay": 1}
 
 
+@pytest.mark.release
 def test_a_guest_continues_what_a_streamed_replica_has_calibrated(inputs, launch, pool):
     resident = launch(inputs.config(**LONG | KEYS))
     with ExitStack() as guests:

@@ -63,6 +63,7 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
     assert schedule == again
 
 
+@pytest.mark.release
 def test_a_run_whose_disk_was_full_is_compacted_and_resumed(inputs, launch, undisturbed):
     def fill(coordinator):
         coordinator.ledger._files = replace(coordinator.ledger._files, write=full)
@@ -76,6 +77,7 @@ def test_a_run_whose_disk_was_full_is_compacted_and_resumed(inputs, launch, undi
     assert (ran.finish, ran.coordinator.ledger.head) == (undisturbed.finish, undisturbed.coordinator.ledger.head)
 
 
+@pytest.mark.release
 def test_it_is_compacted_and_resumed_in_a_bucket(inputs, pool, undisturbed, s3, monkeypatch):
     class Stopping(in_process.Coordinator):
         async def report(self, record):

@@ -17,6 +17,7 @@ from zoray.errors import LedgerError
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("quantization", [None, pytest.param({"bits": 4}, marks=pytest.mark.release)])
 def test_each_store_trains_alike_and_a_resume_needs_the_same_adapter(quantization, launch, tmp_path):
     base = make_model("llama", tmp_path, hidden_size=64, intermediate_size=64, head_dim=16)

@@ -47,6 +47,7 @@ def test_replicas_join_and_leave(undisturbed: Ran, inputs: Inputs, launch: Launc
     assert ran.coordinator.state.counters.lost == 0
 
 
+@pytest.mark.slow
 def test_killed_replicas_are_replaced(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
     """kill -9 of one of two, then of all: the run waits for a new one and loses nothing."""
 
@@ -64,6 +65,8 @@ def whole(inputs: Inputs, launch: Launch) -> Ran:
     return launch(inputs.config(replicas=1))
 
 
+@pytest.mark.slow
+@pytest.mark.every(2)
 @pytest.mark.parametrize("step", [3, *(pytest.param(step, marks=pytest.mark.slow) for step in (1, 5))])
 def test_a_run_that_is_stopped_and_resumed_ends_in_the_same_ledger(
     step: int, whole: Ran, inputs: Inputs, launch: Launch

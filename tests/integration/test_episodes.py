@@ -36,6 +36,7 @@ def test_two_replicas_with_a_kill_give_the_ledger_of_one(alone, inputs, launch):
     assert (counters.lost, counters.wrong_slopes) == (1, 0)
 
 
+@pytest.mark.release
 def test_two_shards_give_the_resident_ledger(alone, inputs, launch):
     assert_same_result(launch(config(inputs, memory={"kind": "zero3", "shards": 2})), alone)
 

@@ -12,7 +12,7 @@ from tests.support.ray_recipes import ADAMW
 from tests.support.supervisor import supervised
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_that_grows_through_kills_has_the_weights_of_its_schedule(inputs, local_ray):
     keys = {**ADAMW, "replicas": 1, "batch_size": 2, "max_steps": 100_000}
     done = 0

@@ -27,6 +27,7 @@ from zoray._core.transport import mail, records
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_guests_come_and_go_show_by_name_and_change_no_bit(inputs, launch, pool, undisturbed, monkeypatch):
     seen = {}
     outages = [StorageError("The store is down.")]
@@ -92,6 +93,7 @@ def test_with_a_delay_two_guests_and_two_leads_write_the_ledger_of_one_replica(i
     assert not any(map(mail.stored_reply, boxes.outboxes()))
 
 
+@pytest.mark.release
 def test_a_malformed_huge_or_stale_message_removes_its_sender(inputs, launch, undisturbed):
     valid = records.write_reply(mail.Outbox(5, {"r0": 1}))
     huge = records.write_reply(mail.Outbox(6, {"r0": 1}, (mail.Answer(1, (bytes(mail.MAX_OUTBOX),)),)))
@@ -117,6 +119,7 @@ def test_a_malformed_huge_or_stale_message_removes_its_sender(inputs, launch, un
     assert all(ran.logged(f"guest {name} is turned away") for name in messages)
 
 
+@pytest.mark.release
 def test_no_number_in_a_guests_replies_ends_the_lead(inputs, launch, pool, monkeypatch):
     """The figures of passes and reports reach the commit, the tables and the metrics."""
     rng = random.Random(0)

@@ -81,6 +81,7 @@ def accepted_kinds(kubectl: Kubectl, manifest: str) -> list[str]:
     return sorted(accepted["kind"] for accepted in objects)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(
     "options",
     [

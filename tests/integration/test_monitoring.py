@@ -126,6 +126,7 @@ def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
         socket.create_connection(("127.0.0.1", port), timeout=5).close()
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("kind", ["backprop", "rewards", "policy gradients"])
 def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     kind: str, monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

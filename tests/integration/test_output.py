@@ -16,7 +16,7 @@ from tests.support.commands import ZORAY
 from tests.support.ray_runs import Inputs
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_killed_replica_is_reported_once_and_by_the_name_of_its_machine(inputs: Inputs, tmp_path: Path) -> None:
     config = {**inputs.base, "max_steps": 100_000, "replicas": 1, "output_dir": "runs", "run_name": "a"}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(config))

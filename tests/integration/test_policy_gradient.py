@@ -43,6 +43,7 @@ def test_a_run_without_any_signal_is_warned(inputs, launch):
     assert ran.finish.reason == "done" and ran.logged("no signal", "num_generations")
 
 
+@pytest.mark.release
 def test_dpo_on_two_shards_gives_the_resident_ledger(inputs, launch):
     path = inputs.folder / "pairs.jsonl"
     rows = [{"prompt": f"{word} film was", "chosen": " good", "rejected": " not good"} for word in ("the", "a", "no")]

@@ -19,6 +19,7 @@ from zoray._core.privacy.key import make_key
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_kills_a_resume_and_shards_give_one_ledger_within_the_budget(inputs, launch, tmp_path):
     data = tmp_path / "rows.jsonl"
     data.write_text("".join(json.dumps({"text": "a fine film " * (1 + row % 9)}) + "\n" for row in range(200)))

@@ -21,7 +21,7 @@ from tests.support.tiny_models import make_model
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.every(2, start=1)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("sampling", "trainable"),
     [({}, "full"), ({"temperature": 1.0, "samples": 2}, "core")],

@@ -46,7 +46,7 @@ def digests(folder: RunFolder) -> dict[int, str]:
     return {row["step"]: row["digest"] for row in folder.rows("digests")}
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.parametrize("method", METHODS)
 def test_the_number_of_replicas_does_not_change_the_ledger(method: str, inputs: Inputs, launch: Launch) -> None:
     one, three = (launch(inputs.config(replicas=n, eval_steps=3, **METHODS[method])) for n in (1, 3))

@@ -11,6 +11,7 @@ from zoray._core.privacy.key import make_key
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("is_private", [False, True])
 def test_the_ledger_describes_each_site_and_no_row_leaves_one(is_private, inputs, launch, tmp_path):
     sites = {}

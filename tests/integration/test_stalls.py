@@ -29,7 +29,7 @@ def sleeping_in_blocks(*pauses):
     return slow_down
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_generation_may_take_longer_than_the_limit_while_it_advances(inputs, launch):
     async def slow_down(coordinator):
         (actor,) = coordinator.fleet._replicas["r0"].actors

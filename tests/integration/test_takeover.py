@@ -61,6 +61,7 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced_and_the_replica_keeps_it
     assert (alone.ledger, alone.finish.digest) == ((folder.ledger / "commits.bin").read_bytes(), finish.digest)
 
 
+@pytest.mark.release
 def test_a_fault_that_repeats_ends_the_run_and_its_replicas(inputs, local_ray, monkeypatch):
     monkeypatch.setattr(supervising, "MAX_TAKEOVERS", 1)
     pids = set()

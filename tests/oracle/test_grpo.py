@@ -39,6 +39,7 @@ def answered(model, rows, answers=("A pear.", "12"), **keys) -> Case:
     return Case(model, rows, [[turn(QWEN, answer)] for _ in rows for answer in answers], **keys)
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(("number", "family"), list(enumerate((*CALLING, "smollm2"))))
 def test_chats(model_of, tmp_path, number, family):
     outcomes = verdicts(case_of(model_of, family, **varied(number)), tmp_path)
@@ -53,7 +54,7 @@ def test_texts(model_of, tmp_path, number, family, chat):
     assert all(outcome.differences == expected for outcome in verdicts(case, tmp_path))
 
 
-@pytest.mark.every(2)
+@pytest.mark.every(4)
 @pytest.mark.parametrize(("number", "family"), list(enumerate(CALLING, start=1)))
 def test_tools(model_of, tmp_path, number, family):
     code = {"tools": (FIND, f"{FUNCTIONS}:wait"), "calls": ("find", "find", "wait")}

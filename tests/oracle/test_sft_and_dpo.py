@@ -136,6 +136,7 @@ def test_chats(model_of, tmp_path, family, form):
     require_mostly_equal(verdicts, {"assistant_turns", "end_of_turn", *USUAL.get(family, ())})
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("form", TEXTS)
 @pytest.mark.parametrize(("family", "source"), [("qwen2_5", "jsonl"), ("llama3_2", "dataset")])
 def test_texts(model_of, tmp_path, family, source, form):

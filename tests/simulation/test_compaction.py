@@ -21,6 +21,7 @@ def compacting(simulation):
     return simulation.run()
 
 
+@pytest.mark.release
 @schedules(6, 15)
 def test_faults_and_guests_change_nothing(count):
     settings = Settings(16, spsa(2), lambda step: 0.01, save_steps=2, check_share=0.3, saves_results=True)
@@ -31,6 +32,7 @@ def test_faults_and_guests_change_nothing(count):
     assert happened["compactions"] > count and happened["takeovers"] and happened["crashes"]
 
 
+@pytest.mark.release
 @schedules(8, 20)
 def test_the_steps_of_a_liar_are_not_dropped_before_it_is_found(count):
     happened = sum((compacting(with_a_liar(seed)).happened for seed in range(count)), Counter())

@@ -57,6 +57,7 @@ def disturbed(simulation, kind, number, fault):
     return simulation.run()
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [stop, stop_twice, die, freeze, lose_all_replicas])
 @pytest.mark.parametrize("kind", [m.Compute, m.AppendCommit])

@@ -56,6 +56,7 @@ def test_so_does_every_schedule_with_guests(count):
     assert played(map(with_guests, range(count)))["while busy"]
 
 
+@pytest.mark.every(3)
 @schedules(2, 6)
 @pytest.mark.parametrize("grow", [None, "replicas", "noise"])
 def test_so_does_every_schedule_with_sites_and_a_changing_batch(grow, count):
@@ -83,6 +84,7 @@ def test_a_pass_that_ran_with_a_wrong_guess_of_its_size_would_change_the_ledger(
         run()
 
 
+@pytest.mark.release
 @schedules(8, 24)
 def test_nothing_stays_of_a_liar_or_of_wrong_weights(count):
     assert played(map(with_a_liar, range(count)))["rewinds"]
@@ -120,6 +122,7 @@ def test_an_evaluated_step_waits_for_the_writer_of_the_snapshot_before_it():
     assert {step for step, *_ in simulation.usable_snapshots()} >= {4, 8, 12}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fatal", [False, True])
 def test_a_pass_that_always_fails_ends_the_run_at_its_own_step(fatal, monkeypatch):
     run = Replica._run
@@ -212,6 +215,7 @@ def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, gues
     assert found[0] < 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "delay", "interval"), [(1, 1, 1), (3, 1, 1), (1, 2, 2)])
 def test_no_step_of_save_steps_goes_without_a_snapshot(own, delay, interval):
     _, simulation = step_time(own, own, {}, steps=8, delay=delay, save_steps=interval)

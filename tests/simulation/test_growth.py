@@ -24,6 +24,7 @@ KINDS = [None, "replicas", "noise"]
 rewound = state_machine._rewound
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grow", KINDS)
 def test_a_schedule_ends_in_the_ledger_of_its_sizes(grow):
     problem = growing(max_steps=55 if grow == "noise" else 12, grow=grow, later_sizes=() if grow else ((2, 5),))
@@ -31,6 +32,7 @@ def test_a_schedule_ends_in_the_ledger_of_its_sizes(grow):
     assert played.happened["growths"] and len(played.sizes) < problem.settings.max_steps
 
 
+@pytest.mark.every(3)
 @schedules(2, 20)
 @pytest.mark.parametrize("grow", KINDS)
 def test_many_schedules_end_in_the_ledger_of_their_sizes(grow, count):
@@ -69,6 +71,7 @@ def test_takeovers_and_resumes_change_no_size(count):
     assert {"takeovers", "power cuts", "finished: stopped"} <= set(happened)
 
 
+@pytest.mark.slow
 def test_the_batch_goes_up_and_down_with_the_user_and_snapshots_go_by_progress():
     simulation = GrowingSimulation(0, growing(max_steps=100, grow="replicas"), Faults(replicas=2))
     simulation.speeds = {f"r{number}": 1.0 for number in range(8)}

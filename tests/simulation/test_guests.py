@@ -38,6 +38,7 @@ def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_t
         simulation.run()
 
 
+@pytest.mark.slow
 def test_the_batch_follows_guests_and_their_crashes():
     faults = Faults(replicas=1, guests=("desk", "cloud", "cloud"), crash_every=30.0, longest_start=20.0)
     simulation = GrowingSimulation(0, growing(max_steps=60, grow="replicas"), faults)
@@ -46,6 +47,7 @@ def test_the_batch_follows_guests_and_their_crashes():
     assert simulation.happened["crashes"] and sizes != sorted(sizes) and max(sizes) > sizes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("passes", [3, 12])
 def test_a_guest_gets_its_share_of_a_step_at_once(passes):
     seconds, simulation = step_time(passes, 1, {"desk": 1.0, "cloud": 1.0}, steps=20)
@@ -53,6 +55,8 @@ def test_a_guest_gets_its_share_of_a_step_at_once(passes):
     assert simulation.happened["assignments of guests"] < 2 * 20 + 2 * passes + 10  # the first steps measure them
 
 
+@pytest.mark.slow
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("slowness", "passes", "own", "spread"),
     [
@@ -139,6 +143,7 @@ def test_wrong_slopes_of_a_guest_are_found_and_it_is_avoided():
         assert simulation.run().happened["wrong_slopes"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["fatal", "failed", "not finite", "digest"])
 def test_nothing_that_a_guest_replies_ends_the_run(fault, monkeypatch):
     run = Replica._run

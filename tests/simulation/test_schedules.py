@@ -38,6 +38,7 @@ def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     )
 
 
+@pytest.mark.slow
 def test_a_liar_whose_weights_flip_may_end_before_its_first_check():
     assert any_schedule(947091771).run().happened["undetectable wrong results"]
 
@@ -122,6 +123,7 @@ def test_the_search_prints_a_failing_seed_with_its_story(monkeypatch, capsys):
     assert main(["--seed", printed.rpartition("SEED=")[2]]) == 1 and capsys.readouterr().out == printed
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut", "torn", "full"])
 def test_any_system_call_of_the_ledger_may_fail(fault: str) -> None:

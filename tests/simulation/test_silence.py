@@ -62,7 +62,7 @@ def test_the_others_are_checked_while_a_lost_pass_is_repeated():
     assert played.step_seconds(27.0) <= 2 * PASS_SECONDS + 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checks_that_were_brought_forward_delay_later_ones_but_not_beyond_the_longest_gap():
     share = 0.1
 

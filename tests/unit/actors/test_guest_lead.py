@@ -36,6 +36,7 @@ def test_a_guest_that_leads_is_joined_and_another_job_is_awaited(copied, join, g
         assert (other_job(copied) is None) == bool(guest)
 
 
+@pytest.mark.slow
 def test_a_lost_lock_is_an_error_only_without_guests(copied, join):
     with pytest.raises(LedgerError):
         lead_until_end(supervisor(LedgerError("The lock is lost.")), copied)

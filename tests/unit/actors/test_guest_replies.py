@@ -237,6 +237,7 @@ def test_requests_for_a_large_reply_are_repeated(store):
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stored", "reads"),
     [

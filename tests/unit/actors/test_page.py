@@ -100,6 +100,7 @@ def test_many_lost_replicas_do_not_displace_a_living_one():
     assert timeline.lanes[0].name == "r0" and len(timeline.lanes) < 300 and timeline.replicas == 1000
 
 
+@pytest.mark.slow
 def test_the_page_of_a_private_run_depends_only_on_its_status(copied, folder):
     assert run_data(RecordReader(copied), STATUS, [], True) == run_data(RecordReader(folder), STATUS, [], True)
 

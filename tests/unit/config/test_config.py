@@ -221,7 +221,7 @@ def test_paths_are_looked_up_beside_the_file_then_in_the_working_directory(
     assert load(file, ["task.train=data.jsonl"]).task.train == str(here / "data.jsonl")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(
     run_name=st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]*", fullmatch=True)
     | st.sampled_from(["1e6", "1e-6", "yes", "null", "12"]),

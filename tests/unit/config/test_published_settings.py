@@ -98,6 +98,7 @@ def test_the_advice_and_a_conversion_lead_to_the_run_that_is_meant(name, folder)
     assert loaded(folder, convert(folder / "theirs.yaml", folder).keys) == config
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["learning_rate=1e-6", "method=FZOO N=8 learning_rate=1e-4"])
 def test_the_advised_run_learns_at_a_published_rate(method, folder):

@@ -82,6 +82,7 @@ def test_the_form_is_recognized_and_previewed_as_it_is_trained(
     assert load(tmp_path / "config.yaml", stored=True) == config
 
 
+@pytest.mark.slow
 def test_texts_with_labels_are_a_classification_of_one_epoch(
     tmp_path: Path, model: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -101,6 +101,7 @@ def test_questions_without_an_answer_are_kept(user, answers, task):
     assert user.trains(rows[::-1], task).strip() == "Monday"
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("row", "task"),
     [

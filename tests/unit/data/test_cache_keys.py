@@ -219,7 +219,7 @@ def stale_keys(run, only=None):
     return [key for key, config in tried if outcome(config) != outcome(config, cache=None)]
 
 
-@pytest.mark.every(4)
+@pytest.mark.every(12)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_no_key_of_the_schema_finds_stale_examples(name):

@@ -23,6 +23,7 @@ ALPACA = {"instruction": "Hour?", "output": "Noon.", "text": "formatted"}
 TICKETS = "A lamp,electric\nA tap,water\nA fuse,electric\nA pipe,water\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [[], ["task.train=part*"]])
 def test_each_file_is_read_in_its_form(configure, tmp_path, capsys, overrides):
     files = {
@@ -160,6 +161,7 @@ def test_a_refusal_shows_the_value_and_its_advice_works(configure, files, keys, 
     assert opened(configure(files, *keys, *remedy)).train_size
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "locale", [{"PYTHONIOENCODING": "latin-1"}, {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}]

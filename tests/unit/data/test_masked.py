@@ -178,6 +178,7 @@ def test_a_decoder_reads_a_mask_as_text_and_warns(tmp_path: Path, kind: str, set
     assert any("<mask>" in warning for warning in task.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bart", "llama"])
 @pytest.mark.parametrize("prompt", [PROMPT, "{text} is"])
 def test_the_name_of_a_class_makes_no_model_a_masked_one(tmp_path: Path, kind: str, prompt: str) -> None:
@@ -188,6 +189,7 @@ def test_the_name_of_a_class_makes_no_model_a_masked_one(tmp_path: Path, kind: s
     assert task_of(path).digest == expected
 
 
+@pytest.mark.slow
 def test_rounding_does_not_move_the_loss_away_from_the_mask(tmp_path: Path) -> None:
     task = task_of(run_file(tmp_path))
     model = transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "roberta", dtype=torch.bfloat16)
@@ -200,6 +202,7 @@ def test_the_trial_batch_of_a_long_row_is_short(tmp_path: Path) -> None:
     assert (batch["labels"] != IGNORED).tolist() == [[False, False, False, True]] * 2
 
 
+@pytest.mark.slow
 def test_the_loss_is_that_of_transformers_and_spsa_takes_the_fast_way(tmp_path: Path) -> None:
     run = LocalRun(load(run_file(tmp_path)))
     model = transformers.AutoModelForMaskedLM.from_pretrained(run.config.model)
@@ -220,6 +223,7 @@ def test_the_preview_shows_the_batch(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "<hole> film" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_class_is_loaded_with_its_masked_head(tmp_path: Path) -> None:
     base = masked_model(tmp_path, "bert")
     expected = LocalRun(load(run_file(tmp_path, base=base))).evaluate().loss
@@ -268,7 +272,7 @@ RUNS = {
 }
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), [*(("roberta", name) for name in RUNS), ("bert", "head")])
 def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name: str) -> None:

@@ -83,7 +83,7 @@ def train(folder, model, **keys):
     return build_run(folder, model, "classification", task=task, **keys)
 
 
-@pytest.mark.every(2)
+@pytest.mark.every(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "keys"),

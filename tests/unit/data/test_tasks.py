@@ -100,6 +100,7 @@ def test_other_data_or_settings_are_tokenized_again(tmp_path: Path, tiny_tokeniz
 # ---- which examples a direction sees ----
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 2**63 - 1), n=st.integers(1, 60), batch_size=st.integers(1, 70))
 def test_each_epoch_sees_every_example_once(seed: int, n: int, batch_size: int) -> None:
     seen = np.concatenate([sampling.sample_ids(seed, n, batch, batch_size) for batch in range(2 * n // batch_size + 2)])
@@ -161,6 +162,7 @@ def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tin
     assert load_task(everything, tiny_tokenizer("bert")).eval_size == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "rows"), [(2, 10), (200, 5), (300, 4)])
 def test_short_rows_are_evaluated_in_larger_batches_on_any_machines(tmp_path, tiny_tokenizer, words, rows):
     path = jsonl(tmp_path / "a.jsonl", [{"text": "film " * words, "label": i % 2} for i in range(160)])

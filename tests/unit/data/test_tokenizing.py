@@ -92,6 +92,7 @@ def test_a_document_in_pieces_has_the_tokens_of_the_whole(
         assert sequences.flatten().tolist() == whole[: len(whole) // 2 * 2]
 
 
+@pytest.mark.slow
 def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     call, sizes = type(TOKENIZER).__call__, []
 

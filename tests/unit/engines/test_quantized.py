@@ -81,6 +81,7 @@ def test_weights_stay_quantized_and_are_close_to_the_original(kind: str, error: 
     assert model.generation_config.eos_token_id == [0, 7]
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["awq", "gptq", "fp8"])
 def test_the_gradient_goes_through_quantized_layers(kind: str, tmp_path: Path) -> None:

@@ -33,6 +33,8 @@ def load(make: Callable[[], Any], folder: Path, dtype: torch.dtype = torch.float
     return type(model).from_pretrained(folder, dtype=dtype)
 
 
+@pytest.mark.slow
+@pytest.mark.every(3)
 @pytest.mark.parametrize("name", EVERY)
 def test_perturbed_losses_are_those_of_perturbed_weights(name: str) -> None:
     _, by_row, chunked = (MODELS | MORE_MODELS)[name]

@@ -32,6 +32,7 @@ def compiling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager", fullgraph=True))
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_nothing_is_compiled_again_between_steps(name: str, compiling: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,6 +66,7 @@ def test_without_a_compiler_the_model_runs_as_it_is_written(
     assert caplog.text.count("passes run without torch.compile") == 1 and "OSError: not installed" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "kept"), [("rounds differently", True), ("ignores the perturbation", False)])
 def test_in_bfloat16_compiled_code_may_round_differently_but_not_be_wrong(
     fault: str, kept: bool, monkeypatch: pytest.MonkeyPatch

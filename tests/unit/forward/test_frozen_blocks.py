@@ -54,6 +54,7 @@ def test_a_block_that_looks_up_rows_by_their_position_reads_both_signs() -> None
     assert rows_of_first_block(model) == 24
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "llama" else pytest.mark.slow) for name in MODELS | MORE_MODELS]
 )

@@ -94,6 +94,7 @@ def norm_with_its_own_code(model):
     model.get_decoder().norm = ScaledNorm(WIDTH, dtype=torch.bfloat16)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "spoil", [leak_between_rows, rows_in_another_order, scale_by_number_of_rows, norm_with_its_own_code]
@@ -145,6 +146,7 @@ def test_a_replica_adopts_what_the_run_has_recorded(model, recorded, caplog):
     assert forwards_of_a_pass(replica) == (1 if recorded else 4)
 
 
+@pytest.mark.slow
 def test_a_replica_that_cannot_share_a_forward_at_all_is_refused(model):
     model.get_decoder().register_parameter("extra", nn.Parameter(torch.zeros(4, 4, dtype=torch.bfloat16)))
     replica = Replica(model)

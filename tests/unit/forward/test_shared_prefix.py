@@ -70,11 +70,13 @@ def test_only_the_tokens_decide_whether_a_tree_pays():
     assert saved_tokens(rows(100, 300)) and not saved_tokens(rows(2000, 6000))  # masks make long rows cost more
 
 
+@pytest.mark.slow
 def test_label_words_keep_their_gradient(tmp_path):
     tree, separate, tokens = in_both_ways(LocalRun(load(write(tmp_path, WORDS, **ADAMW))), measured)
     assert tokens < 0.5 and (tree.values - separate.values).norm() < 1e-4 * separate.values.norm()
 
 
+@pytest.mark.slow
 def test_a_gradient_is_that_of_autograd_on_the_plain_model(tmp_path):
     run = LocalRun(load(write(tmp_path, **ADAMW)))
     next(run.steps())  # so that both matrices of an adapter have a gradient
@@ -95,6 +97,7 @@ def test_rows_that_share_little_keep_their_bits(tmp_path):
     assert run.header["prefix_tree"] and torch.equal(measured(run.worker).values, measured(as_stored(run)).values)
 
 
+@pytest.mark.slow
 def test_each_direction_of_calibrated_computes_its_perturbed_prefix_once(tmp_path):
     run = LocalRun(load(write(tmp_path, WORDS, **CALIBRATED)))
     tree, separate, tokens = in_both_ways(run, measured)
@@ -102,6 +105,7 @@ def test_each_direction_of_calibrated_computes_its_perturbed_prefix_once(tmp_pat
     assert tokens < 0.7 and (slopes[0] - slopes[1]).norm() < 0.02 * slopes[1].norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [ADAMW, {"task": WORDS, "method": "mezo", "trainable": "lora"}, {"estimator": "backprop", "optimizer": "muon"}],
@@ -140,6 +144,7 @@ def test_each_family_follows_a_tree_or_keeps_its_rows_apart(family, tmp_path):
     assert ("prefix_tree" in run.header) == run.header["packed"]
 
 
+@pytest.mark.slow
 def test_the_preview_says_what_share_is_saved(tmp_path):
     def said(task, **keys):
         return CliRunner().invoke(app, ["preview", str(write(tmp_path, task, **keys))]).output

@@ -58,6 +58,7 @@ def test_a_run_learns_verifies_and_exports(tmp_path, capsys):
     assert "8 commits" in capsys.readouterr().out
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
@@ -83,6 +84,7 @@ def test_it_learns_with(keys, tmp_path):
     assert learned(run) > 0.05
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "task", "trainable"),
@@ -119,6 +121,7 @@ def test_every_task_with_a_loss_is_learned(model, task, trainable, tmp_path):
     assert learned(run) > 0.1 and run.evaluations[20].accuracy == 1
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [None, 4, 8])
 def test_an_adapter_is_trained_on_frozen_weights(bits, tmp_path, capsys):

@@ -42,6 +42,7 @@ def llama(folder, kind="llama", **sizes):
     return str(model)
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("case", ["rewriting", "shared keys, merged", "window"])
 def test_the_gradient_is_that_of_the_generated_tokens_in_plain_torch(case, tmp_path):
     if case == "window":  # such a model uses the cache of transformers

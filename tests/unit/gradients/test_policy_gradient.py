@@ -122,6 +122,7 @@ def committed(run, results, **of_codec):
     return run.replica.optimizer.gradient(committer.commit(Step(0, learning_rate=1e-3), results).commit)
 
 
+@pytest.mark.slow
 def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
     read = []
     with run.model.get_input_embeddings().register_forward_hook(lambda _, inputs, __: read.append(inputs[0].numel())):

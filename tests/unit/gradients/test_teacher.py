@@ -43,6 +43,7 @@ def logprobs(model, prompt, tokens, temperature=1.0):
     return (logits / temperature).log_softmax(1)[range(len(tokens)), tokens]
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "temperature"), [(ALONE, 1.0), ({}, 0.5), (ALONE | {"judge": f"{JUDGES}:longer"}, 1.0)]

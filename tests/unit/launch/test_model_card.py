@@ -24,6 +24,7 @@ def loss_of(code, batches):
         return float(model(**{name: batch[name] for name in ("input_ids", "attention_mask", "labels")}).loss)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "bits"), [("causal_lm", 4), ("classification", 4), ("causal_lm", 8)])
 def test_following_it_gives_the_loss_of_the_run(tmp_path, monkeypatch, kind, bits):

@@ -64,6 +64,7 @@ def test_only_the_head_avoids_spot_machines(write: Write) -> None:
     assert "NotIn" in str(head["affinity"]) and "NotIn" not in str(workers(spot))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", SPOT_LABELS)
 def test_a_provider_gets_only_its_own_spot_label(write, provider):
     job, _ = render(write(), "--memory=16Gi", "--spot-only", f"--provider={provider}")
@@ -76,6 +77,7 @@ def test_a_provider_that_chooses_nothing_is_refused(write, options):
         render(write(), "--memory=16Gi", *options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "minutes"), [("--spot", "0"), ("--wait=90", "90")])
 def test_the_run_waits_for_workers_and_not_kuberay(write, option, minutes):
     job, _ = render(write(), "--memory=16Gi", option)
@@ -105,6 +107,7 @@ def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatc
     assert {"name": "zoray-metrics", "containerPort": inside["metrics_port"]} in head["containers"][0]["ports"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "pods", "cpus", "gpus"),
     [
@@ -135,6 +138,7 @@ def test_the_shards_of_a_replica_spread_over_pods(write):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [[], ["--plain"], ["--spot-only"]])
 def test_the_pods_of_a_spread_replica_stay_in_one_zone(form, write):
     def pod(*options):
@@ -282,6 +286,7 @@ def test_a_note_says_what_keeps_more_pods_from_doing_more(write: Write, words: s
     assert re.search(note, notes) if note else "pods" not in notes and "at a time" not in notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [[], ["--plain"]])
 def test_every_head_reads_the_schedule_and_the_growth(write: Write, form: list[str]) -> None:
     path = Path(write(directions={0: 4, 2: 8, 10: 6}, grow="replicas", max_batch_size=4096, max_steps=20))

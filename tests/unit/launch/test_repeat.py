@@ -44,6 +44,7 @@ def test_a_run_without_a_name_cannot_be_found_again(tmp_path: Path) -> None:
         repeat.train_or_resume(str(write_config(tmp_path)), ["run_name=null"])
 
 
+@pytest.mark.slow
 def test_another_computation_under_the_same_name_is_refused(built: BuiltRun) -> None:
     before = built.folder.config_path.read_bytes()
     with pytest.raises(RunError, match=r"epsilon was .* and would become 0.5"):
@@ -162,6 +163,7 @@ def test_a_run_with_the_default_rate_is_lengthened_and_keeps_it(built, tmp_path,
         repeat.train_or_resume(str(path), [f"{key}=800", "learning_rate=0.5"])
 
 
+@pytest.mark.slow
 def test_fewer_steps_than_are_committed_are_refused(built, tmp_path):
     folder = build_run(tmp_path, base=built.config.model, max_steps=3).folder
     before = folder.config_path.read_bytes()

@@ -140,7 +140,7 @@ def raising(kind, error):
     return fail
 
 
-@pytest.mark.every(2)
+@pytest.mark.every(4)
 @pytest.mark.parametrize(
     ("recipe", "fault", "ending", "overrides"),
     [
@@ -175,6 +175,7 @@ def test_a_resume_on_the_faulty_machine_ends_at_the_same_step(undisturbed, tmp_p
     assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
 
 
+@pytest.mark.release
 def test_a_run_that_has_reached_its_end_by_skipping_steps(undisturbed, tmp_path):
     with faulty(frozen_nan, step=STEPS - 2):
         assert start(tmp_path, "spsa").read_state()["state"] == "done"
@@ -207,11 +208,13 @@ def test_a_replica_sends_wrong_slopes(undisturbed, tmp_path):
     assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
 
 
+@pytest.mark.release
 def test_a_fresh_process_repeats_the_nan_of_the_only_replica(undisturbed, tmp_path):
     with faulty(lambda actor, item, compute: frozen_nan(actor, item, compute) if actor.name == "r0" else compute()):
         assert result_of(start(tmp_path, "spsa")) == result_of(undisturbed("spsa"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("recipe", "keys"),
     [
@@ -242,6 +245,7 @@ def test_an_error_of_two_percent_is_undone_and_the_other_replicas_keep_their_bas
     assert [row["replica"] for row in folder.scan("events") if row["event"] in ("lost", "left")] == ["r0"]
 
 
+@pytest.mark.release
 def test_the_disk_is_full_or_the_head_loses_power(undisturbed, tmp_path):
     append = Ledger.append
     at_power_loss = tmp_path / "copy"
@@ -281,6 +285,7 @@ def charges(place):
     return {path.name: path.read_bytes() for path in (place / "key").rglob("charges/*")}
 
 
+@pytest.mark.release
 def test_a_private_run_goes_on_after_skipped_steps_whose_budget_stays_spent(tmp_path):
     def lose(actor, item, compute):
         return replace(NOT_FINITE, epsilon=compute().epsilon) if item.kind is Kind.PASS else compute()

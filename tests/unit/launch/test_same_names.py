@@ -88,6 +88,7 @@ class World:
         write((self.root / "shelf/a" if is_on_shelf else self.runs[number % len(self.runs)]) / folder / name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [25, pytest.param(500, marks=pytest.mark.release)])
 def test_deleting_one_run_leaves_all_else_unchanged(tmp_path, monkeypatch, examples):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
@@ -209,6 +210,7 @@ def test_or_resume_clears_no_folder_with_weights_or_files_of_the_user(zoray, bui
     assert said.status == 6 and file.exists()
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_trial_and_a_copy_leave_the_only_copies_of_a_run(zoray, tmp_path, has_record):

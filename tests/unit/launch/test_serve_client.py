@@ -79,6 +79,7 @@ def test_content_may_come_in_parts(client: openai.OpenAI, expected: str) -> None
     assert (choice.message.role, choice.message.content, choice.finish_reason) == ("assistant", expected, "length")
 
 
+@pytest.mark.slow
 def test_nulls_and_values_that_ask_for_nothing_are_defaults(client: openai.OpenAI) -> None:
     neutral = {
         "temperature": None,
@@ -91,6 +92,7 @@ def test_nulls_and_values_that_ask_for_nothing_are_defaults(client: openai.OpenA
     assert texts(client, seed=1, **neutral) == texts(client, seed=1, temperature=1.0)
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_its_samples(client: openai.OpenAI) -> None:
     first, again, other = (texts(client, temperature=1.0, n=3, seed=seed) for seed in (1, 1, 2))
     assert first == again != other and len(set(first)) == 3

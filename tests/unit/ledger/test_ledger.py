@@ -184,6 +184,7 @@ def test_a_full_disk_costs_no_commit(tmp_path: Path, sample: Sample, failing: st
     assert (tmp_path / "ledger" / "commits.bin").read_bytes() == sample.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut", "torn"])
 def test_a_power_cut_at_any_system_call_loses_no_commit(fault: str) -> None:
     """Commits, a `cut` and further commits, with a power cut at each call: what had returned is still there."""

@@ -41,6 +41,7 @@ def assert_same_run(resident: Replica, other: Replica, classes: bool = False) ->
     assert (other.digest(), other.base_digest()) == (resident.digest(), resident.base_digest())
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys", "on_disk"),

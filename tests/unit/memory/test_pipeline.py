@@ -95,6 +95,7 @@ def usual(tmp_path_factory):
     return run(folder, cases)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [*METHODS, "bfloat16", "files"])
 def test_two_shards_write_a_resident_replicas_commits(case, usual):

@@ -34,7 +34,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bnb_cpu, "_LARGEST_PIECE", 1 << 13)
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(9)
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize(
@@ -80,6 +80,7 @@ def test_each_weight_and_its_scales_are_on_disk_before_the_next_is_read(tmp_path
         assert getattr(layer.weight, "CB", None) is None
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_a_backward_pass_keeps_no_streamed_layer(tmp_path: Path, bits: int, monkeypatch: pytest.MonkeyPatch) -> None:

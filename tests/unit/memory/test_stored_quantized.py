@@ -81,6 +81,7 @@ def sharded(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     return {name: [torch.load(file.with_suffix(f".{rank}")) for rank in "01"] for name, file in files.items()}
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("name", RUNS)
 def test_streamed_weights_give_the_resident_bits(resident: dict[str, Any], tmp_path: Path, name: str) -> None:
     memory = STREAMED | ({"nvme_path": str(tmp_path / "disk")} if name in ("int8", "w4a16", "awq") else {})
@@ -100,6 +101,7 @@ def test_shards_give_the_resident_bits_and_never_hold_the_model(
         assert not shard["whole matrices"]
 
 
+@pytest.mark.release
 def test_each_shard_refuses_unscaled_weights_and_names_unused_ones(sharded: dict[str, list[Any]]) -> None:
     assert all("misread" in shard["error"] for shard in sharded["modelopt"])
     assert all(f"layers.{BLOCKS - 1}" in shard["log"] for shard in sharded["cut"])

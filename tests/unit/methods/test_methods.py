@@ -97,7 +97,7 @@ def logistic_loss_after(steps: int, seed: int) -> float:
     return float(np.logaddexp(0, -features @ theta).mean())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_longer_run_ends_with_a_lower_loss_where_slopes_are_mostly_noise() -> None:
     short, long = (statistics.mean(logistic_loss_after(steps, seed) for seed in range(3)) for steps in (40, 400))
     assert long < min(short, math.log(2))

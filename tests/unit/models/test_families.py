@@ -60,7 +60,7 @@ def check_passes(run: BuiltRun, family: str) -> None:
         assert runner.packed == (family in PACKED)
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(9)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_adamw(family: str, tmp_path: Path) -> None:
     tokens = ["the", "fox"]
@@ -72,6 +72,7 @@ def test_adamw(family: str, tmp_path: Path) -> None:
     assert layers == documented_layers()[family]
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("family", "trainable"),
     [
@@ -104,7 +105,7 @@ def test_calibrated_adapters(family: str, tmp_path: Path) -> None:
     assert not re.search(f"{TOWERS}|{ROUTERS}", changed_tensors(run))
 
 
-@pytest.mark.every(3, start=1)
+@pytest.mark.every(9, start=1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilities(family, tmp_path):
     task = {

@@ -82,6 +82,7 @@ def test_earlier_rules_train_what_they_did(tmp_path: Path, capsys: pytest.Captur
     assert "model.visual" in capsys.readouterr().err
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "parts"),
@@ -99,6 +100,7 @@ def test_names_reach_dense_layers_and_all_experts(family: str, parts: list[str],
     assert [part for part in parts if part not in changed] == []
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "name", "shard_size"),

@@ -23,6 +23,7 @@ ADAMW = {"optimizer": "adamw", "learning_rate": 5e-2}
 TOKENS = torch.arange(4, 20).view(2, 8)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "keys"),

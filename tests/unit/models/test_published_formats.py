@@ -104,6 +104,7 @@ def test_the_plan_has_the_loaded_bytes(tmp_path: Path) -> None:
     assert parameter_bytes(config.model_keys, dry_run(config), 4) == sizes
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "form", "keys"),

@@ -138,6 +138,7 @@ def in_mxfp4(folder: Path) -> None:
     (folder / "config.json").write_text(json.dumps(settings | {"quantization_config": {"quant_method": "mxfp4"}}))
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "keys"),

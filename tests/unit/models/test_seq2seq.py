@@ -73,6 +73,7 @@ def test_a_long_text_keeps_its_end_token(models: dict[str, Path]) -> None:
     assert (example["start"], example["cut"]) == ([5], [1])
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys"),
@@ -102,6 +103,7 @@ def test_a_run_trains_both_halves_and_is_exported(
         assert json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())["task_type"] == "SEQ_2_SEQ_LM"
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys"),

@@ -49,6 +49,7 @@ def negated(result):
     return replace(result, sketches=replace(result.sketches, slopes=bytes(255 - x for x in result.sketches.slopes)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "keys"),
     [
@@ -218,6 +219,7 @@ def test_a_check_takes_other_rounding_and_finds_wrong_slopes(bits, tmp_path):
         assert not checked.agree(honest, negated(honest)) and not checked.agree(honest, zeros)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["median", "trimmed_mean"])
 def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     run = local_run(tmp_path, aggregation=how, batch_size=8, slope_bits=8)
@@ -251,6 +253,7 @@ def test_a_gpu_gives_the_bits_of_the_cpu():
     assert trial_digest(AdamW(), "cuda") == TRIAL_DIGEST
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
 def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
@@ -263,7 +266,7 @@ def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     assert int(subprocess.check_output([sys.executable, "-c", code], env=os.environ | other)) == TRIAL_DIGEST
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",

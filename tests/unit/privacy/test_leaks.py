@@ -167,7 +167,7 @@ def test_a_pass_waits_for_a_multiple_of_its_fixed_time(took, ends_after, project
     assert f"{took:.3f} s" in logged and ("pass_seconds" in logged) == (took > 30)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_replica_tells_neither_its_time_nor_its_memory(project, tmp_path):
     actor = ReplicaActor()
     try:

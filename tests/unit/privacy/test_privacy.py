@@ -76,6 +76,8 @@ def test_samples_are_poisson():
     assert len(Secret(bytes(32)).poisson(100, 1.0)) == 100
 
 
+@pytest.mark.slow
+@pytest.mark.every(2)
 @pytest.mark.parametrize(
     "keys",
     [
@@ -104,7 +106,7 @@ def test_a_row_moves_a_real_models_sum_by_at_most_the_clip(keys, tmp_path):
         assert torch.allclose(shared, alone(run, examples[0]), atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_epsilon_is_opacus_own_and_the_ledger_has_that_noise(tmp_path):
     from opacus.accountants import PRVAccountant
 
@@ -127,7 +129,7 @@ def test_epsilon_is_opacus_own_and_the_ledger_has_that_noise(tmp_path):
         assert result.epsilon == accountant.get_epsilon(1e-5) and 1.95 < result.epsilon <= 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_spsa_commits_slopes_with_that_noise(tmp_path):
     keys = {**SPSA, "directions": 20_000, "per_direction_batch_size": 1}
     run = LocalRun(configure(tmp_path, **keys))
@@ -138,7 +140,7 @@ def test_spsa_commits_slopes_with_that_noise(tmp_path):
     assert variance == pytest.approx(curator(run).budget.terms.multiplier ** 2, rel=0.03)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch):
     first = list(islice(LocalRun(configure(tmp_path)).steps(), 3))
     with monkeypatch.context() as patch:  # as a copy or a repaired run, perhaps on other hardware

@@ -139,6 +139,7 @@ def test_one_key_does_not_give_a_unit_two_budgets(folder):
     assert budget(folder, "south", {"north": "rows", "south": "others"}, **keys).terms.unit == "patient"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "warnings"), [((), 1), (("--site", "north", "--site", "south"), 0)])
 def test_the_header_has_each_sites_noise_and_equal_keys_are_a_warning(folder, words, warnings):
     keygen(folder, *words)
@@ -176,7 +177,7 @@ def test_keygen_refuses_what_no_run_can_have(tmp_path, words):
     assert caught.value.where == words.split()[0] and not (tmp_path / "key").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_key_serves_one_set_of_rows_in_any_form(folder):
     keygen(folder)
     first = curator_of(configure(folder))
@@ -218,6 +219,7 @@ def test_a_key_below_the_runs_of_a_bucket_is_refused(folder, name, s3):
         check_inputs(configure(folder, {"key": s3.uri("all/key")}, **{name: s3.uri("all")}))
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [None, "north"])
 def test_an_old_key_goes_on_with_what_it_has_spent(folder, site):
@@ -258,6 +260,7 @@ def test_old_runs_of_different_sites_and_rows_keep_their_own_budgets(folder):
     assert sums_left(budget(folder, "south", {"south": "others"}, privacy={"epsilon": 5}, data_rules=3)) == 3
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("sites", "rules"), [(["north-1"], 3), (["north-1"], 4), (["north", "north-1"], 3)])
 def test_what_an_old_key_has_spent_on_the_same_rows_under_other_names_counts(folder, sites, rules):
@@ -274,7 +277,7 @@ def test_what_an_old_key_has_spent_on_the_same_rows_under_other_names_counts(fol
     assert len(list((folder / "key" / "north-1" / "charges").iterdir())) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_keys_in_a_bucket_are_bound_alike(folder, s3):
     privacy = {"key": make_key(s3.uri("key"))}
     files = {"north": "rows", "south": "rows"}

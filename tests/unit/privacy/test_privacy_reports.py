@@ -55,6 +55,7 @@ def epsilon_of(multiplier, rate, sums, count_deviation, delta):
         return accountant.get_epsilon(delta)
 
 
+@pytest.mark.release
 def test_the_plan_the_header_and_the_card_give_the_epsilon_and_eval_prints_private_scores(tmp_path, capsys):
     write_rows(tmp_path / "rows.jsonl", [{**row, "*id*": row["patient"]} for row in notes(range(300))])
     key = make_key(str(tmp_path / "key"))

@@ -70,6 +70,7 @@ def example(run: LocalRun, length: int) -> Batch:
     return {"input_ids": tokens, "attention_mask": torch.ones_like(tokens), "labels": labels}
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("family", [*FAMILIES, *OTHERS])
 def test_a_long_row_moves_the_sum_by_at_most_the_clip(family: str, tmp_path: Path, monkeypatch: Any) -> None:
     if family in OTHERS:

@@ -117,6 +117,7 @@ def test_the_file_of_a_run_with_earlier_rules_still_means_that_run(tmp_path: Pat
     assert not any("freeze_a" in key for key in fixed_keys(begun))
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "head", "is_whitened"),
@@ -176,6 +177,7 @@ def test_a_row_adds_its_own_gradient_to_a_probes_sum_and_is_read_once(multi_labe
     assert torch.allclose(closed_form, by_autograd, atol=1e-5)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("rules", "hidden"), [(3, True), (4, False)])
 def test_private_lora_leaves_the_heads_hidden_layer_frozen(rules: int, hidden: bool, tmp_path: Path) -> None:
@@ -187,6 +189,7 @@ def test_private_lora_leaves_the_heads_hidden_layer_frozen(rules: int, hidden: b
     exported(run, adapter=True)  # which loads it again, and compares
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"optimizer": "adamw"}, {}])
 def test_freeze_a_trains_only_the_other_factor(keys: dict[str, Any], tmp_path: Path) -> None:

@@ -55,6 +55,7 @@ def two_sites(folder):
     return {"north": {"train": north}, "south": {"train": write_rows(folder / "south.jsonl", notes(range(60, 150)))}}
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lora", "probe", "spsa", "unit", "sites"])
 def test_parts_give_the_commits_of_one_pass_for_one_charge(kind, folder):
@@ -68,7 +69,7 @@ def test_parts_give_the_commits_of_one_pass_for_one_charge(kind, folder):
     assert files(folder, "sums.done") and not files(folder, "sums.parts")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_part_tells_nothing_and_nothing_is_computed_twice(folder, monkeypatch):
     one, other = shared(folder).worker, shared(folder).worker
     for worker, part in ((one, 0), (other, 1), (other, 2)):
@@ -84,7 +85,7 @@ def test_a_part_tells_nothing_and_nothing_is_computed_twice(folder, monkeypatch)
     assert len(files(folder, "charges")) == len(files(folder, "sums")) == 1 and not files(folder, "sums.parts")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_parts_that_are_lost_or_of_other_weights_are_computed_again_and_leave_nothing(folder):
     right = shared(folder).worker
     expected = [right.run_pass(0, part) for part in range(4)][-1]
@@ -101,7 +102,7 @@ def test_parts_that_are_lost_or_of_other_weights_are_computed_again_and_leave_no
     assert not files(folder, "sums.parts")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_straggler_and_a_stop_leave_no_part(folder, monkeypatch):
     slow, fast = shared(folder), shared(folder)
     vectors = slow.worker.recipe.estimator.vectors

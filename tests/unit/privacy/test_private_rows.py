@@ -43,6 +43,7 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "train",
@@ -126,6 +127,7 @@ def sampled_vectors(curator, step, data, vectors):
     return [vector for members in curator._sample(draw) for vector in curator._vectors(members, data, vectors)]
 
 
+@pytest.mark.slow
 def test_a_sample_has_all_rows_of_a_unit_or_none(folder):
     curator = curator_of(configure(folder, {"unit": "patient"}, {"train": "data"}))
     data = SimpleNamespace(example=int)
@@ -141,6 +143,7 @@ def test_a_sample_has_all_rows_of_a_unit_or_none(folder):
     assert len(sampled) == pytest.approx(200 * 100 * curator.budget.terms.rate, rel=0.1)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"batch_size": 1000}, {"batch_size": 1000, "trainable": "head"}, SPSA])
 def test_a_unit_with_many_rows_moves_a_sum_by_at_most_the_clip(folder, keys):

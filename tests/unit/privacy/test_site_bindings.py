@@ -204,6 +204,7 @@ def test_the_header_does_not_tell_whether_two_prompts_give_the_same_tokens(folde
     assert second.data_name != name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", [None, SITE])
 def test_a_key_of_release_0_4_keeps_its_names_and_its_charges(folder, site, monkeypatch):
     config = asking(folder, marks("zzzz"), site, data_rules=4)

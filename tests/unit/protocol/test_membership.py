@@ -181,6 +181,7 @@ def play(seed: int, lifetime: float, steps: bool) -> Run:
     return run
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("lifetime", [0.1, 5.0, 30.0])
 def test_run_ends_if_replicas_die_before_they_can_finish_a_step(lifetime: float) -> None:

@@ -237,7 +237,7 @@ def test_stop_ends_the_run_with_digests_and_asked_twice_or_before_a_step_at_once
     assert (run.end.reason, run.end.text) == ("stopped", "stopped at step 0")
 
 
-@pytest.mark.parametrize(("good", "text"), [(0, "from the first step on"), (3, "from step 3 on")])
+@pytest.mark.parametrize(("good", "text"), [(0, "from the first step on"), (3, "after step 3")])
 def test_losses_that_are_not_finite_end_the_run_with_advice(good: int, text: str) -> None:
     run = Run(max_steps=99)
     todo = run.join("a")

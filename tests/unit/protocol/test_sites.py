@@ -29,6 +29,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "keys"),

@@ -95,6 +95,7 @@ def test_ci_has_each_value_of_a_matrix_and_a_release_has_all_other_cases(tmp_pat
     assert cases("release") == {"a-y", "b-x", "c-y", "0", "2", "3"}
 
 
+@pytest.mark.slow
 def test_the_jobs_of_the_workflow_run_each_part_and_a_misspelled_one_is_refused(tmp_path):
     jobs = yaml.safe_load((ROOT / ".github/workflows/test.yml").read_text("utf-8"))["jobs"]
     for number, parts in enumerate({"lint", *(job["parts"] for job in jobs["test"]["strategy"]["matrix"]["include"])}):
@@ -111,6 +112,7 @@ def test_the_linters_have_ended_before_any_test_begins(tmp_path):
     assert run_ci(tmp_path, recipes)[0] == 0
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_a_failed_part_is_named_and_the_others_run(part, tmp_path):

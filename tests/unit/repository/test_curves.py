@@ -38,6 +38,7 @@ def test_a_kept_direction_takes_the_steps_of_mezo(tmp_path: Path) -> None:
     torch.testing.assert_close(weights(other), weights(model))
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"method": "fzoo"}, {"method": "curvature"}, {"optimizer": "adamw"}])
 def test_a_run_starts_at_mezos_loss_and_keeps_its_budget(tmp_path: Path, keys: dict[str, Any]) -> None:
@@ -49,6 +50,7 @@ def test_a_run_starts_at_mezos_loss_and_keeps_its_budget(tmp_path: Path, keys: d
     assert counts == [per_step, 2 * per_step, 3 * per_step]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_mezo", [True, False])
 def test_an_interrupted_run_is_continued(tmp_path: Path, is_mezo: bool) -> None:

@@ -45,7 +45,7 @@ def follow_the_page(copy: Path) -> None:
         registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_trains_with_what_the_page_adds(tmp_path):
     copy = tmp_path / "clone"
     shutil.copytree(ROOT / "zoray", copy / "zoray")

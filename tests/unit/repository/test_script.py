@@ -13,8 +13,7 @@ from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 
 
-@pytest.mark.every(3, start=2)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["spsa", "muon", "adamw"])
 def test_the_plain_script_learns(way: str, tmp_path: Path) -> None:
     command = [*PYTHON, ROOT / "docs" / "plain.py", ROOT / "tests" / "model", "11", way]

@@ -169,6 +169,7 @@ def test_a_format_of_calls_can_be_given(tmp_path):
 SCORED = {"reward": f"{FUNCTIONS}:messages", "tools": TOOLS[:1]}
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("keys", "fact"),
     [

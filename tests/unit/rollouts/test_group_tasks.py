@@ -33,6 +33,7 @@ def tasks_of(task, step):
     return first, second
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("environment", ["Global", "Seeded", "Nested", "Gymnasium"])
 def test_a_drawn_task_depends_on_the_row_and_the_step_alone(environment, tmp_path, caplog):
     task = task_with(tmp_path, environment)

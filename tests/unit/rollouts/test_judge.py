@@ -63,17 +63,20 @@ def test_the_reward_is_wins_less_losses_within_a_group(judge, tmp_path):
     assert judged(tmp_path, judge, [["a", "a", "a", "bb"]])[0] == [-1, -1, -1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("judge", ["likes_the_first", "keeps_the_order"])
 def test_a_liking_for_a_position_cancels(judge, tmp_path):
     assert judged(tmp_path, judge, [["a", "bb", "bb", "ccc"]])[0] == [0, 0, 0, 0]
 
 
+@pytest.mark.slow
 def test_a_judge_gets_its_groups_prompt_and_columns_and_adds_to_a_reward(tmp_path):
     rows = [{"prompt": "a", "wanted": "x"}, {"prompt": "b", "wanted": "y"}]
     rewards, _ = judged(tmp_path, "knows_the_row", [["ax", "by"]] * 2, rows, reward=f"{JUDGES}:length")
     assert rewards == [3, 1, 1, 3]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("judge", ["moody", "moody_async"])
 def test_a_failed_call_costs_its_pair_in_both_orders(judge, tmp_path, monkeypatch):
@@ -147,6 +150,7 @@ def test_advantages_are_wins_less_losses_and_the_evaluation_is_a_win_rate(tmp_pa
     assert -run.evaluate().loss == pytest.approx(rate)  # as `zoray eval` does it
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("forwards", ["one", "by sign", "by row"])
 def test_spsa_orders_the_two_sides_of_a_direction(forwards, tmp_path, monkeypatch):
@@ -185,7 +189,7 @@ def test_spsa_on_vllm_compares_with_an_adapter_of_zeros(tmp_path):
     assert -replica.evaluate(task.eval_batch(0)).mean() == 1 and replica.digest() == digest
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_subspace_adapters_get_their_bases_from_a_judge(tmp_path):
     run = LocalRun(*opened(tmp_path, ROWS, TASK | keys_of("longer"), trainable="subspace", method=None))
     assert -run.evaluate().loss == 0.5
@@ -257,6 +261,7 @@ def test_no_verdict_counts_on_a_question_that_was_cut(monkeypatch):
                 judge(words)
 
 
+@pytest.mark.slow
 def test_a_server_that_fails_under_load_gets_fewer_calls(monkeypatch):
     all_have_come = threading.Barrier(8)
     numbers = itertools.count()

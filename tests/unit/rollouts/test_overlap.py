@@ -65,6 +65,7 @@ def play(task, engine, rows, size=1):
     return episodes, scoring.of_groups(episodes, size)
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     ("task", "rules", "event", "left"),
     [

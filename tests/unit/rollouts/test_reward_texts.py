@@ -80,6 +80,7 @@ def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path)
         opened(tmp_path, ROWS, {**TASK, "reward": names, "reward_weights": [1]})
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["raises_at_b", "nan_at_b", "ends_at_b", "hangs_at_b"])
 def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):

@@ -75,6 +75,7 @@ def test_common_rewards(function: str, column: Any, answer: str, reward: float) 
     assert getattr(rewards, function)([answer], [column]) == [pytest.approx(reward)]
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "reward"),
@@ -111,6 +112,7 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
         RewardProcess(f"{FUNCTIONS}:{function.__name__}", 30.0)({"answers": ["a", "b", "c"]})
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "expected"),

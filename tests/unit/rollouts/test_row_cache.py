@@ -63,6 +63,7 @@ def test_the_work_of_a_token_is_in_proportion_to_its_rows(run):
     assert operations(8) == 8 * operations(1)
 
 
+@pytest.mark.slow
 @torch.no_grad()
 def test_a_self_check_that_fails_says_so(run, caplog):
     batch = {"input_ids": torch.arange(5, 13)[None]}
@@ -73,6 +74,7 @@ def test_a_self_check_that_fails_says_so(run, caplog):
     assert "LlamaForCausalLM" in warning and "packing" in warning
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "dtype"), [("llama", "float32"), ("gpt2", "float32"), ("llama", "bfloat16")])
 def test_adapters_are_merged_only_where_no_probability_changes(tmp_path, model, dtype):

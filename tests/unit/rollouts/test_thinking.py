@@ -180,6 +180,7 @@ ARGUMENTS = {"text": "7", "count": 7, "flags": [True]}
 FAMILIES = "qwen3 qwen3_5_think llama3_1 gptoss gemma4 glm4moe"
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "name", [*FAMILIES.split(), "deepseekv3", "deepseekv3_v5", "lfm2_2_5_v3", "mistral_medium_3_5"]
 )

@@ -30,6 +30,7 @@ def settings_of(folder, settings=None):
     return read_settings(RunConfig.model_validate({"model": str(folder), "max_steps": 1, "task": task}).model_keys)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "keys"),

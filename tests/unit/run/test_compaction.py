@@ -84,8 +84,7 @@ def floor_of(folder):
         return ledger.floor_step
 
 
-@pytest.mark.every(2)
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_compacted_run_verifies_exports_and_is_copied(trained, place, tmp_path, capsys):
     folder = copy_of(trained.folder, f"{place}/a")
     compact(folder.address, 8, True, "runs")
@@ -113,7 +112,7 @@ def test_a_compacted_run_verifies_exports_and_is_copied(trained, place, tmp_path
         decode_header(folder.store.read(folder.store.ledger_file), "")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_compacted_run_is_evaluated_at_its_last_step_and_its_best(trained, tmp_path):
     folder = copy_of(trained.folder, str(tmp_path / "a"))
     best = ["load_best_model_at_end=true", "eval_steps=2"]
@@ -221,7 +220,7 @@ def test_a_fault_at_any_write_in_a_folder_loses_nothing(once_compacted, tmp_path
     assert floors == {4, 8} and count > 15
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_kill_at_any_request_to_a_bucket_loses_nothing(once_compacted, s3, monkeypatch):
     """A kill leaves the bucket as it is before a write, so the run is read at each of these moments."""
     folder = copy_of(once_compacted, s3.uri("a"))

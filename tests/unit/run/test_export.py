@@ -39,6 +39,7 @@ def lora(tmp_path_factory: pytest.TempPathFactory) -> BuiltRun:
     return build_run(tmp_path_factory.mktemp("lora"), "llama", trainable=LORA, learning_rate=10.0, max_steps=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "kind", "dtype"), [("llama", "causal_lm", "bfloat16"), ("bert", "classification", "float32")]
 )
@@ -82,6 +83,7 @@ def test_lora_is_merged(lora: BuiltRun, tmp_path: Path) -> None:
     same_bits(loaded, merged.merge_and_unload())
 
 
+@pytest.mark.slow
 def test_lora_as_an_adapter(lora: BuiltRun, tmp_path: Path) -> None:
     import peft
     import transformers
@@ -94,6 +96,7 @@ def test_lora_as_an_adapter(lora: BuiltRun, tmp_path: Path) -> None:
     same_bits(peft.PeftModel.from_pretrained(base, tmp_path / "out"), lora.model)
 
 
+@pytest.mark.slow
 def test_an_adapter_of_a_run_without_one(built: BuiltRun, tmp_path: Path) -> None:
     with pytest.raises(RunError) as raised:
         export("tiny", str(tmp_path / "out"), None, True, built.output_dir)
@@ -187,6 +190,7 @@ def test_a_wrong_file_leaves_no_export(
     assert list((tmp_path / "out").iterdir()) == []
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "targets", "keys", "share"),

@@ -48,6 +48,7 @@ def lora(tmp_path_factory: pytest.TempPathFactory) -> BuiltRun:
     return build_run(tmp_path_factory.mktemp("lora"), "llama", **ADAMW)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "kind", "keys"),
@@ -84,6 +85,7 @@ def test_a_later_digest_proves_an_earlier_step(
     assert f"{lora.digests[1]:016x}" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 2])
 def test_other_first_weights_are_noticed(
     lora: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
@@ -111,6 +113,7 @@ def test_peft_must_load_exactly_the_written_tensors(
         export("tiny", str(tmp_path / "out"), None, True, lora.output_dir)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["no digest", "old rules", "token rows", "trained head"])
 def test_the_base_model_is_loaded_if_the_adapter_needs_it(
@@ -142,6 +145,7 @@ def test_an_adapter_is_replayed_apart_from_its_base_model(lora: BuiltRun, monkey
     assert [other.has_base for other in replayed] == [False]
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "keys"),
@@ -200,7 +204,7 @@ def test_a_killed_export_would_leave_no_weights_behind(tmp_path: Path, monkeypat
     assert "HF_DEACTIVATE_ASYNC_LOAD" not in os.environ
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_private_adapter_has_the_new_layers_that_it_did_not_train(tmp_path: Path) -> None:
     """The checkpoint lacks the pooler. It is frozen, so no digest of the run covers it."""
     base = str(make_model("bert", tmp_path, head="masked_lm"))
@@ -209,7 +213,7 @@ def test_a_private_adapter_has_the_new_layers_that_it_did_not_train(tmp_path: Pa
     assert any("pooler" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_step_between_the_snapshots_of_a_compacted_run_is_out_of_reach(tmp_path: Path) -> None:
     run = build_run(tmp_path, "llama", snapshots=(1,), **ADAMW | {"max_steps": 8})
     (run.folder.path / "metrics/digests.jsonl").unlink()
@@ -220,7 +224,7 @@ def test_a_step_between_the_snapshots_of_a_compacted_run_is_out_of_reach(tmp_pat
         export("tiny", str(tmp_path / "out"), 2, True, run.output_dir)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_streamed_model_is_never_quantized_whole_onto_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = build_run(tmp_path, "llama", quantization={"bits": 4}, **ADAMW)
     devices = []

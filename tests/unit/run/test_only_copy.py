@@ -324,6 +324,7 @@ def play(world, place, runs, events=12, batch=0):
     run_state_machine_as_test(seed(runs + batch)(lambda: Run(world, place)), settings=chosen)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("place", "runs", "events"),
     [

@@ -77,6 +77,7 @@ def edit(path, change):
     path.write_text(json.dumps(settings))
 
 
+@pytest.mark.every(3)
 @pytest.mark.parametrize("name", [*TRAINABLES, "continued"])
 def test_a_copy_and_the_base_are_enough(name, base, adapter, tmp_path):
     run = build(tmp_path, adapter if name == "continued" else base, **KEYS[name])
@@ -102,6 +103,7 @@ def test_the_inputs_travel_through_a_bucket(base, adapter, s3, tmp_path):
         assert files_of(place, tmp_path, True, [f"model={base}"]) == expected
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("owner", ["base", "adapter"])
 def test_a_changed_tokenizer_changes_no_result(owner, request, tmp_path, caplog):
     model = request.getfixturevalue(owner)
@@ -123,6 +125,7 @@ def test_a_changed_tokenizer_changes_no_result(owner, request, tmp_path, caplog)
         files_of(address, tmp_path)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("release", ["0.6.0", "today"])
 def test_an_adapter_is_known_by_its_content(release, adapter, tmp_path, monkeypatch):
     def by_files(*arguments):
@@ -233,6 +236,7 @@ def test_the_same_step_exports_without_any_one_file(harm, takes_best, in_bucket,
     assert not failures
 
 
+@pytest.mark.release
 def test_a_writer_restores_the_start_of_the_ledger_and_lost_weights_are_refused(base, tmp_path):
     folder = compacted(tmp_path, base, takes_best=True)
     path = folder.ledger / "commits.bin"
@@ -248,6 +252,7 @@ def test_a_writer_restores_the_start_of_the_ledger_and_lost_weights_are_refused(
         files_of(folder.address, tmp_path)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("fault", ["cache", "pointer"])
 def test_an_adapter_needs_no_readable_base_weights(fault, base, tmp_path, monkeypatch, capsys):
     run = build(tmp_path, base, trainable="lora")
@@ -262,6 +267,7 @@ def test_an_adapter_needs_no_readable_base_weights(fault, base, tmp_path, monkey
     assert capsys.readouterr().err.count("not checked") == 2
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("rules", [{"model_rules": 4}, {}], ids=["0.5.0", "today"])
 def test_a_merged_folder_may_still_have_its_adapter(rules, base, adapter, tmp_path, caplog, monkeypatch):
     merged = with_adapter(base, adapter).merge_and_unload()

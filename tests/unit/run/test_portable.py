@@ -57,7 +57,7 @@ def test_a_quantized_model_is_known_by_its_checkpoint(tmp_path: Path, bits: int)
     assert base_digest(load_model(run)) != digest
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
     base = str(make_model("bert", tmp_path))
     runs = [

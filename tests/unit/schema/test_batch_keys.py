@@ -209,6 +209,7 @@ def test_an_entry_behind_the_end_gets_a_warning(text, overrides, most, caplog) -
     assert [f"at most {most} steps" in message for message in warnings] == ([True] if most else [])
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "counts"),

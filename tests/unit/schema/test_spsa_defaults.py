@@ -79,7 +79,7 @@ def test_steps_are_shorter_in_a_steeper_model_and_do_not_grow_as_it_learns():
     assert list(lengths([1e-6])) == [2]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_default_learns(tmp_path):
     run = LocalRun(load(write_config(tmp_path, base=str(ROOT / "tests" / "model"), **NOTHING | {"max_steps": 12})))
     before = run.evaluate().loss
@@ -125,6 +125,7 @@ def test_a_limit_below_the_default_step_of_calibrated_is_no_error():
 SIX_WORDS = WORDS | {"label_words": dict(zip(["bad", "good", *"abcd"], [" dull", " warm", *"abcd"], strict=True))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "former"),
     [

@@ -130,6 +130,7 @@ def test_balanced_passes_have_each_example_once():
     assert _dealt([range(4), range(4, 8), range(8, 9)]) == [[0, 4, 5, 8], [1, 3, 6, 7], [2]]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("load_best", [False, True])
 def test_the_best_step_is_named_and_can_be_the_runs_model(load_best, tmp_path, capsys):

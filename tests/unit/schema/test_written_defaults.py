@@ -157,6 +157,7 @@ def runs_of(folder, choice, settings):
             yield f"{task_name}, {setting}", keys
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "task", "setting"),

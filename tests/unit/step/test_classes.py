@@ -103,6 +103,7 @@ def test_scores_are_those_of_scikit_learn_in_any_batches(count, multi_label):
     assert "'0'" in class_summary(report | {"step": 1})[-1].partition("never predicts")[2]
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "task", "keys", "class_weight"),

@@ -53,6 +53,8 @@ def start(folder, kind="causal_lm", **keys):
     return LocalRun(load(write_config(folder, "llama", kind, **{"max_steps": 3, "delay": 1, **keys})))
 
 
+@pytest.mark.slow
+@pytest.mark.every(3)
 @pytest.mark.parametrize(
     "keys",
     [
@@ -77,6 +79,7 @@ def test_a_pass_is_the_same_at_each_step_that_may_run_it(keys, tmp_path):
     check_passes_at_each_step(start(tmp_path, **keys))
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", ["dpo", "reward", "teacher", "spsa", "episodes"])
 def test_so_it_is_with_references_and_sampled_completions(loss, tmp_path):
@@ -111,6 +114,7 @@ def test_vllm_samples_with_the_predicted_adapter(keys, tmp_path, monkeypatch):
     check_passes_at_each_step(start_with_rewards(tmp_path, {"engine": "vllm"}, delay=1, max_steps=2, **keys))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_without_rounding_it_is_torchs_adamw_with_gradients_at_predicted_weights(delay, tmp_path, monkeypatch):
     monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
@@ -135,6 +139,7 @@ def test_without_rounding_it_is_torchs_adamw_with_gradients_at_predicted_weights
     assert (flat(run.model) - weights).norm() < 1e-3 * (weights - past[0]).norm()
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [ADAMW, SPSA], ids=["adamw", "spsa"])
 def test_all_ways_to_a_step_lead_to_the_same_passes_also_over_a_skipped_step(keys, tmp_path, monkeypatch):

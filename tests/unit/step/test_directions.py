@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 import torch
 
 from tests.support.directions import dense, directions_for, unpack_factors
@@ -97,6 +98,7 @@ def test_each_parameter_has_its_own_signs() -> None:
         assert abs(float((found["a"] * found["f"]).mean())) < 0.15, "parameters of equal shape"
 
 
+@pytest.mark.slow
 def test_the_second_moment_is_the_identity() -> None:
     directions = directions_for({"w": torch.zeros(6, 5)})
     (spec,) = directions.layout.specs

@@ -139,7 +139,7 @@ def test_large_attention_scores_do_not_change_what_is_sampled(on_device):
     assert on_device[1]["dpo on large activations"]["packed"]
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_on_the_device_is_that_on_the_cpu(name, on_device, tmp_path):
     there = on_device[1][name]

@@ -42,6 +42,7 @@ def test_a_forward_that_raises_in_the_middle_leaves_no_trace(name: str) -> None:
     assert replica.probe(0, 0, batch, 1e-3) == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_replay_in_one_call_gives_the_weights_of_the_run(dtype: torch.dtype) -> None:
     run, late = (Replica(make("llama", dtype), run_seed=0) for _ in range(2))

@@ -59,6 +59,7 @@ def evaluate(run):
     return run.worker.evaluate(run.batches.of_evaluation(0))
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
@@ -140,6 +141,7 @@ def test_groups_and_pairs_stay_whole(tmp_path, loss):
     assert split.sketches.targets == whole.sketches.targets and sum(equal) > 0.99 * len(equal)
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("cause", "beta"), [("lack of memory", 0), ("max_tokens", 0.3), ("default limit", 0)])
 def test_completions_are_sampled_and_scored_once_however_their_rows_are_split(tmp_path, monkeypatch, cause, beta):
@@ -175,6 +177,7 @@ def test_completions_are_sampled_and_scored_once_however_their_rows_are_split(tm
     assert split[1:] == whole[1:] and distance(split.values, whole.values) < 1e-5
 
 
+@pytest.mark.slow
 def test_a_completion_that_does_not_fit_is_named(tmp_path):
     run = start_with_rewards(tmp_path)
     assert run.header["packed"]

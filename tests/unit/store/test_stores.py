@@ -38,6 +38,7 @@ def test_data_of_every_format_is_read(s3: S3, tmp_path: Path) -> None:
     assert [cells["text"] for cells, _ in rows] == SENTENCES * 4
 
 
+@pytest.mark.slow
 def test_a_file_of_equal_size_has_another_version(s3: S3) -> None:
     versions = []
     for content in (b"one", b"two"):

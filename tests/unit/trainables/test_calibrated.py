@@ -167,7 +167,7 @@ def test_a_classifier_is_refused_if_only_its_head_gets_a_factor(tmp_path: Path) 
 # Runs
 
 
-@pytest.mark.every(2)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "kind", "task", "auto"),

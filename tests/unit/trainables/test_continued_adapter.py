@@ -105,7 +105,7 @@ def test_in_four_bits(tmp_path):
     assert_same(AutoModelForCausalLM.from_pretrained(exported(run)), run.model)
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["calibrated", "subspace", "tokens", "experts"])
 def test_zorays_own_exports_go_on(kind, base, tmp_path):
@@ -130,7 +130,7 @@ def test_the_adapter_of_a_vision_tower_is_kept(tmp_path):
     assert {("vision" in name, torch.equal(old[name], new[name])) for name in old} == {(True, True), (False, False)}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_classifier_gets_a_new_head_and_then_keeps_it(base, adapter, tmp_path):
     keys = {"kind": "classification", "max_steps": 1, **ADAMW}
     first = build_run(tmp_path / "first", base=adapter, **keys)

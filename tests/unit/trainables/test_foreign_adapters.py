@@ -57,6 +57,7 @@ def check_continued(adapter, theirs, folder, rows=None, **keys):
     assert_same(LocalRun(load(write_config(folder / "again", base=str(result)))).replica.model, run.model)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("is_tied", [True, pytest.param(False, marks=pytest.mark.release)])
 @pytest.mark.parametrize(
     "form", ["frozen", "only tokens", *(pytest.param(form, marks=pytest.mark.release) for form in RARER)]
@@ -180,6 +181,7 @@ def save_for_single_experts(base, folder, targets, **settings):
     return type(model).from_pretrained(None, config=model.config, state_dict=weights)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(
     ("family", "targets", "settings"),
     [

@@ -72,6 +72,7 @@ def test_only_the_rows_that_it_reads_are_tokenized(tmp_path: Path) -> None:
     assert len({task.digest for task in tasks}) == 3, "each seed takes others"
 
 
+@pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("adapter", [False, True])
@@ -235,6 +236,7 @@ def test_words_that_begin_differently_are_told_apart_by_their_first_token(tmp_pa
         probe_run(tmp_path / "same", task={"prompt": "{text}", "label_words": {"bad": "the", "good": "the good"}})
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("trainable", ["head", pytest.param("full", marks=pytest.mark.slow)])
 def test_answers_are_shown(trainable: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

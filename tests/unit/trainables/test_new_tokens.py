@@ -71,8 +71,7 @@ def test_padding_is_no_new_token(tmp_path: Path) -> None:
     assert not has_rows(build_run(tmp_path, base=str(base), optimizer="adamw", **SHORT))
 
 
-@pytest.mark.every(2)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("keys", "mean_resizing"),
     [({"optimizer": "adamw"}, True), ({"estimator": "backprop", "bytes_per_step": 64_000}, False)],
@@ -112,7 +111,7 @@ def test_both_estimators_measure_the_rows(model: str, tmp_path: Path) -> None:
         torch.testing.assert_close(logits(run.model), logits(load_plain(run.config.model)), rtol=0, atol=1e-6)
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "kind", "keys"),

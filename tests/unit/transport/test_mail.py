@@ -55,6 +55,7 @@ def test_any_damage_to_an_outbox_is_refused_or_harmless(start, length, inserted)
     read_or_refuse(bytes(data))
 
 
+@pytest.mark.slow
 @SEEDED
 @given(st.sampled_from(["sequence", "replicas", "answers", "farewell"]), JSON, st.binary(max_size=3))
 def test_any_value_in_an_outbox_is_refused_or_harmless(key, value, blobs):

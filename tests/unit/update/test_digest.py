@@ -19,6 +19,7 @@ def some(dtype: torch.dtype, count: int = 37) -> torch.Tensor:
     return torch.randint(0, 200, (count,), generator=generator).to(dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_every_single_bit_is_seen(dtype: torch.dtype) -> None:
     values = some(dtype)

@@ -75,6 +75,7 @@ def test_the_update_is_eta_a_c_b():
         assert torch.equal(values[spec.name], expected)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True)
 @given(st.sampled_from([torch.float32, torch.bfloat16, torch.float16]), st.floats(0, 1))
 def test_shards_and_groups_change_no_bit(dtype, share):
