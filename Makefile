@@ -128,8 +128,8 @@ kubernetes-short: .venv/.stamp kubernetes-image ## of those, one run with a scal
 simulate: .venv/.stamp ## new random schedules of faults for MINUTES=5; SEED=7 repeats one
 	@$(BIN)/python -m tests.support.simulation $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
-soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
-	$(BIN)/python -m benchmarks.elasticity.faults soak
+soak: .venv/.stamp ## 500 steps on shards through kills, freezes, hangs and cuts; as root
+	$(BIN)/python -m benchmarks.elasticity.soak
 
 gpu: .venv/.stamp ## the tests that need a GPU
 	$(PYTEST) -m gpu --fresh-workers --timeout 3600 $$(grep -rl --include='test_*.py' mark.gpu tests)

@@ -5,7 +5,6 @@
     python -m benchmarks.elasticity.faults pause      # the cheapest part of that: a coordinator is killed three times
     python -m benchmarks.elasticity.faults liar       # one of four replicas negates its slopes
     python -m benchmarks.elasticity.faults shards     # four shards on two machines, with both estimators
-    python -m benchmarks.elasticity.faults soak       # half an hour of random kills and freezes
 
 The runs are those of benchmarks/support/elastic.yaml, but for the picture: eight replicas on a few cores must sleep in
 place of computing, so it has the small model of the tests.
@@ -14,14 +13,13 @@ place of computing, so it has the small model of the tests.
 from __future__ import annotations
 
 import argparse
-import random
 import re
 import statistics
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +27,6 @@ import psutil
 import ray
 
 from actors._internal.cluster.pool import NAMESPACE
-from actors._internal.worker.yielding import serving_request
 from benchmarks.elasticity.scaling import SLOW_LOSS
 from benchmarks.support.commands import ROOT, rows, zoray
 from benchmarks.support.common import SUPPORT, small_run
@@ -40,19 +37,14 @@ from benchmarks.support.timeline import draw, speeds
 from launch.control import Run
 from zoray._core.ledger.log import Ledger
 
-SOAK_SECONDS = 1800
-SECONDS_BETWEEN_FAULTS = 30.0
-FREEZES = (2.0, 25.0)
-"""Least and most seconds of a freeze. A coordinator is replaced after 10."""
-
 # The default rate depends on max_steps, which the undisturbed run has less of.
 BACKPROP = ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]
 BACKPROP += [f"{key}=null" for key in ("directions", "directions_per_pass", "per_direction_batch_size")]
 
 
-def settings(folder: Path, seed: int = 1) -> list[str]:
-    """The run file, and data under the folder. The soak has another seed: all runs like it would yield with it."""
-    return [str(SUPPORT / "elastic.yaml"), *small_run(folder)[1:], f"seed={seed}"]
+def settings(folder: Path) -> list[str]:
+    """The run file, and data under the folder."""
+    return [str(SUPPORT / "elastic.yaml"), *small_run(folder)[1:], "seed=1"]
 
 
 def beside_undisturbed(job: Job, keys: list[str]) -> str:
@@ -239,70 +231,9 @@ def weight_shares(address: str) -> list[float]:
         return list(ray.get([actor.__ray_call__.remote(share) for actor in actors]))
 
 
-def soak(folder: Path) -> Iterator[Figure]:
-    """Coordinators, replicas and whole machines are killed and frozen. A machine that was killed is replaced.
-
-    The replicas yield, as they do to `zoray serve`, so that two cores have room to start processes.
-    """
-    keys = settings(folder, seed=0)
-    chance = random.Random(0)
-    faults = Counter[str]()
-    with Raylets() as cluster, ExitStack() as yielding:
-        for _ in range(3):
-            cluster.add(cpus=1)
-        job = Job(folder, "soak", [*keys, "replicas=2", "coordinator_node=worker"])
-        job.go_on(1)
-        with Ledger.open(job.path / "ledger") as ledger:
-            yielding.enter_context(serving_request(ledger.genesis))
-        end = time.monotonic() + SOAK_SECONDS
-        reached = lost = 0
-        while time.monotonic() < end:
-            at = time.monotonic() + chance.expovariate(1 / SECONDS_BETWEEN_FAULTS)
-            job.until(lambda at=at: time.monotonic() > at)
-            lost += max(0, reached - job.step)
-            reached = job.step
-            with suppress(psutil.NoSuchProcess):
-                faults[strike(cluster, job, chance)] += 1
-        job.go_on(2)
-        job.stop()
-    yield Figure(
-        "soak",
-        faults=faults.total(),
-        takeovers=job.log.count("takes over"),
-        steps=job.step,
-        lost=lost,
-        ledger=beside_undisturbed(job, keys),
-    )
-
-
-def strike(cluster: Raylets, job: Job, chance: random.Random) -> str:
-    """One fault; returns what it was."""
-    replicas = [replica.pids[0] for replica in job.active()]
-    who, pid = ("replicas", chance.choice(replicas)) if replicas and chance.random() < 0.5 else ("coordinators", None)
-    victims = [psutil.Process(pid or job.coordinator)]
-    machine = cluster.machine_of(victims[0].pid) if chance.random() < 0.2 else None
-    if machine is not None:
-        who, victims = "machines", [machine, *machine.children(recursive=True)]
-    if chance.random() < 0.6:
-        cluster.kill(victims[0])
-        if machine is not None:
-            cluster.add(cpus=1)
-        return f"{who} killed"
-    for victim in victims:
-        victim.suspend()
-    time.sleep(chance.uniform(*FREEZES))
-    for victim in victims:
-        with suppress(psutil.NoSuchProcess):
-            victim.resume()
-    if machine is not None:  # Ray may have given it up
-        cluster.add(cpus=1)
-        cluster.kill(machine)
-    return f"{who} frozen"
-
-
 def main() -> None:
     """Run some parts."""
-    parts = {part.__name__: part for part in (picture, takeover, pause, liar, shards, soak)}
+    parts = {part.__name__: part for part in (picture, takeover, pause, liar, shards)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; by default they are deleted")

@@ -20,7 +20,8 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 | TRAINER | is | Ray's health checks |
 |---|---|---|
 | `zoray` | AdamW with the default checks of slopes, which take up to 1 % | at their defaults |
-| `zoray-unchecked` | the same with `check_share: 0`, since the peers check nothing | short |
+| `zoray-fixed` | the same with AdamW's default of four passes in each step, in place of `grow` | at their defaults |
+| `zoray-unchecked` | as `zoray`, with `check_share: 0`, since the peers check nothing | short |
 | `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
 | `ray-train`, `torchft` | see benchmarks/support/spot_peers.py | short |
 
@@ -65,12 +66,13 @@ CASES = {"hour": Case(*HOUR), "notice": Case(397, 411, notice=30.0), "fast": Cas
 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "zoray": lambda folder, keys: Zoray(folder, False, keys),
+    "zoray-fixed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", *keys]),
     "zoray-unchecked": lambda folder, keys: Zoray(folder, False, ["check_share=0", *keys]),
     "zoray-shards": lambda folder, keys: Zoray(folder, True, keys),
     "ray-train": lambda folder, _: RayTrain(folder),
     "torchft": lambda folder, _: Torchft(folder),
 }
-AT_RAYS_DEFAULTS = ("zoray", "zoray-shards")
+AT_RAYS_DEFAULTS = ("zoray", "zoray-fixed", "zoray-shards")
 
 
 def play(cluster: SpotCluster, trainer: Trainer, trace: list[Change], case: Case) -> tuple[float, float]:

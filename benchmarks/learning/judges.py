@@ -79,7 +79,7 @@ def exact_kl(run: LocalRun, teacher: Any) -> tuple[float, float]:
 
 
 def distill(teacher_name: str, keys: Sequence[str]) -> list[Figure]:
-    """Distill with each seed. TRL gets the same adapter, rate, steps and number of prompts, and one sample of each."""
+    """Distill with each seed. TRL gets the same adapter, rate, steps and number of completions."""
 
     def distillation(seed: int) -> RunConfig:
         return configure("quickstart", *DISTILLATION, f"teacher={teacher_name}", *keys, f"seed={seed}")

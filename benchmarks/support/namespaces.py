@@ -59,6 +59,11 @@ def is_on_loopback() -> bool:
     return os.environ.get(_ON_LOOPBACK) == "1"
 
 
+def processes_on(host: int) -> list[int]:
+    """Return the ids of all processes in the network of one of this process's hosts."""
+    return [int(pid) for pid in subprocess.check_output(["ip", "netns", "pids", _name(host)]).split()]
+
+
 def traffic() -> dict[int, tuple[int, int]]:
     """Return the bytes that each host has sent and received so far, with all headers."""
     links = json.loads(subprocess.check_output(["ip", "-n", _name(_SWITCH), "-statistics", "-json", "link"]))

@@ -118,7 +118,10 @@ class Zoray(Trainer):
     @override
     def working_machines(self) -> int:
         last = rows(self.path)[-1:] if self.path.exists() else []
-        return min(last[0]["replicas"], last[0]["passes"] // self.processes) if last else 0
+        if not last:
+            return 0
+        follows_replicas = "grow=null" not in self._overrides
+        return min(last[0]["replicas"], last[0]["passes"] // self.processes if follows_replicas else MOST_MACHINES)
 
     @override
     def own_account(self, began: float, ended: float) -> float:

@@ -58,6 +58,7 @@ def make_trainer(config: RunConfig, folder: Path, settings: dict[str, Any]) -> A
     }
     torch.manual_seed(config.seed)  # the adapter is made before the trainer sets its seed
     if config.teacher:
+        keys["per_device_train_batch_size"] *= task.samples  # as many completions: TRL samples one of each prompt
         keys |= {"max_completion_length": task.max_new_tokens, "teacher_model_init_kwargs": {"dtype": config.dtype}}
         prompts = Dataset.from_list(
             [{"prompt": [{"role": "user", "content": task.prompt.format(**row)}]} for row in rows]

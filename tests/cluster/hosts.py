@@ -1,9 +1,11 @@
 """A cluster whose nodes each have a network and a host name of their own. It needs root, iproute2 and nftables."""
 
+import os
 import shlex
+import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import product
 
 from benchmarks.support import namespaces
@@ -30,9 +32,17 @@ class Hosts(Cluster):
         self._host = "head"
         self.start_head(**{"num-cpus": "0", "port": "6379"})
         self._gcs = self.env["RAY_ADDRESS"] = f"{namespaces.address(NUMBERS['head'])}:6379"
+        self._nodes = {}
         for name in WORKERS:
-            self._host = name
-            self.add(**{"num-cpus": "2"})
+            self._start_worker(name)
+
+    def reboot(self, name):
+        """Kill all processes of a worker, and start its Ray again."""
+        for pid in namespaces.processes_on(NUMBERS[name]):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self._nodes[name].wait()
+        self._start_worker(name)
 
     @contextmanager
     def cut(self, some, others):
@@ -51,6 +61,10 @@ class Hosts(Cluster):
         code = "import sys, urllib.request as web; print(web.urlopen(sys.argv[1]).read().decode())"
         command = self._on("head", [sys.executable, "-c", code, url])
         return subprocess.check_output(command, env={"PATH": self.env["PATH"]}, text=True)
+
+    def _start_worker(self, name):
+        self._host = name
+        self._nodes[name] = self.add(**{"num-cpus": "2"})
 
     def _start_ray(self, command):
         return super()._start_ray(self._on(self._host, command))
