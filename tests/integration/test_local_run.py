@@ -48,6 +48,7 @@ def test_a_local_run_contacts_nobody_and_listens_on_loopback(inputs: Inputs, lau
     assert (folder.ledger / "commits.bin").read_bytes() == launch(inputs.config(replicas=1)).ledger
 
 
+@pytest.mark.slow
 def test_rays_timeout_at_the_start_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
     def time_out(**options: object) -> None:
         raise Exception("The current node timed out during startup.")

@@ -141,7 +141,7 @@ def test_progress_says_what_a_run_is_doing(inputs: Inputs, pool: Any, monkeypatc
 
     asyncio.run(follow())
     stages = list(dict.fromkeys(seen))[:4]  # one may take several calls
-    assert stages == [stage.value for stage in Stage if stage not in (Stage.TRAINABLE, Stage.VLLM)]
+    assert stages == [stage.value for stage in Stage if stage not in (Stage.TRAINABLE, Stage.VLLM, Stage.REPLAYING)]
     assert any(text.startswith("evaluating") for text in seen) and "training" in seen
     assert "self-check passed" in coordinator.folder.log.read_text()
 

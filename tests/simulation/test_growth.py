@@ -103,6 +103,7 @@ def test_a_planted_bug_is_found(place, name, bug, monkeypatch):
     assert "TypeError" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_resume_that_forgets_the_last_size_is_found(monkeypatch):
     monkeypatch.setattr(Workforce, "first_workers", lambda *_: {})
     assert set(with_steady_replicas(1).sizes[1:]) != {6}

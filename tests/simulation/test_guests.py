@@ -71,6 +71,7 @@ def test_a_slow_guest_does_not_slow_the_run(slowness, passes, own, spread):
     assert step_time(passes, own, {"desk": slowness}, **more)[0] < 1.05 * step_time(passes, own, {}, **more)[0]
 
 
+@pytest.mark.slow
 def test_a_slow_lead_does_not_hold_up_fast_guests():
     assert step_time(4, 1, {"desk": 0.05, "cloud": 0.05}, round_trip=0.3)[0] < 2.0
 

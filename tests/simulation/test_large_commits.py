@@ -21,6 +21,7 @@ def _no_commit_fits_into_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(assign, "READ_CHUNK", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "is_replaced"), [(90.0, False), pytest.param(1e6, True, marks=pytest.mark.slow)])
 def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced: bool) -> None:
     world = Simulation(1, Problem(Settings(40, spsa(2), lambda step: 0.01)), Faults(replicas=2))

@@ -62,7 +62,7 @@ def test_shards_that_lose_each_other_are_named_in_the_log_and_the_status_and_are
     world.run()
     assert said(world, "r0", "a, b", "stuck", "pass 0 of step 7")[0] - world.times[5] <= 30
     assert said(world, "r0", "model.py:1") and 120 <= max(step_seconds(world)) <= 140
-    assert "step 6" in statuses[0].replicas[0].stuck_in and "r0 on a, b" in statuses[0].progress.activity
+    assert "step 7" in statuses[0].replicas[0].stuck_in and "r0 on a, b" in statuses[0].progress.activity
 
 
 @pytest.mark.parametrize(

@@ -346,6 +346,7 @@ def test_summers_compare_two_results_and_find_a_liar():
     assert world.released == [liar] and world.happened["Compare by summers"] and not world.fetched["head"]
 
 
+@pytest.mark.slow
 def test_the_coordinator_sums_for_a_while_if_machines_cannot_reach_each_other():
     world = World(Problem(), 3)
     world.cut_off = {"m0", "m1", "m2"}

@@ -46,6 +46,7 @@ def test_a_lost_lock_is_an_error_only_without_guests(copied, join):
     assert join_successor(lead, copied, copied.config(), finish, "job") and join.call_count == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_an_evicted_lead_leaves_the_run_to_its_guests(copied, interrupted):
     copied.write_state({"state": "stopped"})

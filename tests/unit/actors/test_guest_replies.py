@@ -30,6 +30,7 @@ def store(tmp_path):
     return RunFolder(tmp_path).store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weights", "shards", "passes"),
     [

@@ -51,6 +51,7 @@ def actor():
     logging.getLogger("zoray").removeHandler(actor._warnings)
 
 
+@pytest.mark.slow
 def test_an_error_in_the_data_stays_on_their_machine(configure, actor, tmp_path):
     with pytest.raises(DataError, match="site=a") as raised:
         actor.load("r0", configure("site=a", labels=[SECRET]), "")

@@ -58,7 +58,7 @@ def test_shorter_steps_are_told_once(journal: Journal) -> None:
         journal.report(replace(told, update=replace(told.update, step_factor=factor)))
     (warning,) = journal.progress.warnings
     assert "step 2:" in warning and "0.5" in warning
-    assert "WARNING step 1" in journal.folder.log.read_text()
+    assert "WARNING step 2" in journal.folder.log.read_text()
 
 
 def test_evaluations_and_digests(journal: Journal) -> None:

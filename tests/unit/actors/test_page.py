@@ -105,6 +105,7 @@ def test_the_page_of_a_private_run_depends_only_on_its_status(copied, folder):
     assert run_data(RecordReader(copied), STATUS, [], True) == run_data(RecordReader(folder), STATUS, [], True)
 
 
+@pytest.mark.slow
 def test_the_server_lists_and_compares_the_runs_of_its_folder_and_no_others(copied, other, built):
     with serving(Pages(copied.output_dir).load) as url:
         assert [run["name"] for run in json.load(get(f"{url}page.json"))["listing"]] == ["other", "tiny"]
@@ -157,6 +158,7 @@ def test_inputs_are_compared_by_content(copied, other):
     assert differing() == {"(code)", "(held-out tokens)"}
 
 
+@pytest.mark.slow
 def test_a_file_keeps_any_text_inside_its_data(copied, tmp_path):
     texts = {"best_completion": "</script><!-- $data", "worst_completion": "\ud83d"}
     copied.append("steps", copied.last("steps") | texts)

@@ -36,6 +36,7 @@ def folder(tmp_path: Path) -> RunFolder:
     return RunFolder(tmp_path)
 
 
+@pytest.mark.slow
 def test_tensorboard_shows_a_run_that_was_resumed_and_went_back(folder: RunFolder) -> None:
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     trackers = Trackers(config("tensorboard"), folder)

@@ -235,6 +235,7 @@ def test_each_key_is_changed_in_some_run():
     assert not unchanged, f"add to VALUES or RUNS: {sorted(unchanged)}"
 
 
+@pytest.mark.slow
 def test_a_forgotten_dependency_would_be_noticed(monkeypatch):
     monkeypatch.setattr(dependencies, "of_encoder", lambda _: {})
     assert stale_keys(RUNS["choices"], only="loss") == ["loss"]

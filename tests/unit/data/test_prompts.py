@@ -218,6 +218,7 @@ def generated(row: dict[str, Any]) -> str:
     return str(TOKENIZER.decode(ids[start:], skip_special_tokens=True)).split("###")[0].strip()
 
 
+@pytest.mark.slow
 def test_generated_text_is_compared_with_all_answers(tmp_path: Path) -> None:
     texts = ["Return the", "If the argument is not a string, raise", "The number of bytes that were"]
     answers = [generated({"text": text}) for text in texts]

@@ -92,6 +92,7 @@ def test_a_gradient_is_that_of_autograd_on_the_plain_model(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_rows_that_share_little_keep_their_bits(tmp_path):
     run = LocalRun(load(write(tmp_path, UNSHARED, **ADAMW)))
     assert run.header["prefix_tree"] and torch.equal(measured(run.worker).values, measured(as_stored(run)).values)

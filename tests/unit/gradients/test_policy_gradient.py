@@ -132,6 +132,7 @@ def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
     assert max(read[1:-1]) <= 8
 
 
+@pytest.mark.slow
 def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeypatch):
     def texts(ids, seed=0, step=0):
         rows = with_samples(run.task.batch(ids), 4, seed, step)

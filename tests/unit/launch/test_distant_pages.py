@@ -25,6 +25,7 @@ def page():
     return json.loads(distant.DistantPages("127.0.0.1:1").load(["tiny"]))["runs"][0]
 
 
+@pytest.mark.slow
 def test_a_job_leaves_its_last_page_with_commands_for_the_laptop(job, copied):
     with distant.publishing_page(print, copied, copied.config()):
         copied.write_state({"state": "done", "text": "all done"})

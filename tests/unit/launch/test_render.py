@@ -323,6 +323,7 @@ def test_the_head_has_room_for_the_messages_of_many_replicas(write: Write) -> No
     assert plain["resources"] == many["resources"] and f"--ray=--object-store-memory={store}" in plain["command"]
 
 
+@pytest.mark.slow
 def test_a_run_is_closed_unless_it_is_opened(write: Write) -> None:
     closed = objects(write(run_name="a"), "--memory=1Gi", "--namespace=team")
     assert closed["RayJob"]["spec"]["rayClusterSpec"]["authOptions"] == {"mode": "token"}
@@ -524,6 +525,7 @@ def test_without_auth_all_of_ray_is_told_so(write: Write) -> None:
         assert environment(group["template"])["RAY_AUTH_MODE"] == "disabled"
 
 
+@pytest.mark.slow
 def test_each_shard_takes_a_pass_when_useful_replicas_are_counted(write: Write) -> None:
     path = write(**TWO_PASSES, memory={"kind": "zero3", "shards": 2})
     assert "only 1 of 2 replicas" in CliRunner().invoke(app, ["render", path]).stderr

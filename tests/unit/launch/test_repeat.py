@@ -52,6 +52,7 @@ def test_another_computation_under_the_same_name_is_refused(built: BuiltRun) -> 
     assert built.folder.config_path.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_another_schedule_is_refused_with_the_way_to_a_larger_batch(built: BuiltRun) -> None:
     with pytest.raises(RunError, match=r"(?s)directions was .* become \{0: \d+, 5: 64\}.*grow=replicas"):
         train.resume(str(built.folder.path), ["directions.5=64"])
@@ -212,6 +213,7 @@ def test_a_start_that_is_stopped_keeps_its_tokens_and_goes_on(built, tmp_path, m
     assert found == [b"draft", None]
 
 
+@pytest.mark.slow
 def test_or_join_works_for_the_job_that_has_the_run_and_otherwise_leads(built, monkeypatch):
     done = []
     monkeypatch.setattr(alike, "join_own_run", lambda folder, config: done.append(("joins", config.replicas)))

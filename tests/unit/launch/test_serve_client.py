@@ -98,6 +98,7 @@ def test_a_seed_repeats_its_samples(client: openai.OpenAI) -> None:
     assert first == again != other and len(set(first)) == 3
 
 
+@pytest.mark.slow
 def test_no_token_may_be_asked_for(client: openai.OpenAI) -> None:
     assert texts(client, max_tokens=0) == [""]
 

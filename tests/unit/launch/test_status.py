@@ -340,6 +340,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     }
 
 
+@pytest.mark.slow
 def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
     from launch.summary import Summary, summarize, to_json
     from launch.watching.status import next_commands, show_summary

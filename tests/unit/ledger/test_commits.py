@@ -27,6 +27,7 @@ def commits(draw: st.DrawFn) -> Commit:
     return make_commit(step, draw(floats32), draw(floats32), loss, coefficients, PREVIOUS, state)
 
 
+@pytest.mark.slow
 @given(commits())
 def test_a_record_gives_back_its_commit_bit_for_bit(commit: Commit) -> None:
     again = Commit.decode(commit.encode(), PREVIOUS)

@@ -95,6 +95,7 @@ def test_an_incomplete_last_record_is_removed(tmp_path: Path, sample: Sample) ->
             assert (folder / "commits.bin").read_bytes() == sample.data[: sample.borders[whole]]
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_is_found_and_can_be_repaired(tmp_path: Path, sample: Sample) -> None:
     for at in range(len(sample.data)):
         data = bytearray(sample.data)

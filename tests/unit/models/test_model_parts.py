@@ -58,12 +58,14 @@ def test_targets_without_any_layer_are_refused(targets: Any, tmp_path: Path) -> 
     assert repr(targets) in raised.value.what and "v_proj" in str(raised.value.advice)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [None, "all-linear"])
 def test_llama_starts_as_under_earlier_rules(targets: Any, tmp_path: Path) -> None:
     old, new = (trained("Llama 3", tmp_path, trainable=lora(targets), model_rules=rules) for rules in (2, 3))
     torch.testing.assert_close(old, new, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"estimator": "backprop"}, {"optimizer": "adamw"}])
 def test_the_top_blocks_are_blocks(keys: dict[str, str], tmp_path: Path) -> None:
     names = trained("Gemma 3n", tmp_path, backprop_blocks=2, **keys)

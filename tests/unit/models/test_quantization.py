@@ -85,6 +85,7 @@ def test_an_older_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[st
         export("tiny", str(tmp_path / "other"), None, True, run.output_dir, check_base=True)
 
 
+@pytest.mark.slow
 def test_4_bit_weights_stay_as_loaded_on_a_cpu_with_bfloat16_instructions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -206,6 +206,7 @@ def test_a_planted_row_is_found_by_its_loss_only_without_privacy(tmp_path):
     assert advantage(32, is_private=True) <= math.tanh(0.5 / 2) + 0.25  # the bound, and two standard errors
 
 
+@pytest.mark.slow
 def test_a_key_that_is_missing_or_copied_and_a_large_delta_are_refused(tmp_path):
     task = LocalRun(configure(tmp_path)).task
     shutil.copytree(tmp_path / "key", tmp_path / "copy")

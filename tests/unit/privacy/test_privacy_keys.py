@@ -129,6 +129,7 @@ def test_a_small_file_that_two_sites_name_is_refused(folder):
         _ = curator_of(configure(folder, sites=sites, site="south")).budget
 
 
+@pytest.mark.slow
 def test_one_key_does_not_give_a_unit_two_budgets(folder):
     keygen(folder)
     write_rows(folder / "later.jsonl", [*notes(range(300, 600)), {"text": "again", "label": 0, "patient": 0}])

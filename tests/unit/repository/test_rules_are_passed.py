@@ -97,6 +97,7 @@ def test_an_omission_is_found(use):
     assert faults({"p.a": defining, "p.b": using}) == ["p.b:4"]
 
 
+@pytest.mark.slow
 def test_only_one_module_compares_versions():
     name = r"""(?:\b(?:data_|model_)?rules|_rules\(\w+\)|_rules"\))"""
     comparison = re.compile(rf"{name} (?:[<>]=?|[=!]=|(?:not )?in) (?:\d|\(\d|range)")

@@ -370,6 +370,7 @@ def test_a_stored_run_reads_verdicts_as_it_did(tmp_path, monkeypatch):
     assert "judge zoray.rewards:llm_judge," in task.objective.identity
 
 
+@pytest.mark.slow
 def test_the_server_and_its_model_are_never_guessed(tmp_path, monkeypatch):
     with mock_server(monkeypatch, ["B"], models=("one", "other")) as requests:
         with pytest.raises(ConfigError, match="ZORAY_JUDGE_MODEL"):

@@ -69,6 +69,7 @@ def test_a_function_gets_the_text_as_generated_unless_the_run_began_otherwise(tm
     assert (losses.sums < 0).tolist() == [has_white_space] * 2
 
 
+@pytest.mark.slow
 def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path):
     names = [f"{FUNCTIONS}:same", f"{FUNCTIONS}:long_ones"]
     _, task = opened(tmp_path, ROWS, {**TASK, "reward": names, "reward_weights": [10, 0.5]})

@@ -132,6 +132,7 @@ def test_a_reward_that_fails_is_missing(function: Any, expected: Any, monkeypatc
         assert call({"answers": ["a", "", "cc"], "prompts": ["p"] * 3}) == expected
 
 
+@pytest.mark.slow
 def test_a_function_that_is_edited_during_a_run_is_not_loaded_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +205,7 @@ def test_a_model_learns_from_rewards_alone(tmp_path: Path) -> None:
     assert report.best[0] >= report.worst[0] and report.best[1]
 
 
+@pytest.mark.slow
 def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: Path) -> None:
     _, task = opened(tmp_path, ROWS, TASK)
     batch = task.batch([0, 1, 0, 1, 2])
@@ -214,6 +216,7 @@ def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: P
     assert task.objective.report().reasons == [f"{TASK['reward']}: it failed"]
 
 
+@pytest.mark.slow
 def test_completions_are_sampled_with_the_same_seeds_for_both_signs(tmp_path: Path) -> None:
     task = {**TASK, "temperature": 1.0, "samples": 3}
     config, loaded = opened(tmp_path, ROWS, task)
@@ -228,6 +231,7 @@ def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> Non
     assert ["the column 'answers' of the data" in text for text in task.warnings] == [True]
 
 
+@pytest.mark.slow
 def test_programs_wait_for_a_free_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rewards, "_program_slots", asyncio.Semaphore(1))
     running = list[int]()

@@ -104,6 +104,7 @@ def test_an_adapter_of_a_run_without_one(built: BuiltRun, tmp_path: Path) -> Non
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["file", "folder"])
 def test_nothing_is_overwritten(built: BuiltRun, tmp_path: Path, what: str) -> None:
     keep = tmp_path / "out" / "keep" if what == "folder" else tmp_path / "out"

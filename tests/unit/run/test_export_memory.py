@@ -134,6 +134,7 @@ def test_the_base_model_is_loaded_if_the_adapter_needs_it(
     assert "base model is loaded" in said.err and "--check-base" not in said.out
 
 
+@pytest.mark.slow
 def test_an_adapter_is_replayed_apart_from_its_base_model(lora: BuiltRun, monkeypatch: pytest.MonkeyPatch) -> None:
     """That is how a GPU replays it, also if the model does not fit there."""
     replayed = []

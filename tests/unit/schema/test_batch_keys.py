@@ -274,7 +274,7 @@ def test_trials_have_the_first_batch() -> None:
     ("text", "steps", "said"),
     [
         (ADAMW, [400, 400], "4 passes, whatever the machines. With grow=replicas"),
-        (SCHEDULE, [250, 400], "64 from step 200 (16 passes)"),
+        (SCHEDULE, [250, 400], "64 after step 200 (16 passes)"),
         ("directions: {0: 4, 200: 16}", [253, 253], "has 253 steps"),
         (ADAMW + "grow: replicas\nmax_batch_size: 66", [None, 400], "replicas at work; max_batch_size allows 16"),
     ],

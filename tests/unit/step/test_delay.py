@@ -178,6 +178,7 @@ def test_all_ways_to_a_step_lead_to_the_same_passes_also_over_a_skipped_step(key
         assert [message(other, step) for step in (6, 7, 8)] == [message(run.worker, step) for step in (6, 7, 8)]
 
 
+@pytest.mark.slow
 def test_the_digest_covers_what_is_kept_and_a_failed_pass_changes_nothing(tmp_path):
     run = start(tmp_path, max_steps=2, **ADAMW)
     replica = run.replica

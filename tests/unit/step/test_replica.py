@@ -103,6 +103,7 @@ def test_commits_are_applied_once_and_in_order() -> None:
     assert replica.step == 2 and replica.digest() != once
 
 
+@pytest.mark.slow
 def test_probes_do_not_depend_on_what_was_probed_before() -> None:
     replica, other = Replica(make("gpt2")), Replica(make("gpt2"))
     batch = batch_for(replica.model)

@@ -65,6 +65,7 @@ def test_a_model_is_downloaded_once_and_again_when_it_changes(s3: S3) -> None:
     assert {file.name for file in folder(weights=False).iterdir()} == {"config.json", "tokenizer.json"}
 
 
+@pytest.mark.slow
 def test_a_local_copy_has_only_the_needed_files(s3: S3) -> None:
     for name in "abc":
         s3.write(name.encode(), "run", name)

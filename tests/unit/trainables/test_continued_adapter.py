@@ -241,6 +241,7 @@ def test_a_guest_gets_both_from_the_runs_bucket(base, adapter, s3, tmp_path):
         assert load_tokenizer(of_guest.model_keys).chat_template == "{{ messages }}"
 
 
+@pytest.mark.slow
 def test_an_adapter_of_the_hub_is_pinned_and_brings_its_tokenizer(base, adapter, tmp_path, monkeypatch):
     AutoTokenizer.from_pretrained(base, chat_template="{{ messages }}").save_pretrained(adapter)
     repository = tmp_path / "hub" / "models--some--adapter"

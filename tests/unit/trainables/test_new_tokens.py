@@ -56,6 +56,7 @@ def test_the_kinds_of_untrained_rows() -> None:
     assert untrained_rows(0.02 * torch.randn(1000, 256), range(8), range(10), 0.02) == set()
 
 
+@pytest.mark.slow
 def test_streamed_weights_give_the_same_slopes(tmp_path: Path) -> None:
     config = load(write_config(tmp_path, trainable="lora"))
     probes = []
@@ -66,6 +67,7 @@ def test_streamed_weights_give_the_same_slopes(tmp_path: Path) -> None:
     assert probes[0] == probes[1]
 
 
+@pytest.mark.slow
 def test_padding_is_no_new_token(tmp_path: Path) -> None:
     base = make_model("llama", tmp_path, pad_token_id=0)  # it also ends each text
     assert not has_rows(build_run(tmp_path, base=str(base), optimizer="adamw", **SHORT))

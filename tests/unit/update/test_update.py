@@ -158,6 +158,7 @@ def test_long_replays_are_cut_into_groups() -> None:
     assert_same(stepwise, apply(directions, tensors, commits))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not reference.int8_product_is_exact(), reason="this CPU's int8 product saturates")
 def test_the_choice_of_the_product_changes_no_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     for dtype, zero in itertools.product(DTYPES, (None, -0.0, -1e-45)):
