@@ -36,6 +36,7 @@ DISTILLATION = [
     "task.reward=null",
     r'task.prompt="Review: {review}\nWhat does the reviewer think of the film?"',
     "task.max_new_tokens=16",
+    "task.samples=1",  # as TRL has it
     "max_steps=20",
     "max_eval_samples=64",
 ]
