@@ -34,7 +34,7 @@ STEPS_BETWEEN_FAULTS = 15
 SECONDS = (2.0, 25.0)
 """Least and most seconds of a freeze or a cut. A coordinator is replaced after 10, and Ray fails calls after 20."""
 
-_KEYS = (f"max_steps={STEPS}", "directions=4", "objective=null", "save_steps=50", "stall_timeout=30")
+_KEYS = (f"max_steps={STEPS}", "directions=4", "save_steps=50", "stall_timeout=30")
 _RUN = "soak"
 
 
@@ -105,6 +105,8 @@ def soak(folder: Path, seed: int = 0) -> Figure:
     struck = Counter[str]()
     lost = 0
     with separate_hosts(folder, make_model("gpt2", folder, n_layer=1)) as hosts:
+        objective = folder / "slow_objective.py"  # it sleeps in a run that is held, so that faults strike in passes
+        objective.write_text(objective.read_text().replace("sleep(0.5", "sleep(0.05"))
         hosts.run("train", "run.yaml", "run_name=alone", *_KEYS)
         hosts.hold(1)
         run = hosts.start(
