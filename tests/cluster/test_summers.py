@@ -5,6 +5,7 @@ import pytest
 from tests.cluster.faults import Fault, Runs
 from tests.support.processes import ended
 from tests.support.ray_nodes import until
+from tests.support.tiny_models import make_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -37,6 +38,7 @@ def test_with_a_delay_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_
 
 @pytest.mark.release
 def test_pipelines_leave_their_gradients_for_the_summers_also_after_a_takeover(cluster):
+    cluster.model = make_model("gpt2", cluster.folder, n_layer=2)
     runs = Runs(cluster, memory={"kind": "pipeline", "shards": 2})
     for _ in range(2):
         cluster.add()

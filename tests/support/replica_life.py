@@ -40,6 +40,10 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     updates = list(run_steps([worker], Committer(recipe), Pacing.of(config), config.rate_at))
     held_out = run(Kind.EVAL, len(updates), reply.eval_batches) if reply.eval_batches else []
     run(Kind.SNAPSHOT, len(updates), 1)
+    is_pipeline = config.memory.kind == "pipeline"  # the frozen factors of other shards' blocks may stay on the CPU
+    own = [
+        module for module in actor.replica.model.modules() if not is_pipeline or memory.owner_of(module) in (None, rank)
+    ]
     return {
         "losses": [update.commit.loss for update in updates],
         "commits": [update.commit.hash.hex() for update in updates],
@@ -49,5 +53,5 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         "digests": [before, actor.replica.digest()],
         "findings": reply.self_check,
         "waited": memory.waited_seconds,
-        "devices": {parameter.device.type for parameter in actor.replica.model.parameters()} - {"meta"},
+        "devices": {parameter.device.type for module in own for parameter in module.parameters(False)} - {"meta"},
     }

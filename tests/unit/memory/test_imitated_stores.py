@@ -49,7 +49,8 @@ def run(folder, cases):
 
 def check(folder, method, results):
     """The first of the results is that of a resident replica."""
-    assert not results[0]["waited"] and all(result["waited"] > 0 for result in results[1:])
+    # A streamed store takes off the time of its updates, which may be more.
+    assert not results[0]["waited"] and all(result["waited"] for result in results[1:])
     on_cpu = load(write(folder, method, "resident", "cpu"), [f"threads_per_replica={torch.get_num_threads()}"])
     expected = live(on_cpu, folder / "snapshots")
     for result in results:

@@ -15,6 +15,7 @@ from tests.support.run_builder import write_config
 from tests.support.sharded import run_on_shards
 from tests.support.tiny_models import make_model
 from zoray._core.config.load import load
+from zoray.errors import ConfigError
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -37,7 +38,6 @@ FURTHER = {
     "new head": ADAMW | {"kind": "classification"},
     "mezo": {"trainable": "lora"},
     "one-sided": {"trainable": "lora", "method": "fzoo", "directions_per_pass": 2},
-    "muon": {"estimator": "backprop", "optimizer": "muon", "trainable": "lora"},
     "delay": ADAMW | {"delay": 1, "max_steps": 3},
     "top blocks": ADAMW | {"backprop_blocks": 1},
     "no checkpointing": ADAMW | {"gradient_checkpointing": False},
@@ -134,6 +134,11 @@ def test_each_method_in_both_dtypes(shards, tmp_path):
     check_all(run(tmp_path, {(method, dtype): METHODS[method] | {"dtype": dtype} for method, dtype in cases}, shards))
 
 
+def test_muon_is_refused_for_zero3(tmp_path):
+    with pytest.raises(ConfigError, match="zero3"):
+        load(write(tmp_path, estimator="backprop", optimizer="muon", trainable="lora"))
+
+
 @pytest.mark.release
 def test_further_kinds_of_runs(tmp_path):
     check_all(run(tmp_path, FURTHER))
@@ -156,7 +161,10 @@ def test_each_family_gives_a_resident_replicas_commits_or_is_refused(method, tmp
         {} if method == "calibrated" else {"trainable": {"lora": {"target_modules": "all-linear"}}}
     )
     families = [family for family in FAMILIES if (family, method) != ("Mamba", "calibrated")]  # it has no such layers
-    results = run(tmp_path, {family: keys | {"base": make_family(family, tmp_path / family)} for family in families})
+    cases = {family: keys | {"base": make_family(family, tmp_path / family)} for family in families}
+    for family in ("Qwen3.5", "Qwen3.5-MoE") if method == "calibrated" else ():  # their tokenizer drops the label words
+        cases[family] = CALIBRATED | {"base": cases[family]["base"]}
+    results = run(tmp_path, cases)
     for family in ("Gemma 3n", "Gemma 4"):  # they share a KV cache between layers
         assert all("zero3" in shard["error"] for shard in results.pop(family)[1])
     check_all(results)

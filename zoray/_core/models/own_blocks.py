@@ -61,6 +61,14 @@ def _named_blocks(model: Any) -> dict[str, nn.Module]:
     return {name: module for name, module in model.named_modules() if module in of_text}
 
 
+class _Absent(nn.Identity):
+    """An empty block. A model that initializes its blocks' parts by name, as Falcon-H1 does, finds meta-device ones."""
+
+    def __init__(self, meta_block: nn.Module) -> None:
+        super().__init__()
+        vars(self).update(meta_block.named_children())  # not as submodules, which would be loaded
+
+
 class OwnBlocks:
     """What one of the `shards` loads. `model` is the run's `meta_model`, whose blocks stand in for the absent ones."""
 
@@ -139,7 +147,7 @@ class OwnBlocks:
         for name in self._of_absent_blocks(places, tensors):
             del tensors[name]
         for name in self._absent:
-            places.model.set_submodule(name, nn.Identity())
+            places.model.set_submodule(name, _Absent(self.blocks[name]))
 
     def _of_absent_blocks(self, places: Places, stored: Iterable[str]) -> set[str]:
         """Return which stored tensors belong to absent blocks. Their scales and codes may have no name in the model."""

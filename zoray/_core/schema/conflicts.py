@@ -90,6 +90,7 @@ CONFLICTS = (
     Conflict(has.PIPELINE, has.CONTINUED, "that needs the weights of all its layers"),
     Conflict(has.PIPELINE, has.PRIVACY, "no shard has the whole gradient of an example, to clip it"),
     Conflict(has.PIPELINE, has.SPSA_BELOW, "its shards run either SPSA or a backward pass"),
+    Conflict(has.PIPELINE, has.MUON, "its sketches are scaled by the weights of all layers"),
     Conflict(has.PIPELINE, has.EPISODES, "every shard would call the tools"),
     Conflict(has.PIPELINE, has.TEACHER, "one shard would hold all of it"),
     Conflict(has.EVAL_SHARE, has.HIDDEN_DATA, "only their owner decides which rows are evaluated"),
