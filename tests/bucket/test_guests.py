@@ -36,6 +36,7 @@ def restricted_user(seaweed_port):
     seaweed.add_guest(seaweed_port)
 
 
+@pytest.mark.release
 def test_the_policy_of_the_manual_lets_a_guest_write_only_its_own_outbox(proxy, monkeypatch):
     BucketMailboxes(seaweed.GUESTS_RUN).write("orders/test", b"read")
     for name, value in seaweed.environment(proxy.server_port, "desk").items():

@@ -209,6 +209,7 @@ def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_pa
         assert Objects(f"{runs}/tiny").sizes() == {}
 
 
+@pytest.mark.release
 def test_folders_patterns_and_lists_are_uploaded_once_and_read_the_same(runs, proxy, tmp_path):
     for name in ("a/one.jsonl", "a/two.jsonl", "a/key.pem", "b/part-1.jsonl", "b/other.jsonl", "c/é #1.jsonl", "bases"):
         (tmp_path / name).parent.mkdir(exist_ok=True)

@@ -26,6 +26,7 @@ def test_it_learns_and_the_metrics_count_the_real_bytes(alone):
     assert 0 < row["gradient_rms"] < 1 and row["nonfinite"] == 0
 
 
+@pytest.mark.release
 def test_passes_that_are_added_as_they_arrive_give_the_commits_of_one_process(inputs, launch):
     config = inputs.config(**ADAMW | {"replicas": 2, "batch_size": 8, "per_pass_batch_size": 1, "max_steps": 4})
     with launch(config).folder.store.open_ledger() as ledger:

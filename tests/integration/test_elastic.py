@@ -167,7 +167,7 @@ def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
     assert "code" in warning
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_replica_that_hangs_while_it_joins_is_replaced(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,7 +224,7 @@ class Other:
     """An actor of another program."""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:

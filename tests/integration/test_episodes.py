@@ -41,6 +41,7 @@ def test_two_shards_give_the_resident_ledger(alone, inputs, launch):
     assert_same_result(launch(config(inputs, memory={"kind": "zero3", "shards": 2})), alone)
 
 
+@pytest.mark.release
 def test_the_user_sees_turns_errors_and_whole_episodes(alone, capsys):
     rows = list(alone.folder.rows("steps"))
     assert all(1 <= row["turns"] <= 3 and row["tool_seconds"] > 0 for row in rows)

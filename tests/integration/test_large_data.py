@@ -80,7 +80,7 @@ def test_neither_a_guest_nor_a_copy_nor_an_evaluation_tokenizes_again(inputs, la
     assert len(indexes()) == before + 1
 
 
-@pytest.mark.every(2)
+@pytest.mark.release
 @pytest.mark.usefixtures("local_ray")
 @pytest.mark.parametrize("max_length", [16, 17], ids=["alike", "another task"])
 def test_tasks_do_the_work_unless_their_machine_differs(inputs, monkeypatch, caplog, max_length):

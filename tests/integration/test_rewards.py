@@ -44,6 +44,7 @@ def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learned(
     assert any(row["gradient_rms"] for row in alone.folder.rows("steps"))
 
 
+@pytest.mark.release
 def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch: Launch) -> None:
     config = inputs.config(replicas=1)
     paused: list[float] = []
@@ -84,6 +85,7 @@ def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs
     assert "'xx" in ran.finish.text and "number" in ran.finish.advice
 
 
+@pytest.mark.release
 def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) -> None:
     (inputs.folder / "judge").unlink(missing_ok=True)
     config = inputs.config(replicas=1, task=task(inputs, "with_judge"), max_steps=5)

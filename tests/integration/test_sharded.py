@@ -95,6 +95,7 @@ def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     assert list(sharded.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
 
 
+@pytest.mark.release
 def test_a_streamed_replica_joins_a_resident_one(
     undisturbed: Ran, inputs: Inputs, launch: Launch, tmp_path: Path
 ) -> None:

@@ -11,7 +11,7 @@ from tests.support.s3 import S3
 from zoray._core.run.retention import snapshot_steps
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_ledger_is_that_of_a_local_run(s3: S3, inputs: Inputs, launch: Launch) -> None:
     task = dict(inputs.base["task"])
     for part in ("train", "eval"):

@@ -45,6 +45,7 @@ def test_each_delay_has_a_ledger_of_its_own():
     assert len({undisturbed(Problem(settings(2, 4, delay=delay))).ledger for delay in (0, 1, 2)}) == 3
 
 
+@pytest.mark.release
 @schedules(10, 24)
 def test_every_schedule_ends_in_the_same_ledger(count):
     happened = played(map(Simulation, range(count)))

@@ -21,7 +21,7 @@ def aliases(item):
     return RUN + "a0: &a0 {k: 1}\n" + "\n".join(levels)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_is_beyond_a_limit_is_refused_at_once(tmp_path):
     long = "word " * 10_000_000
     texts = {

@@ -313,8 +313,7 @@ def test_adapters_train_on_4_bit_weights(tmp_path: Path, keys: dict[str, Any]) -
     export("tiny", str(tmp_path / "whole"), None, False, run.output_dir)
 
 
-@pytest.mark.every(2, start=1)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("keys", [{}, {"optimizer": None, "batch_size": None, "method": "mezo", "directions": 2}])
 def test_a_private_run_trains(tmp_path: Path, keys: dict[str, Any]) -> None:
     rows = private_runs.write_rows(tmp_path / "rows.jsonl", private_runs.notes(range(40)))

@@ -32,8 +32,7 @@ def compiling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager", fullgraph=True))
 
 
-@pytest.mark.every(2)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_nothing_is_compiled_again_between_steps(name: str, compiling: None, monkeypatch: pytest.MonkeyPatch) -> None:
     model = with_one_block(name)

@@ -22,7 +22,7 @@ from zoray._core.step import Committer
 WITH_KL = {"temperature": 0.5, "beta": 0.5, "scale_rewards": True, "mask_truncated_completions": True}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("keys", [{}, WITH_KL, {**WITH_KL, "data_rules": 3}])
 def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path):
     run = start_with_rewards(tmp_path, {"stop": ["."]}, **keys)

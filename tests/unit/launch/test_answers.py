@@ -62,7 +62,7 @@ def by_the_card(folder, step, rows):
     return [names["generate"]([names["prompt_tokens"](row)])[0] for row in rows]
 
 
-@pytest.mark.every(6)
+@pytest.mark.release
 @pytest.mark.parametrize("name", RUNS)
 def test_completions_are_those_of_the_cards_code(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -253,8 +253,7 @@ def test_a_gpu_gives_the_bits_of_the_cpu():
     assert trial_digest(AdamW(), "cuda") == TRIAL_DIGEST
 
 
-@pytest.mark.every(2)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
 def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     code = (

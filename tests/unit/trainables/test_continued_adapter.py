@@ -105,8 +105,7 @@ def test_in_four_bits(tmp_path):
     assert_same(AutoModelForCausalLM.from_pretrained(exported(run)), run.model)
 
 
-@pytest.mark.every(6)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["calibrated", "subspace", "tokens", "experts"])
 def test_zorays_own_exports_go_on(kind, base, tmp_path):
     keys = {"trainable": kind} if kind in ("calibrated", "subspace") else dict(ADAMW)
