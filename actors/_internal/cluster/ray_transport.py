@@ -67,6 +67,7 @@ class RayTransport(Transport):
         self._next_request = 0.0
         self.unfilled = ""
         self._next_report = 0.0
+        self._has_reported = False
         self.requested = False
 
     def link(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> ReplicaProcesses:
@@ -154,10 +155,12 @@ class RayTransport(Transport):
         now = time.monotonic()
         phases = [place.phase for place in members.staying().values()]
         refused = bool(self._journal.progress.refusal)
-        missing = ""
-        if len(phases) < members.wanted:
-            active = phases.count(ReplicaPhase.ACTIVE)
-            missing = describe_replicas(members.wanted, active, starting=len(phases) - active, refused=refused)
+        active = phases.count(ReplicaPhase.ACTIVE)
+        replicas = describe_replicas(members.wanted, active, starting=len(phases) - active, refused=refused)
+        missing = replicas if len(phases) < members.wanted else ""
+        if self._has_reported and not missing:  # or the log's last word would be the wait, until a replica loads
+            self._has_reported = False
+            self._journal.say(replicas)
         if missing != self.unfilled:
             self.unfilled = missing
             self._next_report = now + _REPORT_AFTER
@@ -168,6 +171,7 @@ class RayTransport(Transport):
         room = f" with {needs} free" if needs and not refused else ""
         sites = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
         self._journal.say(missing + room + sites)
+        self._has_reported = True
 
     def withdraw(self, config: RunConfig) -> None:
         """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""

@@ -23,6 +23,8 @@ _LINE_INTERVAL = 10.0
 _LOG_LINES = 4
 """Number of recent log lines under the live view."""
 
+_KEPT_WARNINGS = 100
+
 
 class Display:
     """Shows a run while the block lasts.
@@ -45,6 +47,7 @@ class Display:
         if follows_log:
             self._new_lines = folder if callable(folder) else LogReader(folder).new_lines
         self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
+        self._warnings = deque[str](maxlen=_KEPT_WARNINGS)
         self._last_news = ""
         self._last_step_news = ""
         self._next_line_at = 0.0
@@ -77,7 +80,7 @@ class Display:
         has_ended = status.text is not None
         for logged in self._new_lines():
             if logged.level == "WARNING":
-                self.console.print(f"warning: {logged.text}")
+                self._warn(logged.text)
             elif self._live is None and not has_ended and not self._is_shown_as_phase(logged.text, status.progress):
                 self.console.print(logged.text)
             self._recent.append(logged)
@@ -91,7 +94,13 @@ class Display:
         """Show the warnings that came after the last status."""
         for logged in self._new_lines():
             if logged.level == "WARNING":
-                self.console.print(f"warning: {logged.text}")
+                self._warn(logged.text)
+
+    def _warn(self, text: str) -> None:
+        """Print a warning, unless it is a recent one. Each new coordinator repeats those about the run's settings."""
+        if text not in self._warnings:
+            self._warnings.append(text)
+            self.console.print(f"warning: {text}")
 
     def _is_shown_as_phase(self, logged: str, progress: Progress) -> bool:
         """Return whether a line of the log is a replica's progress in a phase that gets lines of its own."""

@@ -95,6 +95,7 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
             file.write(
                 "2026-12-17 09:04:44,084 INFO    replica r1 joins\n2026-12-17 09:04:44,090 WARNING careful [x]\n"
             )
+            file.write("2026-12-17 09:04:45,090 WARNING careful [x]\n")
         display.show(at(1, "evaluating: 0% of 13 batches"))
         display.show(at(30, "evaluating: 65% of 13 batches"))
         display.show(at(32, "evaluating: 70% of 13 batches"))
