@@ -34,7 +34,7 @@ STEPS_BETWEEN_FAULTS = 15
 SECONDS = (2.0, 25.0)
 """Least and most seconds of a freeze or a cut. A coordinator is replaced after 10, and Ray fails calls after 20."""
 
-_KEYS = (f"max_steps={STEPS}", "directions=4", "save_steps=50", "stall_timeout=30")
+_KEYS = (f"max_steps={STEPS}", "directions=8", "directions_per_pass=2", "save_steps=50", "stall_timeout=30")
 _RUN = "soak"
 
 
