@@ -27,9 +27,9 @@ def test_the_log_says_soon_and_regularly_that_replicas_are_missing(
         provisioning.report_missing(CONFIG, Membership(3, replicas))
         for line in journal.folder.log.read_text().splitlines()[len(logged) :]:
             logged[second] = line
-    assert list(logged) == [10, 310, 610, 790]
+    assert list(logged) == [10, 310, 610, 790, 900]
     assert all(fact in logged[610] for fact in ("1 of 3", "2 waiting", f"{CONFIG.threads_per_replica} CPU"))
-    assert "2 of 3" in logged[790]
+    assert "2 of 3" in logged[790] and "3 of 3" in logged[900]
 
 
 @pytest.mark.parametrize(("limit", "sizes"), [("", [8, 4, 2]), ("10", [8, 8, 8]), ("5", [3, 3, 3])])
