@@ -6,6 +6,9 @@ SPSA trains the small model of the tests on two replicas of two ZeRO-3 shards. T
 network of their own, and Ray has its default timeouts. Every 15 steps one fault strikes while the run works, once both
 replicas are back. The kinds of faults take turns in a random order. `stall_timeout` is 30 s, so that a hang does not
 take two minutes. In the end, the ledger is compared with that of one whole replica to which nothing happens.
+
+There is no autoscaler. So a worker that Ray has dropped is started again, and `zoray scale --admit` takes back one that
+the run leaves out for its faults.
 """
 
 from __future__ import annotations
@@ -53,10 +56,15 @@ class Faults:
         }
 
     def has_both_replicas(self) -> bool:
-        """Look at the run's replicas, and return whether two of them work."""
+        """Bring back the machines that are dropped or left out, and return whether two replicas work."""
+        self._hosts.restart_dropped()
         if self._hosts.start("status", _RUN, "--json").wait():  # a coordinator is taking over
             return False
-        replicas = json.loads(self._hosts.output("status")).get("replicas", [])
+        status = json.loads(self._hosts.output("status"))
+        for host, standing in status.get("machines", {}).items():
+            if standing == "faulty":
+                self._hosts.start("scale", _RUN, "--admit", host).wait()
+        replicas = status.get("replicas", [])
         self._replicas = [one for one in replicas if one["state"] == "active" and not one["stuck_in"]]
         return len(self._replicas) == len(replicas) == 2
 

@@ -44,6 +44,12 @@ class Hosts(Cluster):
         self._nodes[name].wait()
         self._start_worker(name)
 
+    def restart_dropped(self):
+        """Start the workers again that Ray has given up, as the service in the guides does."""
+        for name, node in list(self._nodes.items()):
+            if node.poll() is not None:
+                self.reboot(name)
+
     @contextmanager
     def cut(self, some, others):
         """Lose all packets between two groups of hosts during the block. No sender gets an error."""
