@@ -18,12 +18,8 @@ from zoray._core.ledger.commits import SketchUpdate, make_commit
 
 # For each row of the README's table "Measured": the values that its cells quote, as a chapter of RESULTS.md would.
 HEADLINES = [
-    "{derived/e2e/passes:.0f} {zeroth_order/e2e-mezo/passes:,}",
-    "{shards/step/ours:.2f} s {shards/step/baseline:.2f} s",
-    "{supervised/e2e-300: adamw/score:.3f} {supervised/e2e-300: peft/score:.3f}",
-    "{real_length/row-time/ours:.1f} s {real_length/row-time/baseline:.1f} s",
-    "{scaling/computing/ours:.1f} {scaling/computing/baseline:.1f}",
-    "{slow_link/delay-0/ours:.1f} s {slow_link/delay-0/baseline:.1f} s",
+    "{stores/4-slow-pipeline/ours:.1f} s {stores/4-slow-pipeline/baseline:.1f} s",
+    "{shared_prefix/four-time/ours:.1f} s {shared_prefix/four-time/baseline:.1f} s",
 ]
 
 
@@ -57,8 +53,6 @@ def test_the_readme_links_to_every_page() -> None:
 
 def test_the_headline_figures_are_those_that_were_measured() -> None:
     stored = results.stored_figures()
-    share = stored["zeroth_order/e2e-calibrated"]["values"]["share"]
-    stored["derived/e2e"] = {"values": {"passes": share * stored["zeroth_order/e2e-mezo"]["values"]["passes"]}}
     _, *rows = table_rows(sections(README)["Measured"])
     assert len(rows) <= 6
     for (headline, *cells), sources in zip(rows, HEADLINES, strict=True):
@@ -72,14 +66,14 @@ def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() 
     sources += ["{spot/hour-ray-train/without_restarts:.0%}", "{spot/hour-zoray-unchecked/used:.0%}"]
     sources.insert(2, "{simulated_trace/hour-default/used:.0%}")
     stored = results.stored_figures()
-    sources += [minor_version(stored["faults/soak"]), "{faults/soak/faults}", "{faults/soak/steps}"]
+    sources += ["{soak/shards/steps}", "{soak/shards/faults}"]
     assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in sources]
 
 
-def test_the_readme_names_the_versions_of_its_headline_figures() -> None:
+def test_the_readme_names_the_version_of_its_headline_figures() -> None:
     stored = results.stored_figures()
     versions = [minor_version(stored[name]) for name in results.quoted_figures(" ".join(HEADLINES)) if name in stored]
-    assert figures(sections(README)["Measured"].partition("|")[0])[-2:] == [min(versions), max(versions)]
+    assert {figures(sections(README)["Measured"].partition("|")[0])[-1]} == set(versions)
 
 
 def test_the_source_files_that_pages_name_exist() -> None:

@@ -18,6 +18,7 @@ OUT_OF_REACH = {
 }
 
 
+@pytest.mark.slow
 def test_every_entry_is_used_by_a_comparison():
     sources = "".join(path.read_text() for path in Path(__file__).parent.glob("*.py"))
     assert not [difference.name for difference in DIFFERENCES if f'"{difference.name}"' not in sources]
