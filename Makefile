@@ -60,7 +60,7 @@ quickstart-reward: .venv/.stamp ## train configs/quickstart/one-word.yaml: a rew
 test: .venv/.stamp ## the tests to run while you work: up to three minutes on two cores
 	$(PYTEST) $(IN_WORKERS) $(QUICK_WORKERS) -m "not (slow or release or gpu)"
 
-test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: 25 minutes
+test-slow: .venv/.stamp ## the other tests of every change, also on several Ray nodes: half an hour
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)" $(TESTS)
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: several hours
