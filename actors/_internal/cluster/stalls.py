@@ -35,7 +35,7 @@ _LIMIT = 120.0
 _LIMIT_STEPS = 10
 """The default of `stall_timeout` is the larger of these seconds and these usual steps."""
 
-_MOST_PATIENCE = 32
+_MAX_LIMIT_FACTOR = 32
 """Largest factor on the limit."""
 
 
@@ -56,16 +56,16 @@ class _Request:
 
     Attributes:
         kind, phase: What it asks for, as in "pass", and in "the pass 2 of step 7".
-        patience: Its factor on the limit.
+        limit_factor: Its factor on the limit.
         since: Time of the last sign of progress, moved on by the time of any silence.
     """
 
     link: Link
     kind: str
     phase: str
-    patience: int
+    limit_factor: int
     since: float
-    has_needed_patience: bool = False
+    has_passed_limit: bool = False
 
 
 class Stalls:
@@ -83,7 +83,7 @@ class Stalls:
         self._log = log
         self._stall_timeout = stall_timeout
         self._requests: dict[str, list[_Request]] = {}
-        self._patience: dict[str, int] = {}
+        self._limit_factors: dict[str, int] = {}
 
     @property
     def limit(self) -> float:
@@ -97,7 +97,7 @@ class Stalls:
     @contextmanager
     def awaiting(self, link: Link, kind: str, phase: str) -> Iterator[None]:
         """Watch a replica during the block, which waits for its reply. It serves its requests in order."""
-        request = _Request(link, kind, phase, self._patience.get(kind, 1), time.monotonic())
+        request = _Request(link, kind, phase, self._limit_factors.get(kind, 1), time.monotonic())
         requests = self._requests.setdefault(link.name, [])
         requests.append(request)
         try:
@@ -110,8 +110,8 @@ class Stalls:
                 del self._requests[link.name]
         if not link.has_ended:
             self._fleet.note_stuck(link.name, "")
-            if not request.has_needed_patience:
-                self._patience.pop(kind, None)
+            if not request.has_passed_limit:
+                self._limit_factors.pop(kind, None)
 
     async def watch(self) -> None:
         """Look at the requests until the task is cancelled."""
@@ -149,8 +149,8 @@ class Stalls:
         name = request.link.name
         members = self._fleet.members
         still = time.monotonic() - request.since
-        limit = self.limit * request.patience
-        request.has_needed_patience |= still >= self.limit
+        limit = self.limit * request.limit_factor
+        request.has_passed_limit |= still >= self.limit
         if not self.is_stuck(name):
             if still >= min(max(_NAMED_AFTER, _NAMED_AFTER_STEPS * self.usual_step), self.limit / 2):
                 text = f"replica {name} on {members.hosts_of(name)} is stuck in {request.phase}"
@@ -159,7 +159,7 @@ class Stalls:
                     self._log.say(f"process {rank} of replica {name} {place}")
                 self._fleet.note_stuck(name, request.phase)
         elif still >= limit:
-            self._patience[request.kind] = min(2 * request.patience, _MOST_PATIENCE)
+            self._limit_factors[request.kind] = min(2 * request.limit_factor, _MAX_LIMIT_FACTOR)
             reason = f"it was stuck in {request.phase} for {limit:.0f} s, on {members.hosts_of(name)}"
             if request.link.joining is not None:
                 self._log.warn(f"replica {name} cannot join: {reason}")
