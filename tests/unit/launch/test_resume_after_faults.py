@@ -5,7 +5,7 @@ So does the run itself, if only one of its processes is faulty.
 
 import math
 import shutil
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from unittest.mock import patch
@@ -99,7 +99,7 @@ def ends_with(text):
 
 def frozen_nan(actor, item, compute):
     """It begins between two passes, also in a fresh process, so that step is committed without the second."""
-    if item.kind is Kind.PASS and item.part == 1:
+    if item.kind is Kind.PASS and (item.step, item.part) > (FAULTY_STEP, 0):
         actor.replica.model.get_input_embeddings().weight.data.fill_(math.nan)
     return compute()
 
@@ -144,23 +144,25 @@ def raising(kind, error):
 @pytest.mark.parametrize(
     ("recipe", "fault", "ending", "overrides"),
     [
-        ("spsa", frozen_nan, "finite", []),
-        ("spsa", huge_slope, "finite", []),
+        ("spsa", frozen_nan, "no loss was finite", []),
+        ("spsa", huge_slope, "no loss was finite", []),
         release("spsa", raising(Kind.PASS, MemoryError()), "every replica", []),
         ("spsa", raising(Kind.PASS, EngineEnded("the GPU is gone")), "die", []),
-        release("spsa", trained_nan, "finite", []),
-        release("spsa", trained_nan, "finite", ["compact=true"]),
+        release("spsa", trained_nan, "no loss was finite", []),
+        release("spsa", trained_nan, "no loss was finite", ["compact=true"]),
         release("spsa", raising(Kind.EVAL, RuntimeError("ECC error")), "every replica", []),
         release("spsa", raising(Kind.DIGEST, RuntimeError("ECC error")), "every replica", []),
         release("spsa", malformed, "die", []),
-        release("adamw", frozen_nan, "finite", ["compact=true"]),
-        release("adamw", moment_nan, "finite", []),
-        release("delay", frozen_nan, "finite", []),
+        release("adamw", frozen_nan, "no loss was finite", ["compact=true"]),
+        release("adamw", moment_nan, "no loss was finite", []),
+        release("delay", frozen_nan, "no loss was finite", []),
         release("reward", nan_result, "no completion", []),
     ],
 )
 def test_the_only_machine_is_faulty(recipe, fault, ending, overrides, undisturbed, tmp_path):
-    with patch.multiple(membership, _MAX_FAILURES=1, _MAX_TRYING=0), faulty(fault), ends_with(ending):
+    # The other endings come only after a fresh process has failed too, which this limit would prevent.
+    limit = patch.multiple(membership, _MAX_FAILURES=1, _MAX_TRYING=0) if ending == "die" else nullcontext()
+    with limit, faulty(fault), ends_with(ending):
         start(tmp_path, recipe, *overrides)
     assert result_of(resumed(tmp_path)) == result_of(undisturbed(recipe))
     verify(str(tmp_path / "run"), "runs")
@@ -169,7 +171,7 @@ def test_the_only_machine_is_faulty(recipe, fault, ending, overrides, undisturbe
 @pytest.mark.release
 def test_a_resume_on_the_faulty_machine_ends_at_the_same_step(undisturbed, tmp_path):
     for job in (partial(start, tmp_path, "spsa"), partial(resumed, tmp_path)):
-        with faulty(trained_nan, step=0), ends_with("finite"):
+        with faulty(trained_nan, step=0), ends_with("no loss was finite"):
             job()
         assert RunFolder(tmp_path / "run").read_state()["step"] == 5
     assert result_of(resumed(tmp_path)) == result_of(undisturbed("spsa"))
@@ -291,7 +293,7 @@ def test_a_private_run_goes_on_after_skipped_steps_whose_budget_stays_spent(tmp_
         return replace(NOT_FINITE, epsilon=compute().epsilon) if item.kind is Kind.PASS else compute()
 
     make_key(str(tmp_path / "key"))
-    with faulty(lose, step=1), ends_with("finite"):
+    with faulty(lose, step=1), ends_with("no loss was finite"):
         start_private(tmp_path)
     spent = charges(tmp_path)
     with resumed(tmp_path / "runs").store.open_ledger() as ledger:
