@@ -136,13 +136,16 @@ def test_rows_that_are_padded_on_the_left_run_separately(tmp_path):
 @pytest.mark.slow
 @pytest.mark.every(4)
 @pytest.mark.parametrize("family", FAMILIES)
-def test_each_family_follows_a_tree_or_keeps_its_rows_apart(family, tmp_path):
+def test_each_family_follows_a_tree_or_keeps_its_rows_apart(family, tmp_path, caplog):
     task = {**TEXT, "prompt": "the film is a film: {text[:4]}", "max_length": 32}
     keys = {"model": make_family(family, tmp_path), "trainable": {"lora": {"target_modules": "all-linear"}}}
     run = LocalRun(load(write(tmp_path, task, **ADAMW | keys)))
     tree, separate = (measured(worker).values for worker in (run.worker, as_stored(run)))
     assert (tree - separate).norm() <= 1e-3 * separate.norm()
-    assert ("prefix_tree" in run.header) == run.header["packed"]
+    if not any("experts" in name for name, _ in run.model.named_parameters()):
+        assert ("prefix_tree" in run.header) == run.header["packed"]
+    elif run.header["packed"]:  # the CPU's kernels decide whether an expert's rounding depends on other rows
+        assert ("prefix_tree" in run.header) != ("shared prefix" in caplog.text)
 
 
 @pytest.mark.slow

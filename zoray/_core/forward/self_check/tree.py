@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 
 import torch
@@ -44,4 +45,11 @@ def ask_tree(losses: object, batch: Batch, memory: Sweeps) -> Question[bool]:
         if is_hardware_error(error):
             raise
         return False
-    return on_all_shards(memory, torch.equal(one, other) and differ_by_rounding(one, alone, alone.dtype))
+    # Only equal bits rule out a small leak. A mixture of experts can fail without one: other rows change the number of
+    # tokens that an expert gets, and with some kernels its rounding.
+    follows = on_all_shards(memory, torch.equal(one, other) and differ_by_rounding(one, alone, alone.dtype))
+    if not follows:
+        logging.getLogger(__name__).warning(
+            "a shared prefix is computed for each row: in the self-check, sharing it changed this model's outputs"
+        )
+    return follows
