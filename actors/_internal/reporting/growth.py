@@ -144,10 +144,10 @@ class Growth:
         verb = "grows" if pace.size > before else "shrinks"
         unit, per_unit = batch_unit(pacing.first)
         batch = progress.batch_size // per_unit
-        sizes = f"from {batch * before // pace.size} to {batch} {unit}{progress.scope}"
+        sizes = f"from {batch * before // pace.size:,} to {counted(batch, unit)}{progress.scope}"
         gain = f"{pace.worth:.3g}"
         steps = "1 step" if gain == "1" else f"{gain} steps"
-        worth = f"a step now counts as about {steps} of {pacing.first.examples // per_unit} {unit}"
+        worth = f"a step now counts as about {steps} of {counted(pacing.first.examples // per_unit, unit)}"
         yield f"after step {self._size_since}: the batch {verb} {sizes}, in {counted(progress.passes, 'pass')}; {worth}"
 
 
@@ -309,6 +309,11 @@ def _known_noise(progress: Progress) -> float:
     return math.inf if progress.noise_scale is None or progress.noise_is_lower_bound else progress.noise_scale
 
 
+def _examples(estimate: float) -> str:
+    number = f"{estimate:,.0f}"
+    return "1 example" if number == "1" else f"{number} examples"
+
+
 def _expected_gain(first: float, batch: float, noise_scale: float) -> float:
     """Return how many steps of `first` examples learn as much as one step of `batch` examples."""
     return (1 / noise_scale + 1 / first) / (1 / noise_scale + 1 / batch)
@@ -335,8 +340,8 @@ def _poor_yield(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progre
     growth = batch / first
     gain = _expected_gain(first, batch, noise)
     facts = (
-        f"step {record.step + 1}: the critical batch size (noise scale) is about {noise:,.0f} examples, so a step of "
-        f"{batch} examples learns as much as {gain:.1f} steps of {first}, not {growth:.3g}"
+        f"step {record.step + 1}: the critical batch size (noise scale) is about {_examples(noise)}, so a step of "
+        f"{_examples(batch)} is predicted to learn as much as {gain:.1f} steps of {first}, not {growth:.3g}"
     )
     if pacing.counts_examples and gain < _POOR_YIELD * growth:
         advice = _advice(record, pacing, pace, (first + noise) / _GOOD_YIELD - noise)
@@ -358,8 +363,8 @@ def _few_steps(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progres
     advice = _advice(record, pacing, pace, pacing.first.examples * left / max(_ENOUGH_STEPS, 2 * steps))
     unit, per_unit = batch_unit(pacing.first)
     return (
-        f"step {record.step + 1}: with {progress.batch_size // per_unit} {unit} in a step, the run has only about "
-        f"{counted(steps, 'step')} left, in place of {left:.0f}. With so few updates it learns less, even from "
+        f"step {record.step + 1}: with {counted(progress.batch_size // per_unit, unit)} in a step, the run has only "
+        f"about {counted(steps, 'step')} left, in place of {left:.0f}. With so few updates it learns less, even from "
         f"larger batches. For more steps, {advice}"
     )
 
@@ -387,8 +392,8 @@ def batch_unit(shape: StepShape) -> tuple[str, int]:
     If directions share examples, `shape.examples` would contradict the distinct examples that the status shows.
     """
     if shape.size_key == "directions" and shape.distinct_examples != shape.examples:
-        return "directions", shape.examples // shape.size
-    return "examples", 1
+        return "direction", shape.examples // shape.size
+    return "example", 1
 
 
 def batch_facts(progress: Progress) -> list[tuple[str, str]]:
@@ -430,5 +435,5 @@ def describe_noise(progress: Progress) -> str:
         scale = f"its critical batch size (noise scale) is too large to limit the replicas{progress.scope}"
         return f"{scale}, but a larger batch means fewer steps"
     about = "at least" if progress.noise_is_lower_bound else "about"
-    scale = f"its critical batch size (noise scale) is {about} {progress.noise_scale:,.0f} examples"
+    scale = f"its critical batch size (noise scale) is {about} {_examples(progress.noise_scale)}"
     return f"this run can use {about} {counted(replicas, 'replica')}{progress.scope}: {scale}"

@@ -102,6 +102,10 @@ def tune(
 
     A rate belongs to its method. So with --json, pass all keys of `best` on to `zoray train`.
     """
+    if learning_rates:
+        from launch._internal.terminal.console import hide_default_of
+
+        hide_default_of("learning_rate")
     if address:
         from launch._internal.jobs import environment
         from launch._internal.training import tune_on_cluster

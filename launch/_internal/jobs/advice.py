@@ -14,7 +14,7 @@ from launch._internal.jobs.job_client import Job
 _COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILINE)
 """A command that a message advises: in backticks, or indented on a line of its own."""
 
-_WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
+_WITH_ADDRESS = ("submit", "resume", "stop", "scale", "status", "watch", "logs")
 _READERS = ("export", "eval", "answers", "verify", "compact", "copy", "migrate", "ledger", "log", "plot", "delete")
 """Commands that need no address for a run in a bucket."""
 
@@ -29,7 +29,8 @@ def for_remote_user(output: str, address: str, job: Job | None = None) -> str:
     def adapted(match: re.Match[str]) -> str:
         command = (match[1] or match[3]).partition("  # ")[0]
         verb = match[2] or match[4]
-        if "--address" in command or not (verb in _WITH_ADDRESS or (verb in _READERS and "://" not in command)):
+        names_cluster = "--address" in command or "--kubernetes" in command
+        if names_cluster or not (verb in _WITH_ADDRESS or (verb in _READERS and "://" not in command)):
             return match[0]
         options = ["--working-dir", working_dir] if verb == "resume" and working_dir else []
         return match[0].replace(command, f"{command} {shlex.join([*options, '--address', address])}")

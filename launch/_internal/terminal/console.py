@@ -44,3 +44,9 @@ def print_warnings_once() -> None:
 
     if logging.lastResort is not None:
         logging.lastResort.filters = [is_new]
+
+
+def hide_default_of(key: str) -> None:
+    """Leave out the notice of a key's default, in a command that replaces that value."""
+    if logging.lastResort is not None:
+        logging.lastResort.addFilter(lambda record: not record.getMessage().startswith(f"{key} is not given"))

@@ -331,7 +331,7 @@ def _describe_scaling(config: RunConfig, current: RunConfig) -> str:
         kept.append(f"replicas={current.replicas} in place of {config.replicas}")
     if current.memory != config.memory:
         kept.append(f"memory={current.memory.model_dump_json(exclude_none=True)}")
-    return f"the run keeps what `zoray scale` has set: {', '.join(kept)}"
+    return f"the run keeps what it was scaled to: {', '.join(kept)}"
 
 
 def _stopped(by_signal: bool) -> Stopped:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -9,6 +10,7 @@ from dataclasses import replace
 from actors._internal.reporting.growth import batch_unit, price_of_scaling
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
+from launch._internal.jobs.in_job import JOB_CONFIG
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.load import with_memory
@@ -84,7 +86,7 @@ def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, r
     size = stride.extent.size
     batch = (config.plan if size == config.plan.size else config.plan.resized(size)).examples
     unit, per_unit = batch_unit(config.plan)
-    per_step = f"{batch // per_unit:,} {unit} a step"
+    per_step = f"{counted(batch // per_unit, unit)} a step"
     if config.grow == "replicas":
         now = f", {progress.batch_size // per_unit:,} now" if progress.batch_size else ""
         working = counted(replicas, "replica")
@@ -134,6 +136,7 @@ def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
     if progress_at(end, pace_before(ledger)) < config.max_steps:
         state = "goes on" if folder.store.in_progress() else "is not complete"
         note(f"note: {folder.name} {state}, so this gives its weights up to step {end}")
+    verb = "train"
     run_file = folder.store.locate(CONFIG)
     conditions = [
         "the same hardware and data",
@@ -142,6 +145,10 @@ def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
     if folder.store.is_remote:
         conditions.append(f"a copy of {run_file}")
         run_file = CONFIG
+    elif JOB_CONFIG in os.environ:  # the reader has asked with --address, and cannot open the head's files
+        conditions.append("the run file and overrides that you submitted in place of RUN_FILE")
+        verb = "submit"
+        run_file = "RUN_FILE"
     overrides = [f"{name}={in_yaml(value)}" for name, value in keys.items()]
-    command = shlex.join(["zoray", "train", run_file, f"run_name={folder.name}-again", *overrides])
+    command = shlex.join(["zoray", verb, run_file, f"run_name={folder.name}-again", *overrides])
     note(f"note: with {', and '.join(conditions)}, this trains the same weights again:\n  {command}")

@@ -120,8 +120,9 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
     if status.state == "damaged":
         return []
     commands = []
+    job = job_of(folder)
     if status.state != "done":
-        if job := job_of(folder):
+        if job:
             commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
         else:
             commands.append(f"zoray resume {shlex.quote(folder.reference)}")
@@ -129,7 +130,10 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
         best = better_than_last(folder, status.progress.step)
         step = "" if best is None or _is_out_of_reach(folder, best) else f" --step {best}"
         adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
-        commands.append(f"zoray export {shlex.quote(folder.reference)}{step} --to DIR{adapter}")
+        export = f"zoray export {shlex.quote(folder.reference)}{step} --to DIR{adapter}"
+        if job and not folder.store.is_remote:
+            export += f" --kubernetes --namespace {job.namespace}  # add the run's --image and --storage-claim, if any"
+        commands.append(export)
     return commands
 
 

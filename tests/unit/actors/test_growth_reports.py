@@ -173,6 +173,13 @@ def test_a_batch_that_keeps_changing_does_not_flood_the_log(tmp_path):
     assert len(run.changes()) == 6 and "step 40: the batch grows from 8 to 12" in run.changes()[-1]
 
 
+def test_one_example_is_no_plural(tmp_path):
+    run = Run(tmp_path, first=ExamplePlan(batch_size=1, pass_size=1), grow="replicas")
+    run.step(3, replicas=2)
+    run.step(3, replicas=1)
+    assert run.changes()[-1].count("1 example") == 2 and "1 examples" not in "".join(run.changes())
+
+
 def test_directions_that_share_examples_grow_in_directions(tmp_path):
     run = Run(tmp_path, first=GroupPlan(directions=16, directions_per_pass=8, batch_size=2), grow="replicas")
     run.step(2, replicas=5)

@@ -14,6 +14,8 @@ import pytest
 import yaml
 
 from actors._internal.reporting.status import Progress, RunStatus
+from launch._internal.jobs.advice import for_remote_user
+from launch._internal.jobs.in_job import JOB_CONFIG
 from launch._internal.serving.served import Served
 from launch._internal.watching.client import RunClient
 from tests.support.cli import Zoray
@@ -128,6 +130,20 @@ def test_the_schedule_in_other_forms_and_states(folder: RunFolder, zoray: Zoray)
         ledger.cut(2)
     said = zoray("log", folder.address, "--schedule")
     assert said.out == "directions: 4\ngrow: null\n" and "up to step 2" in said.err
+
+
+def test_a_laptop_is_advised_no_path_of_the_head(folder, zoray, monkeypatch):
+    monkeypatch.setenv(JOB_CONFIG, "{}")
+    advice = for_remote_user(zoray("log", folder.address, "--schedule").err, "head:8265")
+    words = shlex.split(advice.splitlines()[-1])
+    assert folder.address not in advice and words[1] == "submit" and words[-2:] == ["--address", "head:8265"]
+
+
+def test_a_pod_advises_an_export_from_its_volume(folder, zoray, monkeypatch):
+    monkeypatch.setenv("ZORAY_JOB", f"job/{folder.name}")
+    monkeypatch.setenv("POD_NAMESPACE", "team")
+    export = for_remote_user(zoray("status", folder.address).out, "head:8265").splitlines()[-1]
+    assert shlex.split(export, comments=True)[-3:] == ["--kubernetes", "--namespace", "team"]
 
 
 def test_the_log_has_the_size_and_progress_of_every_step(folder: RunFolder, zoray: Zoray) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
@@ -10,6 +11,8 @@ from random import Random
 import pytest
 
 from launch._internal.training.tune import Losses, Result, Trial, _load, compare, halve
+from tests.support.commands import ZORAY
+from tests.support.paths import MODEL
 
 
 def losses(trial: Trial, steps: int) -> Losses:
@@ -41,6 +44,16 @@ def test_the_better_half_goes_on_for_twice_as_long() -> None:
 def test_the_search_begins_at_the_rate_that_the_run_would_use(keys: list[str], rate: float, tmp_path: Path) -> None:
     (tmp_path / "run.yaml").write_text("{model: m, max_steps: 1, task: {kind: causal_lm, train: t, eval: e}}")
     assert _load(str(tmp_path / "run.yaml"), keys)[1] == rate
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rates", [[], ["--learning-rates=0.1"]])
+def test_the_default_rate_is_named_only_if_the_search_begins_there(rates, tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"text": "a film"}\n')
+    (tmp_path / "run.yaml").write_text("{optimizer: adamw, task: {train: a.jsonl, eval: a.jsonl}}")
+    command = [*ZORAY, "tune", "run.yaml", f"model={MODEL}", "--epsilons=1", *rates]  # refused before Ray starts
+    printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
+    assert "--epsilons" in printed and printed.count("learning_rate") == (0 if rates else 1)
 
 
 def test_differences_are_taken_batch_by_batch() -> None:
