@@ -91,6 +91,8 @@ def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     reader = Reader(cluster, "submit.md")
     reader.type_through("zoray submit")
     cluster.pass_step("first", 1)
+    status = f"zoray status first --address {cluster.http}"
+    until(lambda: "of weights" in cluster.shell(status), "the shards' periodic report of their traffic")
     reader.type_through("zoray scale")
     reader.wait_for("first", "replica r1 joins.*2 of 4 replicas active")
     cluster.release()

@@ -14,6 +14,8 @@ def test_a_sharded_replica_passes_and_the_checks_for_gpus_are_not_run(kind, pref
     """The fork server starts after Ray, from the command's own process, as it does for `zoray tune`."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")
     keys = ["gpus_per_replica=0", f"memory={{kind: {kind}, shards: 2}}", "task.max_length=8"]
+    if kind == "pipeline":
+        keys.append("trainable=lora")  # the sample run trains all weights, which a pipeline refuses
     command = [*ZORAY, "doctor", *keys]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
