@@ -111,7 +111,7 @@ def live(folder: Path) -> Iterator[Figure]:
         entry = {"job_name": "zoray", "static_configs": [{"targets": [urlsplit(url).netloc]}]}
         api = cleanup.enter_context(prometheus.scraping(folder, [entry]))
         job.until(lambda: api.now("changes(zoray_committed_steps[1m]) >= 2"))
-        empty = [title for title in empty_panels(api, "live", "1m") if "GPU" not in title]
+        empty = [title for title in empty_panels(api, "live", "1m") if "GPU" not in title and "Stuck" not in title]
         job.stop()
     ratios = [watched / alone for watched, alone in pairs]
     error = statistics.stdev(ratios) / math.sqrt(ROUNDS)

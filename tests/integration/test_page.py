@@ -111,7 +111,8 @@ def test_a_browser_and_a_prometheus_follow_a_run_through_its_faults(start, tmp_p
             expect(page.locator("#curves")).to_contain_text("Learning rate")
             expect(page.locator("#machines")).to_contain_text("machine-hours")
             assert_text_stays_text(page)
-            until(lambda: all(re.search("GPU|^Loss,|^Held-out loss", title) for title in empty_panels(api, "a", "1m")))
+            not_in_this_run = "GPU|^Loss,|^Held-out loss|^Stuck replicas"
+            until(lambda: all(re.search(not_in_this_run, title) for title in empty_panels(api, "a", "1m")))
             os.kill(run.folder.read_state()["pid"], signal.SIGKILL)
             until(lambda: api.now('zoray_faults_total{run="a",kind="takeovers"} == 1'))
             until(lambda: run.status().count("active") == 2)
