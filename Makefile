@@ -25,7 +25,7 @@ QUICK_WORKERS ?= 2
 SLOW_WORKERS ?= 3
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
-test test-slow test-release test-previous test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
+test test-slow test-release release-marked test-previous test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
 
 .PHONY: help .venv install quickstart quickstart-reward \
 	test test-slow test-release test-previous test-environments lowest newest vllm test-vllm \
