@@ -1,6 +1,6 @@
 """Play a trace of spot machines in the simulation, and measure the share of their time that went into committed passes.
 
-    python -m benchmarks.elasticity.simulated_trace TRACE [--cases growing fixed delayed hour-growing hour-default]
+    python -m benchmarks.elasticity.simulated_trace TRACE [--cases growing fixed delayed]
 
 TRACE has lines such as `60000,remove,node3`: milliseconds, `add` or `remove`, and a machine that is added only once.
 The coordinator's loop and its decisions are the real ones, with the default checks. Each machine has one replica, and a
@@ -9,9 +9,6 @@ take next to no time. The run must end in the ledger that its batch sizes give w
 
 `growing` has `grow: replicas`. `fixed` has a pass for each machine of the trace's peak, and `delayed` also `delay: 1`.
 Each case takes a minute or two for ten hours of 32 machines.
-
-`hour-growing` and `hour-default` play only the machines and the hour of benchmarks.elasticity.spot. As there, the clock
-starts when the first machines all work. `hour-default` has the fixed batch of `optimizer: adamw`, which is four passes.
 """
 
 from __future__ import annotations
@@ -19,20 +16,14 @@ from __future__ import annotations
 import argparse
 import csv
 import statistics
-from bisect import bisect
 from itertools import accumulate
 from pathlib import Path
 
 from benchmarks.support.figures import Figure, record
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
-from zoray._core.schema import RunConfig
 
-CASES = ("growing", "fixed", "delayed", "hour-growing", "hour-default")
+CASES = ("growing", "fixed", "delayed")
 JOIN_SECONDS = 30.0
-
-EVERY = 4
-HOUR = (398, 458)
-"""The minutes of the trace that benchmarks.elasticity.spot plays."""
 
 
 def read_trace(path: Path) -> list[Change]:
@@ -41,48 +32,23 @@ def read_trace(path: Path) -> list[Change]:
         return [Change(int(milliseconds) / 1000, verb == "add", name) for milliseconds, verb, name in csv.reader(file)]
 
 
-def thinned(trace: list[Change]) -> list[Change]:
-    """Return the changes of every fourth machine, in the order of their arrival."""
-    kept = list(dict.fromkeys(change.machine for change in trace))[EVERY - 1 :: EVERY]
-    return [change for change in trace if change.machine in kept]
-
-
-def hour_of(trace: list[Change], start: float) -> list[Change]:
-    """Return the changes of `HOUR`, moved so that it begins at `start`. Its first machines are added at 0."""
-    first, last = (60 * minute for minute in HOUR)
-    is_there = {change.machine: change.is_added for change in trace if change.at <= first}
-    later = [change._replace(at=change.at - first + start) for change in trace if first < change.at < last]
-    return [*(Change(0.0, True, machine) for machine in is_there if is_there[machine]), *later]
-
-
-def default_passes() -> int:
-    """Return the number of passes in a step of AdamW, if the run file says nothing of the batch."""
-    keys = {"model": "any", "task": {"kind": "causal_lm", "train": "any"}, "optimizer": "adamw", "max_steps": 1}
-    return len(RunConfig.model_validate(keys).passes)
-
-
 def measure(trace: list[Change], case: str, join_seconds: float) -> Figure:
     """Play one case to its end."""
-    start = 0.0
     end = trace[-1].at
-    if case.startswith("hour"):
-        start = join_seconds + 3 * PASS_SECONDS
-        end = start + 60 * (HOUR[1] - HOUR[0])
-        trace = hour_of(thinned(trace), start)
     peak = max(accumulate(1 if change.is_added else -1 for change in trace))
-    passes = {"fixed": peak, "delayed": peak, "hour-default": default_passes()}.get(case)
+    passes = None if case == "growing" else peak
     played = TraceSimulation(
         trace, end, passes, delay=int(case == "delayed"), join_seconds=join_seconds, tick=PASS_SECONDS
     ).play()
-    offered = sum((end - max(start, change.at)) * (1 if change.is_added else -1) for change in trace)
+    offered = sum((end - change.at) * (1 if change.is_added else -1) for change in trace)
     with_loss = [
         played.step_seconds(change.at) for change in trace if not change.is_added and change.at < played.times[-1]
     ]
     return Figure(
         case,
-        used=PASS_SECONDS * sum(played.sizes[bisect(played.times, start) :]) / offered,
+        used=PASS_SECONDS * sum(played.sizes) / offered,
         machines=peak,
-        hours=(end - start) / 3600,
+        hours=end / 3600,
         losses=len(with_loss),
         step=statistics.median(map(played.step_seconds, played.times[:-1])),
         step_with_loss=statistics.median(with_loss) if with_loss else None,

@@ -27,7 +27,7 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 
 Afterwards the committed steps are taken again by one process without faults, with the same batch sizes, and the
 results are compared.
-The case `hour` also draws docs/spot.svg, from the recorded figures of all trainers.
+The case `hour` also draws docs/spot.svg, from the recorded figures.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.elasticity.simulated_trace import HOUR, read_trace, thinned
+from benchmarks.elasticity.simulated_trace import read_trace
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SHORT_HEALTH_CHECKS, Machine, SpotCluster, isolate
 from benchmarks.support.spot_picture import INTERVAL, draw
@@ -62,7 +62,7 @@ class Case(NamedTuple):
     notice: float = 0.0
 
 
-CASES = {"hour": Case(*HOUR), "notice": Case(397, 411, notice=30.0), "fast": Case(395, 540, speed=20.0)}
+CASES = {"hour": Case(398, 458), "notice": Case(397, 411, notice=30.0), "fast": Case(395, 540, speed=20.0)}
 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "zoray": lambda folder, keys: Zoray(folder, False, keys),
@@ -73,6 +73,12 @@ TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "torchft": lambda folder, _: Torchft(folder),
 }
 AT_RAYS_DEFAULTS = ("zoray", "zoray-fixed", "zoray-shards")
+
+
+def thinned(trace: list[Change]) -> list[Change]:
+    """Return the changes of every fourth machine, in the order of their arrival."""
+    kept = list(dict.fromkeys(change.machine for change in trace))[3::4]
+    return [change for change in trace if change.machine in kept]
 
 
 def play(cluster: SpotCluster, trainer: Trainer, trace: list[Change], case: Case) -> tuple[float, float]:

@@ -12,7 +12,11 @@ from benchmarks.support.spot_work import PASS_SECONDS
 INTERVAL = 15.0
 """Seconds over which the curves are averaged."""
 
-_TRAINERS = {"zoray": ("Zoray", "#4c78a8"), "torchft": ("torchft", "#54a24b"), "ray-train": ("Ray Train", "#e45756")}
+_TRAINERS = {
+    "zoray": ("Zoray with grow: replicas", "#4c78a8"),
+    "zoray-fixed": ("Zoray with its default, a fixed batch", "#b279a2"),
+    "torchft": ("torchft", "#54a24b"),
+}
 
 
 def draw() -> None:

@@ -61,13 +61,12 @@ def test_the_headline_figures_are_those_that_were_measured() -> None:
 
 def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() -> None:
     lead = README.read_text("utf-8").partition("](docs/spot.svg)")[2].partition("\n## ")[0]
-    trainers = ("zoray", "zoray-shards", "torchft", "ray-train")
-    sources = [f"{{spot/hour-{name}/used:.0%}}" for name in trainers]
-    sources += ["{spot/hour-ray-train/without_restarts:.0%}", "{spot/hour-zoray-unchecked/used:.0%}"]
-    sources.insert(2, "{simulated_trace/hour-default/used:.0%}")
+    sources = [f"{{spot/hour-{name}/used:.1%}}" for name in ("zoray", "zoray-fixed", "torchft")]
     stored = results.stored_figures()
     sources += ["{soak/shards/steps}", "{soak/shards/faults}"]
     assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in sources]
+    versions = {minor_version(stored[name]) for name in results.quoted_figures(" ".join(sources))}
+    assert versions == {figures(sections(README)["Measured"].partition("|")[0])[-1]}
 
 
 def test_the_readme_names_the_version_of_its_headline_figures() -> None:
