@@ -21,6 +21,10 @@ class OwnRay:
                 if child.name() == "gcs_server" and _is_listening(child):
                     self._servers.append(child)
 
+    def __getstate__(self) -> dict[str, object]:
+        """Leave the servers out. A bucket's term carries this object to actors, which have started no Ray."""
+        return {"_servers": []}
+
     @property
     def has_ended(self) -> bool:
         return bool(self._servers) and not any(map(_is_listening, self._servers))

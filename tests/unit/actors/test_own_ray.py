@@ -1,5 +1,6 @@
 """A Ray whose server has closed its port is gone, even if the server's process stays."""
 
+import pickle
 import subprocess
 import sys
 
@@ -20,5 +21,6 @@ def test_a_ray_has_ended_once_its_server_stops_listening(monkeypatch):
         server.stdin.write(b"\n")
         server.stdout.readline()
         assert own.has_ended and not OwnRay().has_ended
+        assert not pickle.loads(pickle.dumps(own)).has_ended
         server.kill()
     assert own.has_ended
