@@ -12,6 +12,7 @@ from collections.abc import Iterator, Set
 
 _PRIVATE_PATH = re.compile(r"\b(zoray[./]_core|(actors|launch)[./]_internal)\b")
 _PRIVATE_ATTRIBUTE = re.compile(r"_(?!_|(replace|asdict|fields|exit)$)")  # Python's own are public
+_SUITE_MARKER = re.compile(r"^(@|pytestmark = )pytest\.mark\.(slow|release)$\n?", re.MULTILINE)
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _IMPORTS = (ast.Import, ast.ImportFrom)
 
@@ -36,8 +37,12 @@ class Source:
             self._direct[test] |= for_all
 
     def tests(self) -> dict[str, set[str]]:
-        """Return the code of each test and of all that it needs in this file, without imports and comments."""
-        code = {node: ast.unparse(node) for node in self._statements if not isinstance(node, _IMPORTS)}
+        """Return the code of each test and of all that it needs in this file.
+
+        Imports and comments are left out, and so are the markers that only say in which suite a test runs.
+        """
+        statements = (node for node in self._statements if not isinstance(node, _IMPORTS))
+        code = {node: text for node in statements if (text := _SUITE_MARKER.sub("", ast.unparse(node)))}
         return {name: {code[node] for node in self._needs(test) & code.keys()} for test, name in self._tests.items()}
 
     def public_part(self, offered: Set[str]) -> str:

@@ -99,6 +99,13 @@ def test_a_test_changes_with_its_cases_and_not_with_its_neighbors():
     assert old["test_a"] != new["test_a"] and old["test_b"] == new["test_b"]
 
 
+@pytest.mark.parametrize("prefix", ["@", "pytestmark = "])
+@pytest.mark.parametrize(("marker", "is_same"), [("slow", True), ("release", True), ("skip", False), ("gpu", False)])
+def test_a_test_that_only_moves_to_another_suite_is_unchanged(prefix, marker, is_same):
+    code = "def test(): pass"
+    assert (Source(f"{prefix}pytest.mark.{marker}\n{code}").tests() == Source(code).tests()) == is_same
+
+
 def test_the_previous_release_is_the_last_that_the_changelog_gives_a_commit():
     commit = re.search(r"^Commit (\w+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.M)[1]
     assert read_release().commit.startswith(commit)
