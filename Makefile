@@ -92,12 +92,13 @@ other-rays: .venv/.stamp ## a local run, and a submitted one with a scaling, on 
 	.ci/other-rays -k "not needs_no_private_part"
 
 newest: export TORCH_EXTENSIONS_DIR = $(CURDIR)/.venv/newest/torch_extensions
+newest: TIED_TO_LIBRARIES = adamw export families kernel pipeline quantization quantized sharded shared_prefix verify
 newest: NEWEST = .venv/newest/bin/python -m pytest $(PYTEST_OPTIONS) $(IN_WORKERS) $(QUICK_WORKERS)
 newest: .venv/.stamp ## tests with the newest Python and versions that pyproject.toml allows; needs micromamba
 	.ci/newest $(EXTRAS)
 	$(NEWEST) -m "not (slow or release or gpu)" tests/integration tests/unit
 	$(NEWEST) -m "(slow or release) and not gpu" tests/integration/test_command.py tests/compatibility/test_releases.py \
-		$(foreach name,adamw export families kernel quantization quantized sharded verify,tests/unit/*/test_$(name).py)
+		$(foreach name,$(TIED_TO_LIBRARIES),tests/unit/*/test_$(name).py)
 
 vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/
 

@@ -34,7 +34,7 @@ def keeps_a_tensor(self, hidden, **named):
 
 
 def reads_the_first_cache(self, hidden, **named):
-    cache = named.get("past_key_values")
+    cache = named.get("cache", named.get("past_key_values"))  # transformers has renamed it
     shift = cache.layers[0].keys.mean() if cache is not None and self.self_attn.layer_idx else 0
     return _block(self, hidden + shift, **named)
 

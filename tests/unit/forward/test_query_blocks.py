@@ -69,8 +69,9 @@ def test_a_long_part_continues_a_cache() -> None:
     eager, in_blocks = eager_and_in_blocks("gpt_oss")
     tokens = padded(60)["input_ids"]
     with torch.no_grad():
-        cache = in_blocks(tokens[:, :27], use_cache=True).past_key_values
-        found = in_blocks(tokens[:, 27:], past_key_values=cache).logits
+        first = in_blocks(tokens[:, :27], use_cache=True)
+        name = "cache" if "cache" in first else "past_key_values"  # transformers has renamed it
+        found = in_blocks(tokens[:, 27:], **{name: first[name]}).logits
         torch.testing.assert_close(found, eager(tokens).logits[:, 27:], atol=1e-4, rtol=1e-4)
 
 
