@@ -49,6 +49,7 @@ class Display:
         self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
         self._warnings = deque[str](maxlen=_KEPT_WARNINGS)
         self._last_news = ""
+        self._last_step: int | None = None
         self._last_step_news = ""
         self._next_line_at = 0.0
         self._phase: str | None = None
@@ -137,15 +138,21 @@ class Display:
         self._next_reminder = now + seconds / 4
 
     def _print_step(self, status: RunStatus) -> None:
+        """Print a line if one is due. A step's figures come once; after them, only missing replicas are news."""
         text = line(status.progress)
         news = text
-        if text.startswith("step "):
+        step = status.progress.step if text.startswith("step ") else None
+        if step is not None:
             active = status.count("active")
-            replicas = f"  {active} of {status.target} replicas" if active < status.target else ""
-            text += replicas
-            news = f"{status.progress.step}{replicas}"  # another estimate alone is no reason to repeat a step
+            replicas = f"{active} of {status.target} replicas" if active < status.target else ""
+            news = f"after {in_steps(step)}: {replicas}"
+            if step == self._last_step:
+                text = news if replicas else ""
+            elif replicas:
+                text += f"  {replicas}"
         if text and news != self._last_step_news and time.monotonic() >= self._next_line_at:
             self.console.print(text)
+            self._last_step = step
             self._last_step_news = news
             self._last_news = ""
             self._next_line_at = time.monotonic() + _LINE_INTERVAL

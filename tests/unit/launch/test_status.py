@@ -125,6 +125,18 @@ def test_no_line_comes_twice_around_snapshots(folder: RunFolder) -> None:
     assert len(lines) == len(set(lines)) and sum("snapshot" in line for line in lines) == 2
 
 
+def test_a_step_is_not_repeated_when_replicas_come_and_go(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = io.StringIO()
+    steps_and_targets = [(100, 64), (100, 65), (100, 65), (101, 65), (101, 65), (101, 64), (102, 64)]
+    with Display(folder, Console(file=output, width=200), follows_log=False) as display:
+        for minute, (step, target) in enumerate(steps_and_targets):
+            monkeypatch.setattr("time.monotonic", lambda now=60 * minute: now)
+            display.show(replace(STATUS, target=target, progress=replace(PROGRESS, step=step)))
+    lines = output.getvalue().splitlines()
+    assert [line.split()[1] for line in lines if "loss" in line] == ["100/400", "101/400", "102/400"]
+    assert ["64 of 65" in line for line in lines] == [False, True, True, False]
+
+
 @pytest.mark.parametrize("private", [False, True])
 def test_a_silent_phase_is_repeated_with_its_time(
     folder: RunFolder, monkeypatch: pytest.MonkeyPatch, private: bool
