@@ -119,7 +119,9 @@ def test_the_run_follows_kubectl_scale_and_a_raylet_that_aborts_is_replaced(clus
     wait_for_replicas(cluster, 3)
     assert cluster.get(f"pod/{new}")["status"]["containerStatuses"][0]["restartCount"] == 1
     assert "3 of 3" in cluster.run("kubectl -n zoray exec job/first -- zoray status first")
-    assert "1 of 3 replicas" in cluster.run("kubectl -n zoray logs job/first")
+    log = cluster.run("kubectl -n zoray logs job/first")
+    assert "1 of 3 replicas" in log
+    assert "starting Ray" not in log, "the run joins the Ray of its pod"
 
 
 def test_applying_again_changes_nothing(cluster: Cluster) -> None:

@@ -80,6 +80,11 @@ def importing_ahead() -> Iterator[None]:
         yield
 
 
+def describe_connect() -> str:
+    """Return what `connect` is about to do, as a line of the output."""
+    return "connecting to Ray" if os.environ.get("RAY_ADDRESS") else "starting Ray"
+
+
 def connect(config: RunConfig | None = None) -> bool:
     """Start or join Ray, and return whether Ray was started for this run alone.
 

@@ -13,7 +13,7 @@ from actors._internal.joining.life import Guest
 from actors._internal.joining.succession import has_ended
 from actors._internal.joining.terms import Accepted, Offer, accept, for_takeover, guest_name, of_own_run
 from actors._internal.reporting.status import Progress
-from launch._internal.runtime.cluster import connect, importing_ahead
+from launch._internal.runtime.cluster import connect, describe_connect, importing_ahead
 from launch._internal.runtime.signals import STOPPED, on_signal
 from launch._internal.stored.code import Outline
 from launch._internal.stored.summary import stored_status
@@ -151,7 +151,7 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
 
     with display:
         with on_signal(exit_now):
-            display.say("starting Ray")
+            display.say(describe_connect())
             config = accepted.terms.config
             # A site opens another's model only after `with_confined_models`.
             embedded = connect(None if config.sites and not os.path.isdir(config.model) else config)

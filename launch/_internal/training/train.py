@@ -18,7 +18,7 @@ from launch._internal.jobs import in_job
 from launch._internal.jobs.published import NOT_LEADING, publish, publishing
 from launch._internal.jobs.stopping import stop_own_job
 from launch._internal.policy import policy_of
-from launch._internal.runtime.cluster import connect, importing_ahead
+from launch._internal.runtime.cluster import connect, describe_connect, importing_ahead
 from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
 from launch._internal.runtime.signals import STOPPED, on_signal
 from launch._internal.runtime.threads import with_shared_cores
@@ -270,7 +270,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
         with on_signal(exit_now):
             if downloads_here:
                 job.enter_context(downloading(config.model_keys))
-            display.say("starting Ray")
+            display.say(describe_connect())
             sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)
             if sends_inputs:
