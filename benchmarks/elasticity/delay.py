@@ -1,10 +1,12 @@
 """What `delay` costs in learning.
 
-    python -m benchmarks.elasticity.delay FOLDER DATA [--parts e2e reward] [options]
+    python -m benchmarks.elasticity.delay FOLDER DATA [--parts e2e reward sst2 trec] [options]
 
 - `e2e`: `adamw` on E2E, 300 steps of 4 rows. DATA is the folder of data sets.
 - `reward`: the job of `make quickstart-reward` on one replica, with three seeds.
   Run configs/quickstart/prepare.py first.
+- `sst2`, `trec`: SPSA with `trainable: calibrated` at its defaults, with three seeds. SST-2 has 120 steps, which read
+  its rows about once. TREC has 30 steps. The page has them with `--dtype bfloat16`.
 
 Runs with and without a delay read the same examples with the same keys, and are evaluated once, at their end. Each
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the
@@ -29,16 +31,18 @@ from typing import Any, NamedTuple
 
 import torch
 
+from benchmarks.spsa.zeroth_order import TASKS
 from benchmarks.support import learning_tasks
 from benchmarks.support.common import MODEL, ROOT
 from benchmarks.support.figures import Figure, current_origin, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
+from zoray._core.config.load import RunFile, load
 from zoray._core.evaluation import Evaluation
 from zoray._core.schema import RunConfig
 
-STEPS = {"e2e": 300, "reward": 36}
-SEEDS = {"e2e": [0], "reward": [0, 1, 2]}
+STEPS = {"e2e": 300, "reward": 36, "sst2": 120, "trec": 30}
+SEEDS = {"e2e": [0], "reward": [0, 1, 2], "sst2": [0, 1, 2], "trec": [0, 1, 2]}
+CALIBRATED = ("sst2", "trec")
 
 
 class Run(NamedTuple):
@@ -54,7 +58,12 @@ class Run(NamedTuple):
     def config(self, data: Path) -> RunConfig:
         """Return its configuration."""
         keys = [f"dtype={self.dtype}", f"max_steps={self.steps}", f"max_eval_samples={self.held_out}"]
-        keys += [f"delay={self.delay}", f"seed={self.seed}", "per_pass_batch_size=4"]
+        keys += [f"delay={self.delay}", f"seed={self.seed}"]
+        if self.part in CALIBRATED:
+            files = (data / self.part).resolve()
+            keys += [f"task.train={files / 'train.jsonl'}", f"task.eval={files / 'validation.jsonl'}"]
+            return RunFile(None, [f"model={MODEL}", *TASKS[self.part].keys, "trainable=calibrated", *keys]).complete()
+        keys.append("per_pass_batch_size=4")
         if self.part == "e2e":
             return learning_tasks.configure(data, "e2e", ["optimizer=adamw", "batch_size=4", *keys])
         return load(ROOT / "configs" / "quickstart" / "one-word.yaml", [f"model={MODEL}", *keys])
@@ -74,7 +83,8 @@ def train(run: Run, data: Path) -> dict[str, Any]:
     result = Evaluation.total(map(local.worker.evaluate, batches))
     seconds = time.process_time() - started
     print(f"{run}: held-out {result.text(local.config.task.metric)}, after {seconds:.0f} s of CPU", flush=True)
-    return {"run": run, "loss": result.loss, "batches": result.part_losses, "training": losses, "origin": origin}
+    held_out = {"loss": result.loss, "accuracy": result.accuracy, "batches": result.part_losses}
+    return {"run": run, **held_out, "training": losses, "origin": origin}
 
 
 def train_once(run: Run, folder: Path, data: Path) -> None:
@@ -100,12 +110,16 @@ def figures(folder: Path) -> Iterator[Figure]:
         if run.delay and run._replace(delay=0) in results:
             pairs_of[run._replace(seed=0)].append((result, results[run._replace(delay=0)]))
     for run, pairs in pairs_of.items():
-        sign = 1 if run.part == "e2e" else -1
+        sign = -1 if run.part == "reward" else 1
         delayed, plain = (fmean(sign * result["loss"] for result in side) for side in zip(*pairs, strict=True))
         gaps = [one["loss"] - other["loss"] for one, other in pairs]
         of_batches = [one - other for one, other in zip(*(result["batches"] for result in pairs[0]), strict=True)]
         samples = gaps if len(pairs) > 1 else of_batches  # with one seed, only the held-out batches tell an error
         error = stdev(samples) / math.sqrt(len(samples)) if len(samples) > 1 else math.nan
+        accuracies = {}
+        if run.part in CALIBRATED:
+            sides = zip(("accuracy", "baseline_accuracy"), zip(*pairs, strict=True), strict=True)
+            accuracies = {name: fmean(result["accuracy"] for result in side) for name, side in sides}
         yield Figure(
             f"{run.part}-{run.steps}-{run.dtype}-delay-{run.delay}",
             pairs[0][0]["origin"],
@@ -113,6 +127,7 @@ def figures(folder: Path) -> Iterator[Figure]:
             baseline=plain,
             error=error,
             seeds=len(pairs),
+            **accuracies,
         )
 
 
