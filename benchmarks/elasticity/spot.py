@@ -21,12 +21,14 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 |---|---|---|
 | `zoray` | AdamW with the default checks of slopes, which take up to 1 % | at their defaults |
 | `zoray-fixed` | the same with AdamW's default of four passes in each step, in place of `grow` | at their defaults |
+| `zoray-delayed` | as `zoray-fixed`, with `delay: 1` | at their defaults |
 | `zoray-unchecked` | as `zoray`, with `check_share: 0`, since the peers check nothing | short |
 | `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
+| `zoray-shards-delayed` | the same with eight passes a step and `delay: 1`, in place of `grow` | at their defaults |
 | `ray-train`, `torchft` | see benchmarks/support/spot_peers.py | short |
 
 Afterwards the committed steps are taken again by one process without faults, with the same batch sizes, and the
-results are compared.
+results are compared. With a fixed batch, that is the same run file on one resident replica.
 The case `hour` also draws docs/spot.svg, from the recorded figures.
 """
 
@@ -45,6 +47,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.elasticity.simulated_trace import read_trace
+from benchmarks.support.common import sampled_load
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SHORT_HEALTH_CHECKS, Machine, SpotCluster, isolate
 from benchmarks.support.spot_picture import INTERVAL, draw
@@ -67,12 +70,14 @@ CASES = {"hour": Case(398, 458), "notice": Case(397, 411, notice=30.0), "fast": 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "zoray": lambda folder, keys: Zoray(folder, False, keys),
     "zoray-fixed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", *keys]),
+    "zoray-delayed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", "delay=1", *keys]),
     "zoray-unchecked": lambda folder, keys: Zoray(folder, False, ["check_share=0", *keys]),
     "zoray-shards": lambda folder, keys: Zoray(folder, True, keys),
+    "zoray-shards-delayed": lambda folder, keys: Zoray(folder, True, ["grow=null", "directions=32", "delay=1", *keys]),
     "ray-train": lambda folder, _: RayTrain(folder),
     "torchft": lambda folder, _: Torchft(folder),
 }
-AT_RAYS_DEFAULTS = ("zoray", "zoray-fixed", "zoray-shards")
+AT_RAYS_DEFAULTS = ("zoray", "zoray-fixed", "zoray-delayed", "zoray-shards", "zoray-shards-delayed")
 
 
 def thinned(trace: list[Change]) -> list[Change]:
@@ -122,7 +127,8 @@ def measure(folder: Path, trace: list[Change], key: str, case: Case, name: str, 
     trainer = TRAINERS[name](folder, overrides)
     cluster = SpotCluster(trainer, {} if name in AT_RAYS_DEFAULTS else SHORT_HEALTH_CHECKS)
     try:
-        began, ended = play(cluster, trainer, trace, case)
+        with sampled_load() as loads:
+            began, ended = play(cluster, trainer, trace, case)
     finally:
         cluster.close()
     machines = list(cluster.machines.values())
@@ -147,6 +153,7 @@ def measure(folder: Path, trace: list[Change], key: str, case: Case, name: str, 
         skipped=max(reads) + 1 - len(reads),
         read_twice=reads.total() - len(reads),
         weights=weights,
+        load=statistics.fmean(loads),
         machines=[round(machine_seconds(machines, *interval) / INTERVAL, 2) for interval in intervals],
         examples=[round(examples_between(steps, *interval), 1) for interval in intervals],
     )

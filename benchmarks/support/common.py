@@ -7,8 +7,10 @@ import os
 import platform
 import re
 import subprocess
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,23 @@ def cpu_seconds(work: Callable[[], Any]) -> float:
     started = time.process_time()
     work()
     return time.process_time() - started
+
+
+@contextmanager
+def sampled_load() -> Iterator[list[float]]:
+    """Yield a list that gets the machine's load average every five seconds, until the block ends."""
+    loads = [os.getloadavg()[0]]
+    ended = threading.Event()
+
+    def sample() -> None:
+        while not ended.wait(5.0):
+            loads.append(os.getloadavg()[0])
+
+    threading.Thread(target=sample, daemon=True).start()
+    try:
+        yield loads
+    finally:
+        ended.set()
 
 
 def reset_peak_memory() -> None:

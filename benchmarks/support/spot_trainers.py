@@ -100,6 +100,7 @@ class Zoray(Trainer):
         self.path = folder / "runs" / "spot"
         self.processes = 2 if on_shards else 1
         self._overrides = overrides
+        self._follows_replicas = "grow=null" not in overrides
         self._size_key = "directions" if on_shards else "batch_size"
         keys: dict[str, Any] = {"model": MODEL, "task": {"kind": "causal_lm", "train": DATA, "max_length": MAX_LENGTH}}
         keys |= {"replicas": MOST_MACHINES, "grow": "replicas", "max_steps": 100_000, "lr_scheduler_type": "constant"}
@@ -120,8 +121,8 @@ class Zoray(Trainer):
         last = rows(self.path)[-1:] if self.path.exists() else []
         if not last:
             return 0
-        follows_replicas = "grow=null" not in self._overrides
-        return min(last[0]["replicas"], last[0]["passes"] // self.processes if follows_replicas else MOST_MACHINES)
+        with_work = last[0]["passes"] // self.processes if self._follows_replicas else MOST_MACHINES
+        return min(last[0]["replicas"], with_work)
 
     @override
     def own_account(self, began: float, ended: float) -> float:
@@ -142,11 +143,12 @@ class Zoray(Trainer):
         return Outcome(steps, "identical" if self._undisturbed_equals(commits, environment) else "different")
 
     def _undisturbed_equals(self, commits: list[Commit], environment: dict[str, str]) -> bool:
-        """Return whether one resident replica makes the same commits, given the batch sizes as a schedule."""
-        keys = json.loads(zoray("log", "spot", "--schedule", "--json", folder=self.folder).stdout)
-        sizes = keys[self._size_key]
-        schedule = json.dumps(sizes).replace('"', "")  # its steps are numbers in YAML
-        words = [f"{self._size_key}={schedule}", "grow=null", "replicas=1", "memory={kind: resident, shards: 1}"]
+        """Return whether one resident replica makes the same commits and weights. A grown batch is its schedule."""
+        words = ["replicas=1", "memory={kind: resident, shards: 1}"]
+        if self._follows_replicas:
+            keys = json.loads(zoray("log", "spot", "--schedule", "--json", folder=self.folder).stdout)
+            schedule = json.dumps(keys[self._size_key]).replace('"', "")  # its steps are numbers in YAML
+            words += [f"{self._size_key}={schedule}", "grow=null"]
         command = [
             "nice",
             sys.executable,
@@ -167,7 +169,14 @@ class Zoray(Trainer):
                 time.sleep(2.0)
             run.send_signal(signal.SIGINT)
         with Ledger.open(path / "ledger") as ledger:
-            return list(map(_content, ledger.commits(0, len(commits)))) == list(map(_content, commits))
+            same_commits = list(map(_content, ledger.commits(0, len(commits)))) == list(map(_content, commits))
+        return same_commits and self._adapter("spot", len(commits)) == self._adapter("alone", len(commits))
+
+    def _adapter(self, run: str, step: int) -> bytes:
+        """Return the exported weights of a run's step."""
+        target = self.folder / f"{run}-adapter"
+        zoray("export", run, "--adapter", f"--step={step}", f"--to={target}", folder=self.folder).check_returncode()
+        return (target / "adapter_model.safetensors").read_bytes()
 
 
 def _content(commit: Commit) -> Commit:
