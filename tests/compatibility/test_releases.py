@@ -2,9 +2,10 @@
 
 Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, bdb4d72 came later with
 the same version, 0.3.0 is commit 26f9306, 0.4.0 is commit e9e16f71, 0.5.0 is commit 881d8c06, 0.6.0 is commit
-ca7c5d12, and 0.7.0 is commit bc0b71d1.
+ca7c5d12, 0.7.0 is commit bc0b71d1, and 0.8.0 is commit 8ea3d700.
 
 The adapter that v7-kept continues is gone on purpose, and its base had a chat template that tests/model lacks.
+v8-owned has moved since it became the owner of snapshots/v8-owned.
 """
 
 import hashlib
@@ -39,8 +40,7 @@ from zoray.models.source import load_tokenizer
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
-CURRENT = "0.8.0"  # its names and its interface are recorded; its runs are those of all other tests
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
 
 
 def recorded(release, name):
@@ -87,13 +87,15 @@ def tensors(folder):
 def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, capsys):
     verify(name, str(runs))
     assert RUNS[name]["digest"] in capsys.readouterr().out
-    export(name, str(tmp_path / "export"), None, "--adapter" in RUNS[name]["export"], str(runs))
+    flags = RUNS[name]["export"]
+    step = int(flags[flags.index("--step") + 1]) if "--step" in flags else None
+    export(name, str(tmp_path / "export"), step, "--adapter" in flags, str(runs))
     assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
     for file, digest in RUNS[name].get("files", {}).items():
         assert hashlib.sha256((tmp_path / "export" / file).read_bytes()).hexdigest() == digest
 
 
-ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head", "v7-calibrated")
+ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace", "v5-compacted", "v6-head", "v7-calibrated", "v8-owned")
 
 
 @pytest.mark.every(3)
@@ -167,6 +169,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
         "v6-found-rate",
         "v6-head",
         "v7-class-weights",
+        "v8-chats",
     ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
@@ -194,6 +197,9 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     [
         *runnable(["full-float32", "v2-backprop", "v3-policy", "v4-pace", "v4-python", "v5-compacted", "v6-continued"]),
         "v7-kept",
+        "v8-chats",
+        pytest.param("v8-owned", marks=pytest.mark.release),
+        pytest.param("v8-pipeline", marks=pytest.mark.release),
         pytest.param("v7-calibrated", marks=pytest.mark.release),
         pytest.param("v7-class-weights", marks=pytest.mark.release),
         pytest.param("v6-found-rate", marks=pytest.mark.release),
@@ -229,7 +235,7 @@ def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, shared_ray,
     assert ledger.read_bytes() == whole
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_every_name_is_there_and_takes_its_arguments(release):
     assert list(broken(recorded(release, "names"))) == []
 
@@ -265,7 +271,7 @@ def test_a_broken_name_is_noticed(module, entry):
     assert len(list(broken({module: [entry]}))) == 1
 
 
-@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
+@pytest.mark.parametrize("release", RELEASES)
 def test_nothing_of_the_interface_is_gone(release):
     assert list(gone(recorded(release, "api"), interface())) == []
 
