@@ -27,9 +27,14 @@ def with_growth(config: RunConfig, grow: bool) -> RunConfig:
     return validate_keys(Document("the configuration", keys))
 
 
+def busy_replicas(config: RunConfig, passes: int) -> int:
+    """Return how many replicas have work if a step has this many passes. With a delay, later steps add theirs."""
+    return math.ceil(passes * (1 + config.delay) / config.memory.lanes)
+
+
 def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RUN") -> str | None:
     """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
-    busy = math.ceil(Pacing.of(config).most_passes(step) / config.memory.shards)
+    busy = busy_replicas(config, Pacing.of(config).most_passes(step))
     if replicas <= busy:
         return None
     advice = advice_for_more_passes(config, f"zoray scale {run} {replicas}")

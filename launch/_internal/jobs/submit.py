@@ -26,6 +26,7 @@ from launch._internal.jobs.run_code import RunCode, names_code, report_changes
 from launch._internal.jobs.stopping import STOP_SIGNAL
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
+from launch._internal.runtime.idle_replicas import idle_notes
 from zoray._core.config.load import NewRunFile
 from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
@@ -77,7 +78,8 @@ def submit(
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
     command = entrypoint("job", "train", name, json.dumps(config.model_dump(mode="json"), ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
-    for note in room_notes(config, lambda path: server.dashboard.json("GET", path)):
+    notes = room_notes(config, lambda path: server.dashboard.json("GET", path))
+    for note in notes + idle_notes(config, config.replicas):
         print(f"note: {note}", file=sys.stderr)
     _start(server, command, metadata, runtime_env, follow)
 

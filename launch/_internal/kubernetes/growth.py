@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from launch._internal.runtime.idle_replicas import idle_notes, more_work, most_busy
 from launch._internal.runtime.traffic import MANY_REPLICAS, most_passes
 from zoray._core.schema import RunConfig
 
@@ -17,7 +18,8 @@ def default_max_replicas(config: RunConfig) -> int:
     if not config.grow:
         return config.replicas
     without_limit = MANY_REPLICAS if config.grow == "replicas" else 0
-    return max(config.replicas, _busy_replicas(config) or without_limit)
+    passes = most_passes(config)
+    return max(config.replicas, math.ceil(passes / config.memory.shards) if passes else without_limit)
 
 
 def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> list[str]:
@@ -27,31 +29,14 @@ def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> 
         replicas: Most replicas that the run can have, or None if `kubectl scale` decides.
         autoscales: Whether Ray's autoscaler adds pods.
     """
-    notes = []
-    busy = _busy_replicas(config)
+    busy = most_busy(config)
     wanted = replicas or config.replicas
-    if busy is not None and wanted > busy:
-        notes.append(f"only {busy} of {wanted} replicas work at a time: {_more_work(config)}")
-    elif busy is not None and replicas is None:
-        notes.append(f"however many pods you add, at most {busy} replicas work at a time: {_more_work(config)}")
+    notes = idle_notes(config, wanted)
+    if not notes and busy is not None and replicas is None:
+        notes.append(f"however many pods you add, at most {busy} replicas work at a time: {more_work(config)}")
     if config.grow and autoscales:
         asker = "`grow: noise`" if config.grow == "noise" else "`zoray scale`"
         notes.append(f"{asker} gets pods for up to {wanted} replicas; --max-replicas changes that")
     elif config.grow == "noise":
         notes.append("`grow: noise` gets no pods without an autoscaler; `zoray status` says how many the run can use")
     return notes
-
-
-def _busy_replicas(config: RunConfig) -> int | None:
-    """Return the replicas that the largest step has work for, or None if it has no limit. Each shard takes a pass."""
-    passes = most_passes(config)
-    return None if passes is None else math.ceil(passes / config.memory.shards)
-
-
-def _more_work(config: RunConfig) -> str:
-    """Return advice on how to give more replicas work."""
-    if config.grow:
-        return "raise max_batch_size"
-    if not config.can_grow:
-        return config.plan.more_passes
-    return f"add grow=replicas, so that the batch follows them, or {config.plan.more_passes}"

@@ -171,6 +171,7 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
     """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them."""
     from actors._internal.reporting.device_count import describe_devices
     from actors._internal.storage.scaling import idle_warning
+    from launch._internal.runtime.idle_replicas import keys_for
     from launch._internal.watching.growth import requested, show_scaled_batch
 
     client = RunClient(run, output_dir)
@@ -191,6 +192,9 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
     show_scaled_batch(folder, config, before, replicas)
     if idle := idle_warning(config, replicas, before.progress.step, folder.reference):
         warn(f"warning: {idle}")
+        if keys := keys_for(config, replicas):
+            which = "this run if you stop and resume it with them" if config.grow else "a new run with a fixed batch"
+            warn(f"note: these keys give all {replicas} work in {which}:\n  replicas={replicas} {' '.join(keys)}")
     for text in _missing_pods(folder, replicas, own):
         warn(text)
 

@@ -228,6 +228,13 @@ def test_scale_says_what_becomes_of_the_batch(scale: Any) -> None:
     assert "returns to the run file's 8 examples" in scale("2", "--no-grow", keys=limited).out
 
 
+@pytest.mark.parametrize("keys", [("grow=null",), ("grow=replicas", "max_batch_size=32")])
+def test_scale_prints_keys_that_give_all_replicas_work(scale: Any, folder: RunFolder, keys: tuple[str, ...]) -> None:
+    line = scale("16", keys=keys).err.splitlines()[-1]
+    config = load(folder.path / "config.yaml", shlex.split(line))
+    assert config.replicas == Pacing.of(config).most_passes(0) == 16
+
+
 def test_scale_counts_directions_if_they_share_examples(scale: Any) -> None:
     said = scale("16", keys=("method=grouped",), batch_size=8)
     assert "32 directions a step with 16 replicas, 4 now" in said.out

@@ -270,8 +270,14 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str], is_new_ru
 
 def with_memory(config: RunConfig, text: str) -> RunConfig:
     """Return the configuration with another section `memory`, given as YAML, or raise a `ConfigError`."""
+    return with_overrides(config, [f"memory={text}"])
+
+
+def with_overrides(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
+    """Return a complete configuration with some keys changed, as `a.b=value`, or raise a `ConfigError`."""
     document = Document("the configuration", config.model_dump(mode="json"))
-    _override(document, f"memory={text}")
+    for text in overrides:
+        _override(document, text)
     return validate_keys(document)
 
 
