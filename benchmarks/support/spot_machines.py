@@ -42,6 +42,9 @@ SHORT_HEALTH_CHECKS = {
 
 _START_TIMEOUT = 900.0
 
+_RAY_STARTS = 5
+"""Attempts to start a raylet, which gives up after 30 s if the cores are busy."""
+
 _FROZEN_SECONDS = 180.0
 """Seconds after which a frozen machine is killed, to free its memory. Every trainer has given it up by then."""
 
@@ -162,12 +165,14 @@ class SpotCluster:
 
     def _start_ray(self, machine: Machine, name: str, *options: str) -> None:
         words = ["start", "--block", "--object-store-memory=100000000", f"--node-ip-address={HOST}", *options]
-        process = self.run(machine, name, [sys.executable, "-m", __name__, *words])
         log = self._folder / f"{name}.log"
-        while "Ray runtime started" not in log.read_text():
-            if process.poll() is not None:
-                raise ChildProcessError(f"Ray does not start: see {log}")
-            time.sleep(0.05)
+        for _ in range(_RAY_STARTS):
+            process = self.run(machine, name, [sys.executable, "-m", __name__, *words])
+            while process.poll() is None:
+                if "Ray runtime started" in log.read_text():
+                    return
+                time.sleep(0.05)
+        raise ChildProcessError(f"Ray does not start: see {log}")
 
 
 if __name__ == "__main__":
