@@ -116,10 +116,10 @@ def figures(folder: Path) -> Iterator[Figure]:
         of_batches = [one - other for one, other in zip(*(result["batches"] for result in pairs[0]), strict=True)]
         samples = gaps if len(pairs) > 1 else of_batches  # with one seed, only the held-out batches tell an error
         error = stdev(samples) / math.sqrt(len(samples)) if len(samples) > 1 else math.nan
-        accuracies = {}
-        if run.part in CALIBRATED:
-            sides = zip(("accuracy", "baseline_accuracy"), zip(*pairs, strict=True), strict=True)
-            accuracies = {name: fmean(result["accuracy"] for result in side) for name, side in sides}
+        accuracy, baseline_accuracy = (
+            fmean(result["accuracy"] for result in side) if run.part in CALIBRATED else None
+            for side in zip(*pairs, strict=True)
+        )
         yield Figure(
             f"{run.part}-{run.steps}-{run.dtype}-delay-{run.delay}",
             pairs[0][0]["origin"],
@@ -127,7 +127,8 @@ def figures(folder: Path) -> Iterator[Figure]:
             baseline=plain,
             error=error,
             seeds=len(pairs),
-            **accuracies,
+            accuracy=accuracy,
+            baseline_accuracy=baseline_accuracy,
         )
 
 
