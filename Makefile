@@ -135,14 +135,17 @@ soak: .venv/.stamp ## 500 steps on shards through kills, freezes, hangs and cuts
 gpu: .venv/.stamp ## the tests that need a GPU
 	$(PYTEST) -m gpu --fresh-workers --timeout 3600 $$(grep -rl --include='test_*.py' mark.gpu tests)
 
-lint: .venv/.stamp ## ruff (rules and format), the layers of imports, the manual's links, and mypy --strict
-	+$(MAKE) --no-print-directory --keep-going lint-ruff lint-format lint-imports lint-links lint-mypy
+lint: .venv/.stamp ## ruff (rules and format), who deletes, the layers of imports, the manual's links, and mypy --strict
+	+$(MAKE) --no-print-directory --keep-going lint-ruff lint-format lint-deletes lint-imports lint-links lint-mypy
 
 lint-ruff: .venv/.stamp
 	$(BIN)/ruff check .
 
 lint-format: .venv/.stamp
 	$(BIN)/ruff format --check .
+
+lint-deletes: .venv/.stamp
+	$(BIN)/python .ci/deletes.py
 
 lint-imports: .venv/.stamp
 	$(BIN)/lint-imports

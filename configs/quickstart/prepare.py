@@ -11,7 +11,6 @@ import io
 import json
 import os
 import random
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -91,8 +90,9 @@ def main() -> None:
         if not (HERE / "data" / "prompts-eval.jsonl").exists():
             make_prompts(HERE / "data", Path(temporary))
         if not (HERE / "model" / "config.json").exists():
+            if any((HERE / "model").glob("*")):
+                sys.exit(f"{HERE.resolve() / 'model'} has files, but no config.json. Move them away.")
             make_model(Path(temporary, "model"))
-            shutil.rmtree(HERE / "model", ignore_errors=True)  # an incomplete one
             Path(temporary, "model").rename(HERE / "model")
 
 

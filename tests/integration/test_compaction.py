@@ -16,7 +16,8 @@ from tests.support.ray_recipes import ADAMW, LONG
 from tests.support.ray_runs import after, until
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import snapshot_steps
-from zoray._core.system.files import remove
+from zoray._core.system.deleting import Proof
+from zoray._core.system.files import delete
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +92,7 @@ def test_it_is_compacted_and_resumed_in_a_bucket(inputs, pool, undisturbed, s3, 
     config = inputs.config(replicas=1, **LONG, **keys)
     folder = RunFolder.create(config, "")
     assert in_process.run_here(config, folder, pool).state == "stopped"
-    remove(folder.snapshots_of(config))
+    delete(folder.snapshots_of(config), Proof(folder.snapshots_of(config)))
     assert in_process.run_here(config, folder, pool, resume=True).state == "done"
     with RunFolder(folder.address).store.open_ledger() as ledger:
         assert (ledger.floor_step, ledger.head) == (24, undisturbed.coordinator.ledger.head)

@@ -23,6 +23,7 @@ from zoray._core.run.own_files import RUN, Listing
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.store.lock import Lock
+from zoray._core.system.deleting import Proof
 from zoray._core.transport.mail import SILENCE
 from zoray.errors import RunError, StoppedAtStart, ZorayError
 
@@ -75,7 +76,7 @@ def _remove_leftovers(address: str) -> None:
     with suppress(OSError, StorageError):
         if store.is_remote and not store.has_ledger() and not store.has(CONFIG):
             listing = Listing(address, RUN)
-            listing.remove(list(listing.own))
+            listing.remove(list(listing.own), Proof.of_job(address))
 
 
 class Guest:

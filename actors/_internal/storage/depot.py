@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import time
 import zlib
 from collections.abc import Mapping
@@ -18,7 +17,8 @@ from typing import NamedTuple
 
 from zoray._core.run.own_files import SNAPSHOTS, is_own, remove_snapshot
 from zoray._core.run.retention import has_room, is_complete, remove_incomplete
-from zoray._core.system.files import flush_to_disk, free_bytes, remove
+from zoray._core.system.deleting import Proof, remove_tree
+from zoray._core.system.files import flush_to_disk, free_bytes
 
 _TRANSFER = ".transfer-"
 _FILE = re.compile(r"snapshots/step-(?P<step>\d+)/(?:part-\d+-of-(?P<shards>\d+)|moments|snapshot)\.\w+")
@@ -62,9 +62,9 @@ class Depot:
     def remove(self, path: str) -> None:
         """Delete a snapshot, or one of its files."""
         if re.fullmatch(r"snapshots/step-\d+", path):
-            remove_snapshot(str(self._local(path)))
+            remove_snapshot(str(self._local(path)), Proof.of_job(self._roots["snapshots"]))
         elif re.fullmatch(r"snapshots/step-\d+/[\w.-]+", path) and is_own(path.partition("/")[2], SNAPSHOTS):
-            remove(str(self._local(path)))
+            remove_tree(self._local(path), Proof.of_job(self._roots["snapshots"]))
         else:
             raise OSError(f"{path} is no snapshot that a replica may delete")
 
@@ -121,16 +121,17 @@ class Depot:
 
     def end(self, transfer: int) -> None:
         """Delete what a transfer holds, whether or not it is complete."""
-        for root in self._roots:
-            shutil.rmtree(self._folder_of(transfer, root), ignore_errors=True)
+        for name, root in self._roots.items():
+            remove_tree(self._folder_of(transfer, name), Proof.of_job(root), ignore_errors=True)
 
     def sweep(self, idle_seconds: float = 0.0) -> None:
         """Delete the transfers that have not moved for so long, or by default all. Their other end is gone."""
         for root in self._roots.values():
             for folder in root.glob(f"{_TRANSFER}*"):
                 with suppress(FileNotFoundError):
-                    if not idle_seconds or time.time() - folder.stat().st_mtime > idle_seconds:
-                        shutil.rmtree(folder)
+                    is_idle = not idle_seconds or time.time() - folder.stat().st_mtime > idle_seconds
+                    if is_idle and is_own(f"{folder.name}/", SNAPSHOTS):
+                        remove_tree(folder, Proof.of_job(root))
 
     def _local(self, path: str) -> Path:
         root, *names = path.split("/")
@@ -155,7 +156,7 @@ class Depot:
             free = free_bytes(folder)
             if not is_complete(folder, step):
                 with suppress(OSError):
-                    remove_snapshot(f"{folder}/step-{step}")
+                    remove_snapshot(f"{folder}/step-{step}", Proof.of_job(folder))
             raise OSError(
                 f"the head has no room for {whole / 1e6:,.1f} MB beside the commits: {folder} has {free / 1e6:,.0f} MB "
                 "free. Make room there, lower save_total_limit, or set snapshot_dir to a bucket or a larger disk"

@@ -6,6 +6,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from fsspec import AbstractFileSystem
@@ -13,6 +14,7 @@ from fsspec import AbstractFileSystem
 from actors._internal.storage.depot import Piece
 from actors._internal.storage.routes import HEAD_PROTOCOL
 from zoray._core.system import pulse
+from zoray._core.system.deleting import Proof, remove_file
 
 PIECE_BYTES = 4 << 20
 
@@ -49,7 +51,7 @@ class DepotFiles(AbstractFileSystem):  # type: ignore[misc]
         job, path = self._split(address)
         size = os.path.getsize(staged)
         with open(staged, "rb") as file, self._transfer(job) as transfer:
-            os.unlink(staged)  # if this process is killed, the file goes with it
+            remove_file(Path(staged), Proof.made(staged))  # if this process is killed, the file goes with it
             for offset in range(0, max(1, size), PIECE_BYTES):
                 piece = Piece.of(file.read(PIECE_BYTES))
                 if not any(self.call(job, "write", transfer, path, size, offset, piece) for _ in range(_ATTEMPTS)):

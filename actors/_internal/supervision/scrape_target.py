@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import ray
 
 from actors._internal.cluster.ray_private import logs_folder
+from zoray._core.system.deleting import Proof, remove_file
 
 
 class ScrapeTarget:
@@ -40,4 +41,4 @@ class ScrapeTarget:
         """Delete the file, so that a run that has ended is no target that is down."""
         if self._path is not None:
             with suppress(OSError):
-                self._path.unlink()
+                remove_file(self._path, Proof.made(self._path))

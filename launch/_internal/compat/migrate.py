@@ -43,6 +43,7 @@ from zoray._core.schema.section import named
 from zoray._core.schema.trainables import BIAS_AND_NORM
 from zoray._core.step import Worker
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof, remove_tree
 from zoray.compat._snapshots import save
 from zoray.errors import DataError, ModelError, RunError, shorten
 
@@ -98,7 +99,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
         _copy_records(old, folder)
         folder.log.write_text("\n".join([f"migrated from {old.folder.path}", *report, ""]))
     except BaseException as error:
-        shutil.rmtree(folder.path, ignore_errors=True)
+        remove_tree(folder.path, Proof.made(folder.path), ignore_errors=True)
         if isinstance(error, OSError):
             advice = getattr(error, "advice", "name a folder with room for the model: --to FOLDER")
             raise RunError(f"The run cannot be migrated: {error}.", where=str(target), advice=advice) from error
@@ -169,7 +170,7 @@ def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder)
             for commits in ledger.chunks(replica.step, step):
                 replica.apply(commits)
             if f"{replica.digest():016x}" != digests[step]:
-                shutil.rmtree(folder.ledger)
+                remove_tree(folder.ledger, Proof.made(folder.path))
                 raise _NotReproduced(f"a replay gives other weights than its replicas had at step {step}")
     if replica.step:
         save(folder.snapshots_of(config), replica)

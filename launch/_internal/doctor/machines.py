@@ -26,6 +26,7 @@ from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.identity import code_digest
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof, remove_empty
 from zoray.errors import ResourceError, ZorayError, reason
 
 _LIBRARIES = ("ray", "torch", "transformers", "peft", "numpy", "triton", "deepspeed", "bitsandbytes")
@@ -193,10 +194,9 @@ def _trial_place(config: RunConfig, report: Report) -> Iterator[str | None]:
     finally:
         for place in reversed(places):
             with suppress(OSError):
-                stores.remove(place)
+                stores.delete(place, Proof.made(place))
         for path in new_folders:
-            with suppress(OSError):
-                Path(path).rmdir()
+            remove_empty(Path(path))
 
 
 def _write(place: str, name: str) -> None:

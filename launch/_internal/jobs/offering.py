@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from filelock import FileLock
 
 from launch._internal.jobs.pieces import split
 from launch._internal.terminal.console import size
+from zoray._core.system.deleting import Proof, remove_file, remove_tree, start_of
 from zoray._core.system.devices import free_host_bytes
 from zoray._core.system.files import cache_root
 from zoray.errors import ResourceError
@@ -41,6 +41,8 @@ _LEAST_FREE_BYTES = 256 << 20
 """Memory that a command leaves to the head. Kubernetes kills a whole container that exceeds its limit."""
 
 _LOCK = "lock"
+_MARK = "mark"
+_MARK_TEXT = b"the reply of a job of Zoray\n"
 
 
 def offer(link_name: str, arguments: Sequence[str], result: str | None) -> None:
@@ -61,6 +63,7 @@ def offer(link_name: str, arguments: Sequence[str], result: str | None) -> None:
             FileLock(Path(temporary, _LOCK)),
         ):
             folder = Path(temporary)
+            (folder / _MARK).write_bytes(_MARK_TEXT)  # only now, when others see that it is in use
             (folder / RESULT).mkdir()
             path = result and str(folder / RESULT / result)
             command = [sys.executable, "-P", "-m", "zoray", *arguments, *([path] if path else [])]
@@ -73,7 +76,7 @@ def offer(link_name: str, arguments: Sequence[str], result: str | None) -> None:
         advice = "set ZORAY_CACHE there to a folder with room"
         raise ResourceError(f"The head cannot store the reply: {error}.", advice=advice) from error
     finally:
-        link.unlink(missing_ok=True)
+        remove_file(link, Proof.made(link))
 
 
 def run_within_memory(command: Sequence[str], output: Path) -> int:
@@ -113,6 +116,6 @@ def remove_abandoned_replies() -> None:
     """Delete the replies of jobs that were killed, as they are with their head."""
     for folder in cache_root().glob("reply-*"):
         with suppress(OSError):  # its job has the lock, or has just deleted it
-            if (folder / RESULT).is_dir():  # a job makes it after it has taken the lock
+            if proof := Proof.by_content(folder, start_of(folder / _MARK), _MARK_TEXT.__eq__):
                 with FileLock(folder / _LOCK, timeout=0):
-                    shutil.rmtree(folder)
+                    remove_tree(folder, proof)

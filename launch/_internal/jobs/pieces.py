@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from launch._internal.jobs.failures import LINK_ERRORS
 from launch._internal.jobs.job_client import Job, JobServer
+from zoray._core.system.deleting import Proof, remove_file
 
 PIECE_BYTES = 4 << 20
 _CHUNK = 1 << 14
@@ -39,7 +40,7 @@ def split(file: Path, folder: Path, prefix: str, piece_bytes: int) -> list[Piece
             name = f"{prefix}.{len(pieces)}"
             (folder / name).write_bytes(content)
             pieces.append(Piece(name, len(content), content.count(b"\n", 0, -1) + 1))
-    file.unlink()
+    remove_file(file, Proof.made(folder))
     return pieces
 
 

@@ -21,6 +21,7 @@ from launch._internal.jobs.job_client import Job, JobServer
 from launch._internal.jobs.offering import INDEX, OUTPUT, PIECE_VARIABLE, READY, RESULT, digest_of
 from launch._internal.jobs.pieces import PIECE_BYTES, Piece, download
 from launch._internal.jobs.progress import transfer_progress
+from launch._internal.stored.result_files import require_replaceable
 from zoray._core.system.files import flush_to_disk
 from zoray.errors import ResourceError, RunError, shorten
 
@@ -37,6 +38,8 @@ def fetch(server: JobServer, arguments: Sequence[str], runtime_env: dict[str, An
         ZorayError: The reply has not arrived as it was sent, or cannot be written.
     """
     target = to and Path(os.path.realpath(to.expanduser()))
+    if target:
+        require_replaceable(target, arguments[-1])
     with ExitStack() as cleanup:
         try:
             beside = target and _staging_place(target)

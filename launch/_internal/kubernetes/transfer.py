@@ -26,6 +26,7 @@ from launch._internal.policy.uploads import is_private_file
 from launch._internal.stored.summary import read_log
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
+from zoray._core.system.deleting import remove_empty
 from zoray._core.system.file_clients import as_pattern
 from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
@@ -181,8 +182,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
             _receive_export(pod, to, [run, *export_arguments])
         except BaseException:
             if is_new:
-                with suppress(OSError):
-                    to.rmdir()
+                remove_empty(to)
             raise
     except OSError as error:
         what = f"{to} cannot be written: {error.strerror}."

@@ -13,7 +13,6 @@ import json
 import os
 import pickle
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -30,6 +29,7 @@ import psutil
 
 from actors._internal.worker.fork_server import python_command
 from launch._internal.program.screen import Screen
+from zoray._core.system.deleting import Proof, remove_tree
 from zoray._core.system.files import cache_root
 from zoray.errors import ResourceError, RunError, ZorayError
 
@@ -119,7 +119,7 @@ class Mailbox:
 
     def delete(self) -> None:
         """Delete the folder."""
-        shutil.rmtree(self.path, ignore_errors=True)
+        remove_tree(self.path, Proof.made(self.path), ignore_errors=True)
 
 
 class Child:

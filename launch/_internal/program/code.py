@@ -18,6 +18,7 @@ from typing import Any
 from launch._internal.program.pickling import Pickled, own_folder, pickle_objects, starts_run
 from zoray._core.lookup.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.system.deleting import Proof, remove_file
 from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
 from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
@@ -132,7 +133,7 @@ class Code:
             raise ConfigError(what, where=next(iter(self.keys.values())), advice=advice)
         _copy_modules(named, folder)
         if read_stub(stub_path(folder, STUB)):
-            stub_path(folder, STUB).unlink()
+            remove_file(stub_path(folder, STUB), Proof.made(folder))
         return kept
 
 

@@ -38,6 +38,7 @@ def compact(
     if folder.store.in_progress():
         advice = f"stop it first: `zoray stop {folder.reference}`. Resumed with compact=true, it compacts as it goes"
         raise RunError(f"{folder.name} is in progress.", advice=advice)
+    folder.store.require_proof()
     with replaying(run, output_dir, trust), folder.store.lock() as lock:
         _, config, ledger = open_run(run, output_dir, overrides=overrides)
         try:

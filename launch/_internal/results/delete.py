@@ -20,11 +20,12 @@ from zoray._core.config.uploads import INPUTS
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.own_files import RUN, SNAPSHOTS, Listing
 from zoray._core.run.retention import snapshot_names
-from zoray._core.run.snapshot_owner import OWNER, RUN_ID, owner_of
+from zoray._core.run.snapshot_owner import OWNER, owner_of
 from zoray._core.store import open_store
-from zoray._core.store.base import CONFIG
+from zoray._core.store.base import CONFIG, RUN_ID
 from zoray._core.store.manifest import CHUNKS, VERSIONS
-from zoray._core.store.objects import PROBE, Objects
+from zoray._core.store.objects import Objects
+from zoray._core.system.deleting import Proof
 from zoray._core.system.files import resolved
 from zoray.errors import ConfigError, RunError, shorten
 
@@ -38,8 +39,8 @@ def delete(run: str, yes: bool, output_dir: str) -> None:
     """Say what goes, ask unless `yes`, and delete it. It raises what `Deletion` and `confirm` do."""
     folder = RunFolder.meant_by(run, output_dir, to_change=True)
     if probes := left_probes(folder):
-        for name in probes:
-            folder.store.remove(name)
+        for name, proof in probes.items():
+            folder.store.remove(name, proof)
         plain_console().print(f"{folder.address} has no run; the test objects of an interrupted start are deleted")
         return
     deletion = Deletion(RunFolder.find(run, output_dir, to_change=True))
@@ -49,11 +50,11 @@ def delete(run: str, yes: bool, output_dir: str) -> None:
     deletion.carry_out()
 
 
-def left_probes(folder: RunFolder) -> list[str]:
+def left_probes(folder: RunFolder) -> dict[str, Proof]:
     """Return the objects with which an interrupted start has tested a bucket, if there is no run beside them."""
     if not folder.store.is_remote or folder.store.has(CONFIG) or folder.store.has_ledger():
-        return []
-    return list(filter(PROBE.fullmatch, Objects(folder.address).names()))
+        return {}
+    return Objects(folder.address).probes()
 
 
 def confirm() -> None:
@@ -136,7 +137,7 @@ class Deletion:
             StorageError: A file cannot be deleted.
         """
         folder = self._folder
-        _require_ended_run(folder)
+        proof = _require_ended_run(folder)
         with _storage_errors(folder), ExitStack() as locked:
             try:
                 locked.enter_context(folder.store.lock())
@@ -146,31 +147,30 @@ class Deletion:
             self._look()
             early = [path for path in self._files.own if _top(path) not in _LAST]
             # Without the ledger, nothing takes the rest for a run.
-            self._files.remove(sorted(early, key=lambda path: path != folder.store.ledger_file))
+            self._files.remove(sorted(early, key=lambda path: path != folder.store.ledger_file), proof)
             if self._snapshots:
-                self._snapshots.remove([path for path in self._snapshots.own if path != OWNER])
-                self._snapshots.remove([path for path in self._snapshots.own if path == OWNER])
+                owned = Proof.of_job(self._snapshots.address)
+                self._snapshots.remove([path for path in self._snapshots.own if path != OWNER], owned)
+                self._snapshots.remove([path for path in self._snapshots.own if path == OWNER], owned)
             locked.close()
             rest = Listing(folder.address, RUN)
-            rest.remove(sorted(rest.own))
+            rest.remove(sorted(rest.own, key=lambda path: (path == RUN_ID, path)), proof)
         remove_start_error(folder)
         plain_console().print(f"{folder.name} is deleted")
 
 
-def _require_ended_run(folder: RunFolder) -> None:
+def _require_ended_run(folder: RunFolder) -> Proof:
     store = folder.store
     if os.path.islink(folder.address):
         advice = f"name the run itself: `zoray delete {shlex.quote(os.path.realpath(folder.address))}`"
         raise RunError(f"{folder.address} is a link, and no link is followed.", advice=advice)
     for link in filter(os.path.islink, map(store.locate, _LOCKS)):  # taking the lock would write to its target
         raise RunError("The run's lock is a link, and no link is followed.", where=link, advice="remove that link")
-    was_locked = bool(store.names(VERSIONS)) if store.is_remote else all(map(store.has, _LOCKS))
-    if not (store.has_ledger() or was_locked):  # any project may have a config.yaml
-        what = "The folder has neither the ledger nor the lock of a run, so nothing is deleted."
-        raise RunError(what, where=folder.address, advice="give the path of the run's own folder")
+    proof = store.require_proof()  # any project may have a config.yaml
     if store.owner() is not None:
         advice = f"stop it first: `zoray stop {shlex.quote(folder.reference)}`"
         raise RunError(f"{folder.name} is in progress.", where=folder.address, advice=advice)
+    return proof
 
 
 def _require_no_key(listing: Listing) -> None:

@@ -62,8 +62,8 @@ def delete_on_head(run: str, yes: bool, missing_ok: bool) -> None:
     if (missing_ok or probes) and not folder.store.has(CONFIG) and not folder.store.has_ledger():
         if not yes:
             print(f"the head has no run in {run}")
-        for name in probes if yes else ():
-            folder.store.remove(name)
+        for name, proof in probes.items() if yes else ():
+            folder.store.remove(name, proof)
         return
     deletion = Deletion(RunFolder.find(run, to_change=True))
     if yes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import shutil
 import threading
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -39,6 +38,7 @@ from zoray._core.run.usage.conventions import prompting_of, stop_texts
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.schema.tasks.supervised import ClassificationTask
+from zoray._core.system.deleting import Proof, remove_tree
 from zoray._core.trainables import make_trainable
 from zoray._core.trainables.adapter_files import save_adapter
 from zoray._core.trainables.subspace_layers import subspaces_of
@@ -209,7 +209,7 @@ class VllmServedModel(Served):
         if len(self._names) > _KEPT_ADAPTERS:
             old = self._names.popleft()
             self._server.unload(old)
-            shutil.rmtree(self._server.folder / old)
+            remove_tree(self._server.folder / old, Proof.made(self._server.folder))
 
 
 def _pieces_of(response: HTTPResponse) -> Pieces:

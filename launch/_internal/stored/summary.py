@@ -21,6 +21,7 @@ from zoray._core.evaluation import REWARD, Metric, with_rewards_flag
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.base import LOG
+from zoray._core.system.deleting import Proof
 from zoray.errors import ResourceError, RunError, ZorayError
 
 _POLL_SECONDS = 0.5
@@ -48,6 +49,8 @@ _LISTED = (
     "transfer_share",
 )
 """The fields of `Progress` in the JSON of a stored run."""
+
+_START_ERROR = "The last start of "
 
 
 def follow(folder: RunFolder, ask: Callable[[], RunStatus], show: Callable[[RunStatus], None]) -> None:
@@ -146,24 +149,32 @@ def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:
         text: What may be stored of the error's message.
     """
     at = datetime.now(UTC).isoformat(timespec="seconds")
-    content = f"The last start of {folder.name} failed at {at}, with status {error.exit_code}: {text}\n"
+    content = f"{_START_ERROR}{folder.name} failed at {at}, with status {error.exit_code}: {text}\n"
     with suppress(OSError, StorageError):
-        RunFolder.at(folder.output_dir).store.write(_error_file(folder), content.encode(errors="backslashreplace"))
+        store = RunFolder.at(folder.output_dir).store
+        if read_start_error(folder) or not store.read(_error_file(folder)):
+            store.write(_error_file(folder), content.encode(errors="backslashreplace"))
 
 
 def read_start_error(folder: RunFolder) -> str:
     """Return what `write_start_error` has kept, or an empty string. A user may have access to the run alone."""
     with suppress(OSError, StorageError):
         content = RunFolder.at(folder.output_dir).store.read(_error_file(folder)) or b""
-        return content.decode(errors="replace").rstrip()
+        return content.decode(errors="replace").rstrip() if _is_start_error(content) else ""
     return ""
 
 
 def remove_start_error(folder: RunFolder) -> None:
     """Remove the error of an earlier start, now that one has succeeded. That is no reason for the run to fail."""
-    if read_start_error(folder):
-        with suppress(OSError, StorageError):
-            RunFolder.at(folder.output_dir).store.remove(_error_file(folder))
+    with suppress(OSError, StorageError):
+        store = RunFolder.at(folder.output_dir).store
+        name = _error_file(folder)
+        if proof := Proof.by_content(store.locate(name), store.read(name), _is_start_error):
+            store.remove(name, proof)
+
+
+def _is_start_error(content: bytes) -> bool:
+    return content.startswith(_START_ERROR.encode())
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from pydantic import ValidationError
 
@@ -89,8 +90,7 @@ class NamedRun:
             elif is_being_prepared(folder):
                 train(self._path, self._overrides, again=True)
             else:
-                if _is_abandoned(folder):
-                    _delete(folder)
+                _delete_if_abandoned(folder, self._path)
                 train(self._path, self._overrides)
         except Stopped as stopped:
             if stopped.by_signal:
@@ -200,21 +200,24 @@ def _has_failed_to_start(folder: RunFolder, state_before: Mapping[str, object]) 
     return not folder.store.has_ledger() or folder.read_state() == state_before
 
 
-def _delete(folder: RunFolder) -> None:
-    with folder.store.lock() as lock:
-        if not folder.store.has_ledger():  # another process may have begun it meanwhile
-            folder.store.delete(lock)
-
-
-def _is_abandoned(folder: RunFolder) -> bool:
-    """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
+def _delete_if_abandoned(folder: RunFolder, run_file: str) -> None:
+    """Delete what a run leaves that is killed before its first step, if its folder contains nothing else."""
+    place = resolved(folder.address)
     try:
-        listing = Listing(resolved(folder.address), RUN)
+        listing = Listing(place, RUN)
     except OSError:
-        return False
+        return
+    if listing.others or Path(resolved(run_file)).is_relative_to(place):
+        return
+    if not listing.own:
+        listing.remove_empty_folders()
+        return
     has_weights = any(path.startswith(("snapshots/step-", f"{FOLDER}/")) for path in listing.own)  # it lost its ledger
     has_objects = any(name != UPLOAD and not COPY_NAME.fullmatch(name) for name in folder.store.names(INPUTS))
-    return folder.store.exists() and not (listing.others or has_weights or has_objects)
+    if folder.store.proof() and not (has_weights or has_objects):
+        with folder.store.lock() as lock:
+            if not folder.store.has_ledger():  # another process may have begun it meanwhile
+                folder.store.delete(lock)
 
 
 def _wait_for_other(folder: RunFolder) -> None:

@@ -42,6 +42,7 @@ from zoray._core.recipe import make_recipe
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray._core.run.only_copy import restore_floor
+from zoray._core.run.own_files import remove_run
 from zoray._core.run.retention import Shelf
 from zoray._core.run.skipped_steps import step_to_resume
 from zoray._core.run.snapshot_owner import take_for_stored_run
@@ -149,7 +150,7 @@ def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break
 
 def is_being_prepared(folder: RunFolder) -> bool:
     """Return whether a run has no ledger yet, but tokens to go on with."""
-    return not folder.store.has_ledger() and RunTokens(folder.address).has_any()
+    return not folder.store.has_ledger() and RunTokens(folder.address).has_any() and bool(folder.store.proof())
 
 
 def resume(
@@ -194,6 +195,7 @@ def continue_run(
 
     What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
     """
+    folder.store.require_proof()
     if is_being_prepared(folder):
         check_upload(config)
         check_machine(config)
@@ -353,7 +355,7 @@ def _delete_unless_started(folder: RunFolder, keep_tokens: bool = True) -> None:
     if keep_tokens and is_being_prepared(folder):
         plain_console().print(f"what is tokenized so far is kept: continue with `zoray resume {folder.reference}`")
     elif not folder.store.has_ledger():
-        folder.store.delete()
+        remove_run(folder)
 
 
 def length_advice(folder: RunFolder, key: str) -> str:

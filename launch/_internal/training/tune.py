@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import math
 import shlex
-import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,9 +30,10 @@ from zoray._core.config.yaml12 import in_yaml, read_document
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.source import pin_revision
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.own_files import remove_snapshot
+from zoray._core.run.own_files import remove_run, remove_snapshot
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
+from zoray._core.system.deleting import Proof
 from zoray._core.system.files import local_or
 from zoray.errors import ConfigError, RunError, ZorayError
 
@@ -273,6 +273,7 @@ class Search:
         folder = RunFolder(self._study / name)
         resume = (folder.ledger / "commits.bin").exists()
         if resume:
+            folder.store.require_proof()
             self._require_same_run(folder.config(), config)
             diverged = folder.read_state().get("state") == "numerics"
             if diverged or any(row["step"] == steps for row in folder.rows("evaluations")):
@@ -282,7 +283,7 @@ class Search:
             else:
                 folder.write_config(config)
         if not resume:
-            shutil.rmtree(folder.path, ignore_errors=True)
+            remove_run(folder)
             RunFolder.create(config, name)
         with self._console.status(name) as status:
             ended = run_here(
@@ -296,7 +297,7 @@ class Search:
             advice = "the same command continues the search"
             raise RunError(ended.text or ended.state, where=str(folder.path), advice=advice)
         with suppress(OSError):  # every run ends with a snapshot, which may be a whole model, and there are many trials
-            remove_snapshot(f"{folder.snapshots_of(config)}/step-{steps}")
+            remove_snapshot(f"{folder.snapshots_of(config)}/step-{steps}", Proof.of_job(folder.address))
         return folder
 
     def _require_same_run(self, before: RunConfig, config: RunConfig) -> None:

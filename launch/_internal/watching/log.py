@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
+from launch._internal.stored.result_files import require_replaceable
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from launch._internal.watching.growth import show_schedule, size_columns
@@ -51,6 +52,7 @@ def log(
         plain_console(stderr=True).print(f"note: the run is compacted, and has no commits before step {start}")
     rows = _rows(ledger, start, folder)
     if parquet is not None:
+        require_replaceable(parquet, "--parquet")
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:
         for row in rows:

@@ -26,6 +26,7 @@ from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from zoray._core.config.yaml12 import dump_manifests, parse_all
 from zoray._core.run.folder import RunFolder
+from zoray._core.system.deleting import start_of
 from zoray._core.system.files import local_or
 from zoray.errors import ResourceError
 
@@ -168,7 +169,10 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
         "provisioning/datasources/zoray.yaml": {"apiVersion": 1, "datasources": [source]},
         "provisioning/dashboards/zoray.yaml": {"apiVersion": 1, "providers": [provider]},
     }
-    for name, content in files.items():
+    is_own = b"job_name: zoray" in (start_of(folder / "prometheus.yml") or b"")
+    if not is_own and any(folder.glob("*")):
+        raise ResourceError(f"{folder} has files that Zoray has not written: move them away.")
+    for name, content in sorted(files.items()):  # prometheus.yml first, which marks the folder
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(dump_manifests([content]))

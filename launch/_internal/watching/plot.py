@@ -15,6 +15,7 @@ from actors._internal.reporting.page.data import encode
 from actors._internal.reporting.page.site import document
 from actors._internal.reporting.record import RecordReader, Row, RunRecord
 from launch._internal.stored.code import outline
+from launch._internal.stored.result_files import PICTURE_PIXELS, require_replaceable
 from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.console import plain_console
 from launch._internal.watching.comparison import differences, flat_keys
@@ -24,6 +25,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.system.files import local_or
 from zoray.errors import ConfigError, RunError, shorten
 
+_DPI = 120
 _PHASE_COLORS = {"probe": "#4c78a8", "commit": "#e45756", "wait": "#bbbbbb"}
 
 
@@ -32,6 +34,7 @@ def plot(run: str, to: Path | None, output_dir: str, others: Sequence[str] = ())
     folders = [RunFolder.find(name, output_dir) for name in (run, *others)]
     first = folders[0]
     path = to or Path("plot.png" if others else local_or(first.store.locate("plot.png"), f"{first.name}.png"))
+    require_replaceable(path, "--to")
     differing = differences([flat_keys(folder) for folder in folders])
     if path.suffix.lower() in (".html", ".htm"):
         content = document(encode(page_data([RecordReader(folder) for folder in folders]))).encode()
@@ -59,7 +62,7 @@ def _picture(folders: Sequence[RunFolder], differing: list[str]) -> bytes:
         advice = "run `pip install matplotlib`, or write a page with --to FILE.html"
         raise ConfigError("A PNG needs matplotlib.", advice=advice) from error
     with rc_context({"text.parse_math": False}):  # a name may have dollar signs
-        figure = Figure(figsize=(11, 7), layout="constrained")
+        figure = Figure(figsize=(PICTURE_PIXELS[0] / _DPI, PICTURE_PIXELS[1] / _DPI), layout="constrained")
         axes = figure.subplots(2, 2)
         for axis in axes.flat:
             axis.set_xlabel("step")
@@ -73,7 +76,7 @@ def _picture(folders: Sequence[RunFolder], differing: list[str]) -> bytes:
             title = f"the runs differ in {shorten(differing) or 'no key'}"
         figure.suptitle(title, fontweight="bold", wrap=True)
         content = io.BytesIO()
-        figure.savefig(content, dpi=120, format="png")
+        figure.savefig(content, dpi=_DPI, format="png")
     return content.getvalue()
 
 

@@ -102,11 +102,13 @@ def test_only_short_jobs_that_ended_long_ago_are_deleted(head, monkeypatch):
 
 
 def test_only_the_replies_of_dead_jobs_are_removed():
-    for name in ("reply-dead/result", "reply-waiting/result", "reply-new"):
+    for name in ("reply-dead/result", "reply-waiting/result", "reply-new", "reply-of-the-user/result"):
         (cache_root() / name).mkdir(parents=True)
+    for name in ("reply-dead", "reply-waiting"):
+        (cache_root() / name / offering._MARK).write_bytes(offering._MARK_TEXT)
     with FileLock(cache_root() / "reply-waiting/lock"):
         offering.remove_abandoned_replies()
-    assert sorted(os.listdir(cache_root())) == ["reply-new", "reply-waiting"]
+    assert sorted(os.listdir(cache_root())) == ["reply-new", "reply-of-the-user", "reply-waiting"]
 
 
 def test_a_command_is_ended_before_the_heads_memory_is(tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """A download that is interrupted or slow, and a model that needs none."""
 
 import json
+import os
 import threading
 from unittest.mock import Mock
 
@@ -24,11 +25,16 @@ def repository(tmp_path, monkeypatch):
 
 
 def test_only_partial_files_that_nobody_writes_are_deleted(repository):
+    """On some shared disks, the lock of another machine's download is not seen."""
+    blobs = repository / "blobs"
     for name in ("dead.1.incomplete", "dead.2.incomplete", "live.1.incomplete", "whole"):
-        (repository / "blobs" / name).touch()
+        (blobs / name).touch()
+        os.utime(blobs / name, (0, 0))
+    for name in ("elsewhere.1.incomplete", "own.1.incomplete"):
+        (blobs / name).touch()
     with FileLock(repository.parent / ".locks" / repository.name / "live.lock"):
-        hub_cache.remove_partial_files("some/model")
-    assert {path.name for path in (repository / "blobs").iterdir()} == {"live.1.incomplete", "whole"}
+        hub_cache.remove_partial_files("some/model", own={str(blobs.resolve() / "own.1.incomplete")})
+    assert set(os.listdir(blobs)) == {"live.1.incomplete", "elsewhere.1.incomplete", "whole"}
 
 
 @pytest.mark.parametrize("lacking", [None, "2.safetensors", "generation_config.json"])
@@ -66,3 +72,13 @@ def test_a_buckets_finished_files_are_kept_and_its_progress_is_seen(tmp_path, mo
     assert [path.name for path in folder.iterdir()] == ["1.safetensors"]
     bucket_copy.copy_missing(listed, folder, "config.json")
     assert asked[2:] == ["2.safetensors", "config.json"] and len(list(folder.iterdir())) == 3
+
+
+def test_another_machines_copy_from_a_bucket_stays_until_it_is_old(tmp_path):
+    for name in (".partial", ".partial-old", ".partial-new"):
+        (tmp_path / "model" / name).mkdir(parents=True)
+        (tmp_path / "model" / name / "1.safetensors").touch()
+        os.utime(tmp_path / "model" / name, (0, 0))
+    os.utime(tmp_path / "model/.partial-old/1.safetensors", (0, 0))
+    bucket_copy.copy_missing([], tmp_path / "model", "config.json")
+    assert sorted(os.listdir(tmp_path / "model")) == [".partial", ".partial-new"]

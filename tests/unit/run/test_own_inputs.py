@@ -222,7 +222,7 @@ def test_the_same_step_exports_without_any_one_file(harm, takes_best, in_bucket,
         content = folder.store.read(name)
         if not content or (harmed := HARMS[harm](content)) == content:
             continue
-        folder.store.remove(name)
+        folder.store.remove(name, folder.store.proof())
         if harmed is not None:
             write(name, harmed)
         try:

@@ -22,6 +22,7 @@ from zoray._core.replica import Replica
 from zoray._core.run import snapshot
 from zoray._core.run.snapshot import Agreed, load_newest, replay
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 from zoray.compat._snapshots import save
 from zoray.errors import LedgerError, RunError
 
@@ -135,7 +136,7 @@ def test_old_snapshots_are_deleted(folder: str, ledger: Ledger) -> None:
 @pytest.mark.slow
 def test_what_killed_replicas_left_is_deleted(folder: str, ledger: Ledger) -> None:
     save_all(ledger, folder, 1, 2)
-    stores.remove(f"{folder}/step-1/snapshot.json")
+    stores.delete(f"{folder}/step-1/snapshot.json", Proof(folder))
     save(folder, at(ledger, 3))
     assert stores.list_names(folder) == ["step-2", "step-3"]
 

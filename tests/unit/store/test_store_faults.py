@@ -23,6 +23,7 @@ from zoray._core.store.base import StorageError
 from zoray._core.store.objects import Objects
 from zoray._core.system import file_clients
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +77,7 @@ def test_every_request_of_a_run_to_a_silent_store_ends(silent: str, tmp_path: Pa
         lambda store: store.get("a"),
         lambda store: store.names(),
         lambda store: store.sizes(),
-        lambda store: store.remove(["a"]),
+        lambda store: store.remove(["a"], Proof(store.address)),
         lambda store: store.put("a", b""),
         lambda store: store.create("a", b"commit"),
         lambda store: store.create("a", bytes(LARGE)),
@@ -231,8 +232,9 @@ def not_deleted(code: str) -> Reply:
 def test_denied_deletes_are_reported_once(s3: S3, proxy: Proxy, caplog, kind) -> None:
     s3.write(b"", "run", "a")
     proxy.rule = lambda request: not_deleted("AccessDenied") if "?delete" in request.path else request.forward()
+    place = s3.uri("run")
     for _ in range(2):
-        Objects(s3.uri("run")).remove(["a"]) if kind == "run" else stores.remove(s3.uri("run"))
+        Objects(place).remove(["a"], Proof(place)) if kind == "run" else stores.delete(place, Proof(place))
     (warning,) = caplog.messages
     assert s3.bucket in warning and "s3:DeleteObject" in warning
 
@@ -245,5 +247,5 @@ def test_a_key_that_the_store_failed_to_delete_is_deleted_again(s3: S3, proxy: P
         return not_deleted("InternalError")
 
     proxy.rule = fail_once
-    Objects(s3.uri("run")).remove(["a"])
+    Objects(s3.uri("run")).remove(["a"], Proof(s3.uri("run")))
     assert s3.names() == []

@@ -25,6 +25,7 @@ from zoray._core.data.parts.index import INTEGER, Index, Integers, checked_part,
 from zoray._core.data.shuffle import ROUNDS, shuffled
 from zoray._core.data.tokens import Example
 from zoray._core.lookup.versions import versioned
+from zoray._core.system.deleting import Proof, remove_file
 from zoray._core.system.files import File, cache_root
 from zoray.errors import DataError, ResourceError, reason
 
@@ -193,7 +194,7 @@ class Examples:
             integers = checked_part(read_file(path), part, self._index, self._token_range)
             if integers is not None:
                 return integers
-            path.unlink(missing_ok=True)
+            remove_file(path, Proof.cached(cache.folder))
         if cache.run:
             name = f"parts/{part.name}"
             where = f"{cache.run.address}/{name}"

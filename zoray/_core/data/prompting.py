@@ -18,6 +18,7 @@ from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import find, model_file, read_config
+from zoray._core.system.deleting import Proof, remove_file
 from zoray.errors import ModelError, reason
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ def save_prompting(config: DataConfig, prompting: Prompting | None, tokenizer: A
         changes.append(f"the export's chat template has the defaults of the training: {json.dumps(defaults)}")
     if template != tokenizer.chat_template:
         tokenizer.chat_template = template
-        (folder / "chat_template.json").unlink(missing_ok=True)  # a processor would prefer it
+        remove_file(folder / "chat_template.json", Proof.made(folder))  # a processor would prefer it
     return changes
 
 

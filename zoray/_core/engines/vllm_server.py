@@ -30,6 +30,7 @@ from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.system import pulse
+from zoray._core.system.deleting import Proof, remove_tree
 from zoray._masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
 
@@ -191,7 +192,8 @@ class VllmServer:
 
     def close(self) -> None:
         """End the server and all that it has started, and delete its files."""
-        shutil.rmtree(self.folder, ignore_errors=True)  # the watchdog cannot do it: it is killed next
+        # The watchdog cannot do it: it is killed next.
+        remove_tree(self.folder, Proof.made(self.folder), ignore_errors=True)
         with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()

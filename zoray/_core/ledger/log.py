@@ -34,6 +34,7 @@ from typing import Any
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
 from zoray._core.ledger.floor import SPARE, Floor
 from zoray._core.ledger.header import Header
+from zoray._core.system.deleting import Proof, remove_file
 from zoray._core.system.files import flush_to_disk, new_files
 from zoray.errors import LedgerError
 
@@ -130,7 +131,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                 # Delete unfinished compactions first: a former writer that was only paused could rename one over the
                 # file that is opened here.
                 for draft in folder.glob(f"{_DRAFT}*"):
-                    draft.unlink(missing_ok=True)
+                    remove_file(draft, Proof.of_job(folder))
             self._fd = files.open(self.path, os.O_RDWR if writable else os.O_RDONLY)
             try:
                 spare = self._read_start_or_spare()
@@ -352,7 +353,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             except Exception:
                 with suppress(OSError):
                     self._files.close(fd)
-                draft.unlink(missing_ok=True)
+                remove_file(draft, Proof.made(draft))
                 raise
         with _disk_errors("the compacted ledger may not be on disk", self.path):
             with self._guard:

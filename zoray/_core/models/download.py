@@ -19,6 +19,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from zoray._core.models.hub_cache import SMALL_FILES, remove_partial_files
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema.replica_keys import SourceKeys
@@ -64,9 +66,16 @@ def downloading(config: SourceKeys, unneeded: Collection[str] | None = None) -> 
         try:
             yield wait
         finally:
+            own = _open_files(process.pid)
             process.kill()
             process.wait()
-            remove_partial_files(config.model)
+            remove_partial_files(config.model, own)
+
+
+def _open_files(pid: int) -> set[str]:
+    with suppress(psutil.Error):  # it has ended
+        return {file.path for file in psutil.Process(pid).open_files()}
+    return set()
 
 
 def _local_files(source: Mapping[str, Any], unneeded: Collection[str]) -> list[Path]:

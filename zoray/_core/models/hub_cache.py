@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
 from filelock import FileLock
+
+from zoray._core.system.deleting import Proof, remove_file
 
 SMALL_FILES = (
     "config.json",
@@ -48,13 +51,18 @@ def _look_up(name: str, revision: str | None, file: str) -> object:
     return try_to_load_from_cache(name, file, revision=revision)
 
 
-def remove_partial_files(name: str) -> None:
-    """Delete the partial files of a model that nobody is writing. The hub's client neither resumes nor deletes them."""
+def remove_partial_files(name: str, own: Container[str] = ()) -> None:
+    """Delete the partial files of a model that nobody is writing. The hub's client neither resumes nor deletes them.
+
+    Args:
+        own: Paths of the files that a download of this process had open when it was ended.
+    """
     from huggingface_hub import constants
 
     cache = Path(constants.HF_HUB_CACHE)
     repository = f"models--{name.replace('/', '--')}"
     for partial in (cache / repository / "blobs").glob("*.incomplete"):
         etag = partial.name.partition(".")[0]
-        with suppress(OSError), FileLock(cache / ".locks" / repository / f"{etag}.lock", timeout=0):
-            partial.unlink()
+        if proof := Proof.made(partial) if str(partial.resolve()) in own else Proof.by_age(partial):
+            with suppress(OSError), FileLock(cache / ".locks" / repository / f"{etag}.lock", timeout=0):
+                remove_file(partial, proof)

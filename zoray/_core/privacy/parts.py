@@ -16,6 +16,7 @@ from zoray._core.privacy.accounting import refusal
 from zoray._core.privacy.key import explained
 from zoray._core.privacy.randomness import Integers
 from zoray._core.privacy.site_budgets import PARTS, RECEIPTS, SUMS, SiteFiles
+from zoray._core.system.deleting import Proof
 
 
 @dataclass(frozen=True)
@@ -97,4 +98,4 @@ class Parts:
 def delete_parts(files: SiteFiles) -> None:
     """Delete all parts of a site."""
     with explained(files.store):
-        files.store.clear(files.path(PARTS))
+        files.store.clear(files.path(PARTS), Proof.of_job(files.store.address))

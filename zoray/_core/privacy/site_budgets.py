@@ -28,6 +28,7 @@ from typing import NamedTuple
 from zoray._core.privacy.accounting import NEW_KEY, BudgetRequest, BudgetTerms, refusal
 from zoray._core.privacy.rows import RowHashes
 from zoray._core.store.base import RunStore
+from zoray._core.system.deleting import Proof
 from zoray.errors import ConfigError, shorten
 
 KEY = "key.json"
@@ -80,7 +81,7 @@ class SiteFiles:
 
     def remove(self, name: str) -> None:
         """Delete a file, if it exists."""
-        self.store.remove(self.path(name))
+        self.store.remove(self.path(name), Proof.of_job(self.store.address))
 
     def read_key(self) -> bytes | None:
         """Return the file of the site's own key, or else of the place's. Refuse a place with other sites' keys only."""

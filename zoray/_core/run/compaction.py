@@ -18,6 +18,7 @@ from zoray._core.run.only_copy import SnapshotError, secure, write_spares
 from zoray._core.run.own_files import remove_snapshot
 from zoray._core.run.retention import Shelf, snapshot_names
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 
 
 def highest_floor(ledger: Ledger, stock: Stock, end: int) -> int:
@@ -81,10 +82,10 @@ def sweep(ledger: Ledger, shelf: Shelf, confirm: Callable[[], None]) -> None:
     confirm()  # after the listings, which then have nothing of a successor
     for name, (step, digest) in in_floor.items():
         if step <= floor.step and not (floor.holds(step) and digest in ("", floor.digests[step])):
-            remove_snapshot(f"{ledger.floor_folder}/{name}")
+            remove_snapshot(f"{ledger.floor_folder}/{name}", Proof.of_job(ledger.floor_folder))
     for name, (step, digest) in on_shelf.items():
         if digest and step <= floor.step and (floor.holds(step) or digest != floor.digests.get(step)):
-            remove_snapshot(f"{shelf.place}/{name}")
+            remove_snapshot(f"{shelf.place}/{name}", Proof.of_job(shelf.place))
     write_spares(ledger, shelf)  # last, when a full disk has room again
 
 

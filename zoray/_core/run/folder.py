@@ -1,5 +1,6 @@
 """The folder of a run. A bucket holds the same, in another layout (docs/formats.md).
 
+.id              a random ID, which marks the folder as a run's
 config.yaml      the configuration as resolved; a compacted run has it again in config.spare.yaml
 ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshots in their place
 core.safetensors the scale of a linear probe, or what adapters take from the data
@@ -123,6 +124,9 @@ class RunFolder:
                     return folder
             except OSError as error:
                 raise storage_error(error, folder.path) from error
+        if not (folder.store.has_ledger() or folder.store.proof()):
+            what = f"The folder {folder.name} exists already, and is no run of Zoray's."
+            raise RunError(what, where=folder.address, advice="choose another run_name or output_dir")
         advice = f"continue it with `zoray resume {folder.reference}`, or choose another run_name"
         raise RunError(f"The run {folder.name} exists already.", where=folder.address, advice=advice)
 

@@ -22,6 +22,7 @@ from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 from zoray.errors import ModelError
 
 _log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ def keep_inputs(folder: RunFolder, config: RunConfig) -> None:
     copies.append(keep(folder, "tokenizer", tokenizer_keys(config.model_keys)))
     for name in filter(COPY_NAME.fullmatch, folder.store.names(INPUTS)):
         if (place := folder.store.locate(f"{INPUTS}/{name}")) not in copies:
-            stores.remove(place)
+            stores.delete(place, Proof.of_job(folder.address))
 
 
 def keep(folder: RunFolder, kind: Kind, source: SourceKeys) -> str:

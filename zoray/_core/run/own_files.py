@@ -1,5 +1,6 @@
 """The names of the files that Zoray writes for a run. Whatever has another name is the user's, and is never deleted.
 
+A name alone proves nothing: these count only in a folder that has the run's mark (`RunStore.proof`).
 A new kind of file in a run needs an entry here. docs/formats.md says what each one is.
 """
 
@@ -8,13 +9,15 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Literal, TypeAlias, get_args
 
-from zoray._core.run.folder import Table
+from zoray._core.run.folder import RunFolder, Table, storage_error
+from zoray._core.store.base import RUN_ID
+from zoray._core.store.lock import Lock
 from zoray._core.store.objects import PROBE, Objects
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof, remove_empty, remove_file
 
 Layout: TypeAlias = Mapping[str, "Layout | Literal['file', 'whole']"]
 """The entries of a folder, by regular expressions of their names. A `whole` one is the run's with all that is in it."""
@@ -74,18 +77,34 @@ def is_own(path: str, layout: Layout) -> bool:
     return False
 
 
-def remove_snapshot(place: str) -> None:
+def remove_snapshot(place: str, proof: Proof) -> None:
     """Delete the snapshot at a path or URI, but no other file in its folder, such as those of an export."""
-    if os.path.islink(place):
-        os.unlink(place)
-        return
-    names = stores.list_names(place)
+    names = [] if os.path.islink(place) else stores.list_names(place)
     own = [name for name in names if is_own(name, _SNAPSHOT)]
     if own == names:
-        stores.remove(place)
+        stores.delete(place, proof)
         return
     for name in reversed(own):  # the manifest first
-        stores.remove(f"{place}/{name}")
+        stores.delete(f"{place}/{name}", proof)
+
+
+def remove_run(folder: RunFolder, lock: Lock | None = None) -> None:
+    """Delete a run that has no snapshots elsewhere, but not the files that a user has put into its folder.
+
+    Raises:
+        RunError: The folder is no run's.
+    """
+    if not folder.store.exists():
+        return
+    proof = folder.store.require_proof()
+    try:
+        listing = Listing(folder.address, RUN)
+        if listing.others:
+            listing.remove(sorted(listing.own, key=lambda path: path == RUN_ID), proof)
+        else:
+            folder.store.delete(lock)
+    except OSError as error:
+        raise storage_error(error, folder.path) from error
 
 
 class Listing:
@@ -140,15 +159,18 @@ class Listing:
         folders = (f"{parent}/" for parent in reversed(Path(path).parents[:-1]))
         return next((folder for folder in folders if not is_own(folder, self._layout)), path)
 
-    def remove(self, paths: list[str]) -> None:
+    def remove(self, paths: list[str], proof: Proof) -> None:
         """Delete some of the own files in their order, and then the own folders that are empty."""
         if self._objects:
-            self._objects.remove(paths)
+            self._objects.remove(paths, proof)
             if denied := self._objects.sizes().keys() & paths:  # S3's denial is only a warning
                 raise OSError(f"{min(denied)} could not be removed")
             return
         for path in paths:
-            Path(self.address, path).unlink(missing_ok=True)
-        for folder in self._folders:
-            with suppress(OSError):  # it has other files
-                Path(self.address, folder).rmdir()
+            remove_file(Path(self.address, path), proof)
+        self.remove_empty_folders()
+
+    def remove_empty_folders(self) -> None:
+        """Delete the own folders that have nothing in them."""
+        for folder in () if self._objects else self._folders:
+            remove_empty(Path(self.address, folder))

@@ -23,6 +23,7 @@ from zoray._core.run.keeping import kept_by_replica as kept_by_replica
 from zoray._core.run.own_files import remove_snapshot
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 
 MANIFEST = "snapshot.json"
 MOMENTS = "moments.safetensors"
@@ -66,7 +67,7 @@ class Shelf:
             with stores.new_files(self.place) as staging:
                 (staging / f"{_CLAIM}{end}").touch()
         for other in set(claims) - {end}:
-            stores.remove(f"{self.place}/{_CLAIM}{other}")
+            stores.delete(f"{self.place}/{_CLAIM}{other}", Proof.of_job(self.place))
 
     def look(self, end: int, floor: Floor | None) -> Stock:
         """Return what is stored up to a step, whose evaluation and digest are in the tables."""
@@ -89,7 +90,7 @@ class Shelf:
         deleted = {step for step in unneeded_steps(stock, self.config) if step not in spared}
         for step in sorted(deleted):
             self._complete.discard(step)
-            remove_snapshot(f"{self.place}/step-{step}")
+            remove_snapshot(f"{self.place}/step-{step}", Proof.of_job(self.place))
         usable = {step: digest for step, digest in stock.usable.items() if step not in deleted}
         recorded = stock.floor.digests if stock.floor else {}
         return replace(stock, complete=stock.complete - deleted, usable=usable | recorded)
@@ -103,14 +104,14 @@ def prune_unclaimed(folder: str, step: int, keep: int) -> None:
         steps = [other for other in steps if other > claims[-1]]
         keep = max(keep, _BEYOND_CLAIM)
     for old in steps[:-keep]:
-        remove_snapshot(f"{folder}/step-{old}")
+        remove_snapshot(f"{folder}/step-{old}", Proof.of_job(folder))
 
 
 def remove_incomplete(folder: str, before: int) -> None:
     """Delete what killed replicas have left of the last snapshots: it may fill the disk."""
     for step in [step for step in snapshot_steps(folder) if step < before][-_RECENT:]:
         if not is_complete(folder, step):
-            remove_snapshot(f"{folder}/step-{step}")
+            remove_snapshot(f"{folder}/step-{step}", Proof.of_job(folder))
 
 
 def has_room(folder: str, size: int) -> bool:

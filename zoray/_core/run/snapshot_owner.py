@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
+import re
 import shlex
 import threading
 from contextlib import suppress
@@ -18,16 +18,21 @@ from zoray._core.config.yaml12 import read_document
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.only_copy import stored_digests
+from zoray._core.run.own_files import SNAPSHOTS, Listing
 from zoray._core.run.retention import MANIFEST, snapshot_names
 from zoray._core.schema import RunConfig
-from zoray._core.store.base import CONFIG
+from zoray._core.store.base import CONFIG, RUN_ID, new_id
 from zoray._core.system import files as stores
 from zoray.errors import ConfigError, RunError
 
 OWNER = ".owner.json"
-RUN_ID = ".id"
 
 _RECORD_BYTES = 1 << 16
+
+_SNAPSHOT_START = re.compile(
+    rb'.{8}\{"(__metadata__": ?\{"starts"|[^"]+": ?\{"dtype")|\{"parts": |\{"run": ', re.DOTALL
+)
+"""How the files in a folder of snapshots begin: a part, the moments, a manifest, and the record of an owner."""
 
 
 class Owner(NamedTuple):
@@ -65,6 +70,8 @@ def take_for_new_run(folder: RunFolder, config: RunConfig) -> None:
         if snapshot_names(place) or (other and other.store.owner()):
             what = f"There are snapshots of another run called {folder.name}{f', {other.address}' if other else ''}."
             raise RunError(what, where=place, advice="choose another run_name or snapshot_dir, or delete them")
+        if owner is None:
+            _require_no_lookalike(place)
         stores.check_writable(place)
         _record(folder, place)
     except OSError as error:
@@ -97,7 +104,22 @@ def take_for_stored_run(folder: RunFolder, config: RunConfig, ledger: Ledger) ->
     if not has_moved and not _fit_the_run(place, folder, ledger):
         what = f"These snapshots are not those that {folder.address} has recorded: they are another run's, or damaged."
         raise RunError(what, where=place, advice=advice)
+    if owner is None and not _has_complete(place):
+        _require_no_lookalike(place)
     _record(folder, place)
+
+
+def _has_complete(place: str) -> bool:
+    return any(MANIFEST in stores.list_names(f"{place}/{name}") for name in snapshot_names(place))
+
+
+def _require_no_lookalike(place: str) -> None:
+    """Raise a `RunError` if a folder without an owner has a file that a run would take for its own, by its name."""
+    root = stores.resolved(place)
+    for path, size in Listing(root, SNAPSHOTS).own.items():
+        if size and not _SNAPSHOT_START.match(stores.read_start(f"{root}/{path}", _RECORD_BYTES)):
+            what = "Zoray has not written this file, or it is damaged, and a run would overwrite or delete it."
+            raise RunError(what, where=f"{place}/{path}", advice="move it away, or choose another snapshot_dir")
 
 
 def _id_of(folder: RunFolder) -> str | None:
@@ -107,7 +129,7 @@ def _id_of(folder: RunFolder) -> str | None:
 def _record(folder: RunFolder, place: str) -> None:
     run_id = _id_of(folder)
     if run_id is None:
-        run_id = secrets.token_hex(16)
+        run_id = new_id().decode()
         folder.store.write(RUN_ID, run_id.encode())
     with stores.new_files(place) as staging:
         (staging / OWNER).write_text(json.dumps(Owner(stores.resolved(folder.address), run_id)._asdict()))

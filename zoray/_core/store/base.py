@@ -7,15 +7,17 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from zoray._core.ledger.log import FULL_DISK, Ledger
+from zoray._core.ledger.log import COMPACTED_MAGIC, FULL_DISK, MAGIC, OLD_MAGIC, Ledger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes
+from zoray._core.system.deleting import Proof
 from zoray._core.system.files import nearest_existing
 from zoray.errors import LedgerError, RunError
 
@@ -27,8 +29,22 @@ CONFIG = "config.yaml"
 TOKEN = "token"
 REQUESTS = "requests"
 
+RUN_ID = ".id"
+MARK = b"zoray-run-"
+"""Start of a run's random ID. A new run has that before anything else, so that it shows whose the place is."""
+
 Request = Mapping[str, Any]
 """A user's request to a coordinator: its `path` (`/status`, `/scale` or `/stop`), and its arguments."""
+
+
+def new_id() -> bytes:
+    """Return a random ID for a run."""
+    return MARK + uuid.uuid4().hex.encode()
+
+
+def is_ledger(content: bytes) -> bool:
+    """Return whether a file begins as a ledger of any release does."""
+    return content.startswith((MAGIC, COMPACTED_MAGIC, OLD_MAGIC))
 
 
 class StorageError(LedgerError, RunError):
@@ -94,12 +110,25 @@ class RunStore(ABC):
         """Begin a run with its config.yaml, and return False if the place is taken."""
 
     @abstractmethod
+    def proof(self) -> Proof | None:
+        """Return the proof that the place is a run's, if the content of its ID, its ledger or its lock shows that."""
+
+    def require_proof(self) -> Proof:
+        """Return the `proof`, or raise a `RunError`. A command asks before it takes the lock, which writes."""
+        if proof := self.proof():
+            return proof
+        if self.has_ledger():
+            self.open_ledger(quick=True).close()  # it says what is damaged
+        what = "The folder has neither the ledger, the lock nor the ID of a run, so nothing in it is changed."
+        raise RunError(what, where=self.address, advice="give the path of the run's own folder")
+
+    @abstractmethod
     def make_secret(self) -> None:
         """Prepare an empty place for a secret key. Where the store has permissions, only this user may read it."""
 
     @abstractmethod
     def delete(self, lock: Lock | None = None) -> None:
-        """Delete the whole run. `lock` is the caller's, which may be released on the way."""
+        """Delete the whole place, if it has a `proof`. `lock` is the caller's, which may be released on the way."""
 
     # Files.
 
@@ -128,13 +157,13 @@ class RunStore(ABC):
         """Return the sorted names of the files and folders in a folder, or none if it does not exist."""
 
     @abstractmethod
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, proof: Proof) -> None:
         """Delete a file, if it exists."""
 
-    def clear(self, folder: str) -> None:
+    def clear(self, folder: str, proof: Proof) -> None:
         """Delete the files of a folder that has no folders, and those that writers have not finished."""
         for name in self.names(folder):
-            self.remove(f"{folder}/{name}")
+            self.remove(f"{folder}/{name}", proof)
 
     @abstractmethod
     def local_file(self, name: str) -> AbstractContextManager[Path]:

@@ -17,17 +17,21 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.ledger.log import Ledger, encode_header
-from zoray._core.store.base import CONFIG, LOG, NoReply, R, Request, RunStore
+from zoray._core.store.base import CONFIG, LOG, MARK, NoReply, R, Request, RunStore, is_ledger, new_id
 from zoray._core.store.bucket_lock import BucketLock, hold, living_owner
 from zoray._core.store.ledger import HEADER, BucketLedger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, BucketMailboxes, Mailboxes
 from zoray._core.store.manifest import CHUNKS, VERSIONS, Manifest, Manifests
 from zoray._core.store.objects import PROBE, Objects
+from zoray._core.system.deleting import Proof
 from zoray._core.system.files import cache_root
 from zoray.errors import LedgerError, ZorayError
 
 _RELAY_INTERVAL = 0.25
+
+_LATE_MAIL = re.compile(rf"{GUESTS}/[^/]+/(replies/)?[0-9a-f]{{16}}[-0-9a-f.]*")
+"""What a guest may have written to a run that was deleted a moment before."""
 
 _threads = ThreadPoolExecutor(256, "store")
 """Threads for `off_loop`. asyncio's own are few, and a commit must not queue behind the reads of joining replicas."""
@@ -69,19 +73,29 @@ class BucketStore(RunStore):
         if self.has(CONFIG):
             return False
         # Not `names`: some stores go on listing a folder whose objects are deleted.
-        # A guest may have written to a run that was deleted a moment before.
-        if not all(name.startswith(f"{GUESTS}/") or PROBE.fullmatch(name) for name in self.objects.sizes()):
+        names = {name for name in self.objects.sizes() if not _LATE_MAIL.fullmatch(name)}
+        if not all(map(PROBE.fullmatch, names)) or any(self.objects.is_lookalike(name) for name in names):
             return False
         self.check_conditions()
-        return self.create(CONFIG, config + f"# {secrets.token_hex(8)}\n".encode())
+        return self.create(CONFIG, config + b"# " + new_id() + b"\n")
+
+    def proof(self) -> Proof | None:
+        # The configuration ends with the ID until a job writes it again. By then there is a manifest.
+        return (
+            Proof.by_content(self.address, self.read(HEADER), is_ledger)
+            or Proof.by_content(self.address, self.read(CONFIG), lambda content: b"\n# " + MARK in content)
+            or (Proof(self.address) if self.manifests.current().version else None)
+        )
 
     def make_secret(self) -> None:
         self.check_conditions()
 
     def delete(self, lock: Lock | None = None) -> None:
+        proof = self.require_proof()
         self.manifests.confirm()
         self.manifests.let_go()
-        self.objects.remove(sorted(self.objects.sizes(), key=lambda name: name.startswith(VERSIONS)))  # lock last
+        lock_last = sorted(self.objects.sizes(), key=lambda name: name.startswith(VERSIONS))
+        self.objects.remove(lock_last, proof)
         self.manifests.refresh()
         self._header = None
 
@@ -98,8 +112,8 @@ class BucketStore(RunStore):
     def names(self, folder: str = "") -> list[str]:
         return [name for name in self.objects.names(folder) if not PROBE.fullmatch(name)]
 
-    def remove(self, name: str) -> None:
-        self.objects.remove([name])
+    def remove(self, name: str, proof: Proof) -> None:
+        self.objects.remove([name], proof)
 
     @contextmanager
     def local_file(self, name: str) -> Iterator[Path]:

@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import secrets
-import shutil
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -18,11 +17,28 @@ from pathlib import Path
 from typing import Any, BinaryIO
 from urllib.parse import urlencode, urlsplit
 
+from zoray._core.ledger.floor import FOLDER as FLOOR
+from zoray._core.ledger.floor import SPARE
 from zoray._core.ledger.log import OLD_MAGIC, Ledger
-from zoray._core.store.base import CONFIG, LOG, REQUESTS, STATE, TOKEN, NoReply, Request, RunStore, storage_error
-from zoray._core.store.folder_lock import FolderLock, held_by
+from zoray._core.store.base import (
+    CONFIG,
+    LOG,
+    MARK,
+    REQUESTS,
+    RUN_ID,
+    STATE,
+    TOKEN,
+    NoReply,
+    Request,
+    RunStore,
+    is_ledger,
+    new_id,
+    storage_error,
+)
+from zoray._core.store.folder_lock import FolderLock, held_by, was_locked
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import FolderMailboxes, Mailboxes
+from zoray._core.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
 from zoray._core.system.files import flush_to_disk, nearest_existing, new_files
 from zoray.errors import RunError
 
@@ -62,15 +78,26 @@ class FolderStore(RunStore):
 
     def make(self, config: bytes) -> bool:
         try:
-            for name in ("", "metrics", "snapshots"):
-                (self.path / name).mkdir(parents=True)
-            self.write(CONFIG, config)
+            self.path.mkdir(parents=True)
         except FileExistsError:
             return False
+        try:
+            _write_new(self.path / RUN_ID, new_id())
+            for name in ("metrics", "snapshots"):
+                (self.path / name).mkdir()
+            self.write(CONFIG, config)
         except OSError:
-            shutil.rmtree(self.path, ignore_errors=True)
+            remove_tree(self.path, Proof.made(self.path), ignore_errors=True)
             raise
         return True
+
+    def proof(self) -> Proof | None:
+        return (
+            Proof.by_content(self.path, start_of(self.path / RUN_ID), lambda content: content.startswith(MARK))
+            or Proof.by_content(self.path, start_of(self.path / self.ledger_file), is_ledger)
+            or Proof.by_content(self.path, start_of(self.path / FLOOR / SPARE), is_ledger)
+            or (Proof(self.address) if was_locked(self.path) else None)
+        )
 
     def make_secret(self) -> None:
         self.path.mkdir(parents=True, exist_ok=True)
@@ -81,10 +108,11 @@ class FolderStore(RunStore):
         return self.path.rename(self.path.with_name(f".{self.path.name}.{secrets.token_hex(4)}"))
 
     def delete(self, lock: Lock | None = None) -> None:
+        self.require_proof()
         aside = self.set_aside()
         if lock is not None:
             lock.release()  # NFS deletes the folder only once the lock's files are closed
-        shutil.rmtree(aside, ignore_errors=True)
+        remove_tree(aside, Proof.made(aside), ignore_errors=True)
 
     def read(self, name: str) -> bytes | None:
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
@@ -113,13 +141,13 @@ class FolderStore(RunStore):
             return sorted(name for name in os.listdir(self.path / folder) if not name.startswith(".new-"))
         return []
 
-    def remove(self, name: str) -> None:
-        (self.path / name).unlink(missing_ok=True)
+    def remove(self, name: str, proof: Proof) -> None:
+        remove_file(self.path / name, proof)
 
-    def clear(self, folder: str) -> None:
+    def clear(self, folder: str, proof: Proof) -> None:
         for path in (self.path / folder).glob("*"):  # with the drafts
             if not path.name.startswith(".nfs"):  # deleted already, and still open
-                path.unlink(missing_ok=True)
+                remove_file(path, proof)
 
     def local_file(self, name: str) -> nullcontext[Path]:
         return nullcontext(self.path / name)
@@ -193,13 +221,14 @@ class FolderStore(RunStore):
         return FolderLock(self.path)
 
     def owner(self) -> Owner | None:
-        return held_by(self.path)
+        owner = held_by(self.path)
+        return owner if owner and self.proof() else None  # any program may have a file called `lock`
 
     def shows(self, term: Term) -> bool:
         return term.job.encode() in (self.read("lock") or b"")
 
     def keep_token(self, token: str) -> None:
-        self.remove(TOKEN)
+        self.remove(TOKEN, Proof.of_job(self.path))
         with open(os.open(self.path / TOKEN, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(token)
 
@@ -212,7 +241,7 @@ class FolderStore(RunStore):
             for path in (self.path / REQUESTS).glob("*.json"):
                 with suppress(OSError, ValueError, KeyError, TypeError):  # its sender hears nothing, and says so
                     request = json.loads(path.read_bytes())
-                    path.unlink()
+                    remove_file(path, Proof.of_job(self.path))
                     self.mailboxes().write(f"{REQUESTS}/{path.stem}.reply", json.dumps(asdict(status())).encode())
                     if request["path"] != "/status":
                         carry_out(request)
@@ -291,16 +320,14 @@ def _end_of_rows(file: BinaryIO, step: int) -> int:
 
 def _create_whole(path: Path, content: bytes) -> None:
     """Make a file, or raise FileExistsError. Without hard links, as on SMB, a crash may leave a part of it."""
-    draft = path.with_name(f".new-{secrets.token_hex(8)}")
-    try:
-        _write_new(draft, content)
-        os.link(draft, path)
-    except OSError as error:
-        if error.errno not in _NO_LINKS:
-            raise
-        _write_new(path, content)
-    finally:
-        draft.unlink(missing_ok=True)
+    with draft_in(path.parent) as draft:
+        try:
+            _write_new(draft, content)
+            os.link(draft, path)
+        except OSError as error:
+            if error.errno not in _NO_LINKS:
+                raise
+            _write_new(path, content)
 
 
 def _write_new(path: Path, content: bytes) -> None:

@@ -35,6 +35,7 @@ from zoray._core.store.lock import (
     refusal,
     this_process,
 )
+from zoray._core.system.deleting import Proof, remove_file, start_of
 from zoray.errors import RunError
 
 _RENEW_SECONDS = 5.0
@@ -78,7 +79,7 @@ class FolderTerm(Term):
 
     def remove_note(self, name: str) -> None:
         for path in self.lock_path.parent.glob(f"{name}*"):  # also the drafts of coordinators that have died
-            path.unlink(missing_ok=True)
+            remove_file(path, Proof.of_job(self.lock_path.parent))
 
 
 class FolderLock(Lock):
@@ -106,7 +107,7 @@ class FolderLock(Lock):
                     raise OSError(errno.ESTALE, "its folder was replaced at this moment")
                 self._require_free(fd, held, owner, break_lock)
                 if held:  # by a machine that is gone
-                    self.path.with_name(_FLOCK).unlink(missing_ok=True)
+                    remove_file(self.path.with_name(_FLOCK), Proof.of_job(self.path.parent))
                     if self._flock(files):
                         raise self._refusal({}, None)
                 self.term = self._write_claim(fd, secrets.token_hex(6), 1)
@@ -193,6 +194,13 @@ def held_by(folder: Path) -> Owner | None:
         held = (folder / _FLOCK).exists() and _is_held(_open(folder / _FLOCK, files, os.O_RDONLY), fcntl.LOCK_SH)
         return owner if _seems_alive(fd, held, owner) else None
     return None
+
+
+def was_locked(folder: Path) -> bool:
+    """Return whether a folder has the two files of a lock, with what a job leaves in them."""
+    claim = start_of(folder / "lock")
+    is_claim = claim is not None and (not claim or claim.startswith(b'{"host": '))
+    return is_claim and start_of(folder / _FLOCK) == b""
 
 
 def _open(path: Path, files: ExitStack, flags: int = os.O_RDWR | os.O_CREAT) -> int:

@@ -31,6 +31,7 @@ from zoray._core.ledger.log import COMPACTED_MAGIC, READ_CHUNK, Ledger, decode_h
 from zoray._core.store.base import StorageError
 from zoray._core.store.lock import taken_over
 from zoray._core.store.objects import Objects, in_parallel
+from zoray._core.system.deleting import Proof
 from zoray.errors import LedgerError
 
 HEADER = "ledger/header"
@@ -360,11 +361,13 @@ class _Slots:
 
     def remove_before(self, end: int, fences: set[int]) -> None:
         """Delete the slots before `end` that are no fences, and the packs that have no later one."""
+        proof = Proof.of_job(self._objects.address)
         for block in self._objects.numbers(_SLOTS):
             if block < end:
                 slots = self._objects.numbers(f"{_SLOTS}/{block:012d}")
-                self._objects.remove([_name(slot) for slot in slots if slot < end and slot not in fences])
-        self._objects.remove([_pack_name(first) for first in self._objects.numbers(_PACKS) if first < _block(end)])
+                self._objects.remove([_name(slot) for slot in slots if slot < end and slot not in fences], proof)
+        packs = [_pack_name(first) for first in self._objects.numbers(_PACKS) if first < _block(end)]
+        self._objects.remove(packs, proof)
 
     def close(self) -> None:
         if self._packing is not None:

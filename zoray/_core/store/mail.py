@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 import os
-import secrets
 import stat
 import time
 from abc import ABC, abstractmethod
@@ -24,6 +23,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import ClassVar
 
+from zoray._core.system.deleting import Proof, draft_in, remove_file
 from zoray._core.system.file_clients import Client, connect, is_google
 from zoray.errors import reason
 
@@ -118,22 +118,19 @@ class FolderMailboxes(Mailboxes):
 
     def write(self, name: str, content: bytes) -> None:
         path = self._run / name
-        draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
         with _as_mail_error():
             for folder in reversed(Path(name).parents[:-1]):  # never the run's own, which may have been deleted
                 (self._run / folder).mkdir(exist_ok=True)
-            try:
+            with draft_in(path.parent, f".{path.name}.") as draft:
                 draft.write_bytes(content)
                 draft.replace(path)
-            finally:
-                draft.unlink(missing_ok=True)
 
     def remove(self, names: list[str]) -> None:
         faults: list[OSError] = []
         for name in names:  # one guest's folder may be closed to this user
             try:
                 if not self._is_behind_link(name) and not _is_folder(self._run / name):
-                    (self._run / name).unlink(missing_ok=True)
+                    remove_file(self._run / name, Proof.of_job(self._run))
             except OSError as fault:
                 faults.append(fault)
         if faults:
@@ -204,9 +201,9 @@ class BucketMailboxes(Mailboxes):
         paths = [f"{self._root}/{name}" for name in names]
         with self._client() as client:
             if len(paths) == 1:
-                client.delete_one(paths[0])
+                client.delete_one(paths[0], Proof.of_job(self._address))
             else:
-                client.delete(paths)
+                client.delete(paths, Proof.of_job(self._address))
 
     @contextmanager
     def _client(self) -> Iterator[Client]:

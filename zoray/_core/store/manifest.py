@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.store.lock import Owner, taken_over
 from zoray._core.store.objects import Objects
+from zoray._core.system.deleting import Proof
 from zoray.errors import LedgerError
 
 if TYPE_CHECKING:
@@ -321,7 +322,7 @@ class _Sweeper:
         versions = self._objects.numbers(VERSIONS)
         if versions[-1:] != [newest.version]:
             return
-        self._objects.remove(self._unused)
+        self._objects.remove(self._unused, Proof.of_job(self._objects.address))
         used = {chunk.name for text in newest.texts.values() for chunk in text.chunks}
         chunks = [name for name in self._objects.names(CHUNKS) if name not in used and name < f"{newest.version:012d}"]
         unused = {*map(_name, versions[:-1]), *(f"{CHUNKS}/{name}" for name in chunks)}

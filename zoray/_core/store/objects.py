@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from zoray._core.store.base import R, StorageError
+from zoray._core.system.deleting import Proof
 from zoray._core.system.file_clients import Client, connect
 from zoray._core.system.files import STORE_ADVICE, bucket_fault, shown
 from zoray.errors import reason
@@ -33,6 +34,8 @@ _PARALLEL = 16
 
 _RACES = 16
 """Races of two writers each. They all run at once: SeaweedFS lets each loser wait for a second."""
+
+_RACERS = (b"a", b"b")
 
 _RACED_BYTES = 64 << 10
 """Bytes of a write in a race. Short writes would seldom overlap."""
@@ -101,23 +104,34 @@ class Objects:
         below = (path for path in sizes if path.rstrip("/") != self._root)
         return {path.removeprefix(f"{self._root}/"): sizes[path] for path in below}
 
-    def remove(self, names: list[str]) -> None:
+    def remove(self, names: list[str], proof: Proof) -> None:
         """Delete those of some objects that exist. What S3 denies to delete stays, with a warning."""
         if names:
-            self._repeated(lambda: self._client.delete([self._path(name) for name in names]))
+            self._repeated(lambda: self._client.delete([self._path(name) for name in names], proof))
 
     def check_conditions(self) -> None:
         """Refuse a store on which several writers can create one object. Some fail only if the writers race."""
         if self._has_conditions:
             return
         names = [f".check-{secrets.token_hex(8)}" for _ in range(_RACES)]
-        writes = [(name, letter * _RACED_BYTES) for name in names for letter in (b"a", b"b")]
+        writes = [(name, letter * _RACED_BYTES) for name in names for letter in _RACERS]
         with ThreadPoolExecutor(len(writes)) as writers:
             winners = sum(writers.map(lambda write: self.create(*write), writes))
-        self.remove(names)
+        self.remove(names, Proof.made(self.address))  # only the names that were drawn above
         if winners != _RACES:
             raise self._without_conditions(f"{_RACES} races to create an object had {winners} winners")
         self._has_conditions = True
+
+    def probes(self) -> dict[str, Proof]:
+        """Return the objects that an interrupted `check_conditions` has left, each with its proof."""
+        names = filter(PROBE.fullmatch, self.names())
+        proofs = {name: Proof.by_content(f"{self.address}/{name}", self.get(name), _is_probe) for name in names}
+        return {name: proof for name, proof in proofs.items() if proof}
+
+    def is_lookalike(self, name: str) -> bool:
+        """Return whether there is an object under a probe's name that `check_conditions` has not written."""
+        content = self.get(name)
+        return content is not None and not _is_probe(content)
 
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}".rstrip("/")
@@ -174,6 +188,10 @@ class Objects:
         what = f"This store has no working conditional writes, so it cannot protect a ledger: {evidence}."
         advice = "upgrade the store and s3fs or gcsfs, or keep the run in a folder; snapshot_dir may stay on this store"
         return StorageError(what, where=self.address, advice=advice)
+
+
+def _is_probe(content: bytes) -> bool:
+    return content in (letter * _RACED_BYTES for letter in _RACERS)
 
 
 def in_parallel(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:

@@ -17,6 +17,8 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
+from zoray._core.system.deleting import Proof
+
 REPLY_TIMEOUT = 20.0
 """Seconds without a byte to or from the store after which a request has failed."""
 
@@ -148,16 +150,19 @@ class Client:
         else:
             self._filesystem.put_file(str(file), path)
 
-    def delete(self, paths: list[str], recursive: bool = False) -> None:
-        """Delete files, or with `recursive` folders, if they exist. Where S3 denies that, only warn."""
+    def delete(self, paths: list[str], proof: Proof, recursive: bool = False) -> None:
+        """Delete objects, or with `recursive` folders, if they exist. Where S3 denies that, only warn."""
+        for path in paths:
+            proof.require(f"://{path}")
         with suppress(FileNotFoundError):
             if self._is_s3:
                 self._delete_from_s3(self._filesystem.expand_path(paths, recursive=True) if recursive else paths)
             else:
                 self._filesystem.rm(paths, recursive=recursive)
 
-    def delete_one(self, path: str) -> None:
-        """Delete a file, if it exists. Unlike `delete`, this needs no right to the whole bucket on SeaweedFS."""
+    def delete_one(self, path: str, proof: Proof) -> None:
+        """Delete an object, if it exists. Unlike `delete`, this needs no right to the whole bucket on SeaweedFS."""
+        proof.require(f"://{path}")
         with suppress(FileNotFoundError):
             self._filesystem.rm_file(path)
 

@@ -13,17 +13,16 @@ import hashlib
 import math
 import os
 import re
+import secrets
 import shutil
-import tempfile
 from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from glob import glob
 from pathlib import Path
 from typing import IO, NamedTuple
 
-import psutil
-
+from zoray._core.system.deleting import Proof, remove_tree, temporary_folder
 from zoray._core.system.file_clients import Client, as_pattern, connect
 
 _CREDENTIALS = re.compile(r"(?<=://).*:.*@")
@@ -274,34 +273,32 @@ def flush_to_disk(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def remove(path: str) -> None:
+def delete(path: str, proof: Proof) -> None:
     """Delete a file or a folder, if it exists. What S3 denies to delete stays, with a warning."""
     with _connected(path) as client:
-        client.delete([client.path], recursive=True)
+        if is_uri(path):
+            client.delete([client.path], proof, recursive=True)
+        else:
+            remove_tree(Path(path), proof)
 
 
 def check_writable(path: str) -> None:
     """Write a file to a folder, and delete it."""
+    name = f".new-{secrets.token_hex(8)}"
     with new_files(path) as folder:
-        (folder / ".zoray").touch()
-    remove(f"{path}/.zoray")
+        (folder / name).touch()
+    delete(f"{path}/{name}", Proof.made(f"{path}/{name}"))
 
 
 @contextmanager
 def _temporary_folder(parent: Path) -> Iterator[Path]:
-    """Yield a folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
-    prefix = f".new-{os.uname().nodename}_"
-    try:
-        parent.mkdir(parents=True, exist_ok=True)
-        for leftover in parent.glob(f"{prefix}*"):
-            pid = int(leftover.name.removeprefix(prefix).partition("_")[0])
-            if not psutil.pid_exists(pid):
-                shutil.rmtree(leftover, ignore_errors=True)  # its process was killed
-        temporary = tempfile.TemporaryDirectory(prefix=f"{prefix}{os.getpid()}_", dir=parent)
-    except OSError as error:
-        raise StoreError(f"{parent} cannot be written: {error}", "Name a folder that can be written.") from error
-    with temporary as folder:
-        yield Path(folder)
+    with ExitStack() as cleanup:
+        try:
+            parent.mkdir(parents=True, exist_ok=True)
+            folder = cleanup.enter_context(temporary_folder(parent))
+        except OSError as error:
+            raise StoreError(f"{parent} cannot be written: {error}", "Name a folder that can be written.") from error
+        yield folder
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
@@ -14,6 +13,7 @@ from zoray._core.data.parts.contents import Shared
 from zoray._core.data.parts.drafts import decode_draft
 from zoray._core.data.parts.index import Index, Part, read_file, write_file, write_parts
 from zoray._core.data.tokens import Example
+from zoray._core.system.deleting import Proof, remove_tree
 from zoray._core.system.files import is_uri
 from zoray._core.system.progress import noting_progress, repeat_note, with_progress
 
@@ -87,7 +87,7 @@ class Cache:
         index = write_parts(self.folder, examples, warnings, self.mode)
         if self._is_own_work:
             write_file(self.index_path, index.encode(), self.mode)
-        shutil.rmtree(self._drafts, ignore_errors=True)
+        remove_tree(self._drafts, Proof.cached(self.folder), ignore_errors=True)
         self._store(index)
         return index
 

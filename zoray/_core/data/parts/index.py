@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import secrets
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -24,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from zoray._core.data.parts.with_run import MAX_BYTES
 from zoray._core.data.prompting import VARIABLES, VariableCounts
 from zoray._core.data.tokens import Example, sized_chunks
+from zoray._core.system.deleting import draft_in
 from zoray._core.system.progress import with_progress
 
 INTEGER = np.dtype("<i4")
@@ -173,13 +173,10 @@ def flattened(rows: Iterable[Sequence[int]]) -> Integers:
 
 def write_file(path: Path, content: bytes, mode: int) -> None:
     """Write a file of the cache, which appears whole. It is not flushed: its reader notices what a crash has left."""
-    temporary = path.with_name(f".{secrets.token_hex(8)}.tmp")
-    try:
-        temporary.touch(mode & 0o666)
-        temporary.write_bytes(content)
-        os.replace(temporary, path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with draft_in(path.parent) as draft:
+        draft.touch(mode & 0o666)
+        draft.write_bytes(content)
+        os.replace(draft, path)
 
 
 def read_file(path: Path) -> bytes | None:

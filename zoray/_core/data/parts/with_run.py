@@ -25,6 +25,7 @@ from typing import TypeVar
 from zoray._core.store import open_store
 from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.system import files as stores
+from zoray._core.system.deleting import Proof
 from zoray._core.system.progress import noting_progress, repeat_note
 from zoray.errors import reason
 
@@ -119,7 +120,7 @@ class RunTokens:
         """Delete a file or a folder, if this process may."""
         if self.may_write or self.is_full:
             with suppress(OSError):
-                stores.remove(f"{self.address}/{name}")
+                stores.delete(f"{self.address}/{name}", Proof.of_job(self.run))
 
     def has_any(self) -> bool:
         """Return whether there is work that a new start would have to do again."""
