@@ -215,6 +215,12 @@ def test_rows_between_stray_quotes_are_reported_and_prose_is_not(tmp_path):
     assert read(write(tmp_path / "a.csv", CSV + '"Well, no\nOh, yes",good\n'))[1] == []
 
 
+@pytest.mark.parametrize("text", ["\nWhere is it?", "\r\n\r\nWhere is it?", "Where is it?\n"])
+@pytest.mark.parametrize("row", ['text,label\n"{}",good\n', 'label,text\ngood,"{}"\n'])
+def test_a_quoted_line_break_beside_one_line_of_text_is_not_reported(row, text, tmp_path):
+    assert read(write(tmp_path / "a.csv", row.format(text))) == ([(text, "good")], [])
+
+
 def test_a_row_of_totals_is_reported(tmp_path):
     _, (warning,) = read(write(tmp_path / "a.csv", "text,label\nFine,1\nDull,0\nGood,1\n,2\n"))
     assert "row 4: the column text is empty" in warning

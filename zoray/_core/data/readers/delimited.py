@@ -119,8 +119,8 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
     warned = False
     for row in reader:
         if lines.count > lines.done + 1 and len(row) > 1 and not warned:
-            parts = filter(str.strip, layout.delimiter.join(row).splitlines())
-            if all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
+            parts = list(filter(str.strip, layout.delimiter.join(row).splitlines()))
+            if len(parts) > 1 and all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
                 warned = True
                 warn(
                     f"{lines.place()} look like rows, but were read as one, because a cell runs from one quotation "
