@@ -10,6 +10,7 @@ import re
 from typing import Any, ClassVar, Self
 
 from zoray._masking import mask_addresses
+from zoray._upload_names import with_submitted_names
 
 
 class ZorayError(Exception):
@@ -37,7 +38,12 @@ class ZorayError(Exception):
         self.what = what
         self.where = where
         self.advice = advice
-        super().__init__(what)
+        if isinstance(self, ConfigError | DataError | ModelError):  # the others are about where a file really is
+            self.what = with_submitted_names(what)
+            self.where = where and with_submitted_names(where)
+        if advice and isinstance(self, DataError):
+            self.advice = with_submitted_names(advice)
+        super().__init__(self.what)
 
     def __str__(self) -> str:
         lines = [self.what]

@@ -25,6 +25,7 @@ from zoray._core.store.base import CONFIG, StorageError
 from zoray._core.store.lock import Lock
 from zoray._core.system.deleting import Proof
 from zoray._core.transport.mail import SILENCE
+from zoray._upload_names import with_submitted_names
 from zoray.errors import RunError, StoppedAtStart, ZorayError
 
 if TYPE_CHECKING:
@@ -134,7 +135,8 @@ class Guest:
         count = config.replicas * len(terms.owners)
         where = "GPUs" if config.gpus_per_replica else "CPUs"
         self._screen.say(
-            f"guest {self._offer.name} of {self.folder.reference}: {config.model}, {in_steps(config.max_steps)}; "
+            f"guest {self._offer.name} of {self.folder.reference}: {with_submitted_names(config.model)}, "
+            f"{in_steps(config.max_steps)}; "
             f"{count} {'replica' if count == 1 else 'replicas'} on {where}"
         )
         transport = RayTransport(ReplicaPool(keep=False, embedded=embedded, run=self.folder.name), self._screen)

@@ -36,6 +36,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import Transfers
+from zoray._upload_names import with_submitted_names
 
 _KEPT_WARNINGS = 100
 """Number of recent warnings that are kept, and not repeated. A run of weeks may have thousands."""
@@ -199,7 +200,8 @@ class Journal:
     def warn(self, *texts: str) -> None:
         """Write warnings in the log, and show them to the user; each text once, however many replicas say it."""
         for original in texts:
-            text = " ".join(original.split())  # in one line, as `actors._internal.storage.run_log` reads them
+            # In one line, as `actors._internal.storage.run_log` reads them.
+            text = " ".join(with_submitted_names(original).split())
             if text not in self.progress.warnings:
                 self._log.warning(text)
                 self.progress = replace(self.progress, warnings=(*self.progress.warnings, text)[-_KEPT_WARNINGS:])

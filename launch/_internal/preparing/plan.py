@@ -29,6 +29,7 @@ from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantize
 from zoray._core.loading.step_cost import moved_bytes
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_host_bytes
+from zoray._upload_names import with_submitted_names
 from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
@@ -220,7 +221,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     weights = sum(map(prod, shapes.values()))
     dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
     batch = f"{config.plan.rows} examples of up to {config.task.max_length} tokens"
-    console.print(f"{config.model}: {weights:,} weights in {dtype}, {batch}", markup=False)
+    console.print(f"{with_submitted_names(config.model)}: {weights:,} weights in {dtype}, {batch}", markup=False)
     console.print(describe_training(config), markup=False)
     places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}
     places = {name: sizes for name, sizes in places.items() if sizes}

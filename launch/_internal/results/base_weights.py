@@ -16,6 +16,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import check_base
 from zoray._core.schema import RunConfig
 from zoray._core.system import files
+from zoray._upload_names import with_submitted_names
 from zoray.errors import ModelError, ResourceError
 
 
@@ -30,7 +31,7 @@ def check_base_weights(folder: RunFolder, config: RunConfig, ledger: Ledger, ove
     try:
         if not _has_weights(config, may_download=is_named):
             return False
-        plain_console().print(f"checking the weights of {files.shown(config.model)}")
+        plain_console().print(f"checking the weights of {with_submitted_names(files.shown(config.model))}")
         scratch.mkdir(parents=True, exist_ok=True)
         if not _files_match(folder, config, ledger, scratch):
             on_cpu = config.model_copy(update={"gpus_per_replica": 0}) if config.quantization else config

@@ -7,6 +7,8 @@ from datetime import timedelta
 
 from rich.console import Console
 
+from zoray._upload_names import with_submitted_names
+
 
 def plain_console(*, stderr: bool = False) -> Console:
     """Return a console that prints text as it is: no colors for numbers, no line breaks of its own."""
@@ -31,11 +33,15 @@ def clock(seconds: float) -> str:
 
 
 def print_warnings_once() -> None:
-    """Print each warning about the run file only once: a command may read that file several times."""
+    """Print each warning about the run file only once: a command may read that file several times.
+
+    All warnings name uploaded files as the run file does.
+    """
     printed: set[str] = set()
 
     def is_new(record: logging.LogRecord) -> bool:
-        text = record.getMessage()
+        text = record.msg = with_submitted_names(record.getMessage())
+        record.args = None
         if not record.name.startswith("zoray._core.config"):
             return True
         was_printed = text in printed

@@ -13,19 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.system.files import exists
+from zoray._upload_names import ESCAPE, ROOT, unescaped
+from zoray._upload_names import UPLOAD as UPLOAD
 
 INPUTS = "inputs"
 """The folder of a run that has its uploads, and the rows and the code that `zoray.train` was given as objects."""
 
-UPLOAD = "zoray-upload"
-"""Name of the root of what `zoray submit` uploads, and of the run's copy."""
-
 KEPT = f"{INPUTS}/{UPLOAD}"
 
-_IN_UPLOAD = re.compile(rf"(?=/).*?/(?:runtime_resources/working_dir_files/[^/]+|{UPLOAD})(?:/(.*))?")
-
-_ESCAPE = "@"
-"""Stands in an upload for the root of the file system, and before a hidden name, which copies would leave out."""
+_IN_UPLOAD = re.compile(rf"(?=/).*?{ROOT}(?:/(.*))?")
 
 
 def within_upload(path: str) -> str | None:
@@ -37,7 +33,7 @@ def within_upload(path: str) -> str | None:
 def name_in_upload(path: Path, root: Path) -> str:
     """Return what an absolute path of this machine is called in an upload that begins at the folder `root`."""
     parts = (path.relative_to(root) if path.is_relative_to(root) else path).parts
-    return str(Path(*(_ESCAPE + part.strip("/") if part[0] in f"/.{_ESCAPE}" else part for part in parts)))
+    return str(Path(*(ESCAPE + part.strip("/") if part[0] in f"/.{ESCAPE}" else part for part in parts)))
 
 
 def as_submitted(path: str) -> str:
@@ -45,7 +41,7 @@ def as_submitted(path: str) -> str:
     relative = within_upload(path)
     if relative is None:
         return path
-    return os.path.join(".", "/".join(part.removeprefix(_ESCAPE) for part in relative.split("/")))
+    return os.path.join(".", unescaped(relative))
 
 
 def with_texts(value: Any, change: Callable[[str], str]) -> Any:

@@ -50,6 +50,7 @@ from zoray._core.schema.tasks.base import EMPTY_PROMPTS, CellKind, TaskSection
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.system import files as stores
 from zoray._core.system.files import File
+from zoray._upload_names import with_submitted_names
 from zoray.errors import ConfigError, DataError, reason, shorten
 
 __all__ = ["CONTINUED", "Cells", "Row", "class_names", "find_column", "find_files", "number_of_label", "read_rows"]
@@ -118,7 +119,9 @@ def _files_of(path: str, held_out: bool, warn: Warn) -> list[File]:
         return data_files(path, READERS, held_out, warn)
     except stores.StoreError as error:
         advice = error.advice
-        if not stores.is_uri(path):
+        if with_submitted_names(path) != path:
+            advice = "It was uploaded for the run. If that copy is gone, name another: task.train=PATH task.eval=PATH."
+        elif not stores.is_uri(path):
             advice = f"{advice} Relative paths begin beside the run file, or where the command runs."
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
 

@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic_core import PydanticCustomError
 
 from zoray._core.system.files import has_keys, shown
+from zoray._upload_names import with_submitted_names
 from zoray.errors import shorten
 
 
@@ -62,7 +63,7 @@ def listed(paths: Paths | None) -> list[str]:
 
 def named(paths: Paths) -> str:
     """Return the paths as one text, for a message."""
-    return shorten([shown(path) for path in listed(paths)])
+    return shorten([with_submitted_names(shown(path)) for path in listed(paths)])
 
 
 def check_paths(value: object, key: str, subject: str) -> None:
