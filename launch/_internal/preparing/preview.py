@@ -8,11 +8,11 @@ import random
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -45,6 +45,7 @@ from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 from zoray._core.system.files import File
+from zoray._upload_names import with_submitted_names
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
             else:
                 data.print_text(plain_console(), 3 if count is None else count)
         finally:
-            for warning in dict.fromkeys(data.warnings):
+            for warning in dict.fromkeys(map(with_submitted_names, data.warnings)):
                 plain_console(stderr=True).print(f"warning: {_printable(warning)}")
 
 
@@ -157,7 +158,7 @@ class _Preview:
         differences = [
             {"name": entry.name, "zoray": entry.zoray, "trl": entry.trl} for entry in differences_of(self._config)
         ]
-        notes = {"warnings": list(dict.fromkeys(self.warnings)), "differences": differences}
+        notes = {"warnings": list(dict.fromkeys(map(with_submitted_names, self.warnings))), "differences": differences}
         for example in examples:
             trained = self._decode(example.trained) if example.target is None else example.target
             texts = {"text": self._decode(example.input_ids), "trained_text": trained}
@@ -179,12 +180,16 @@ class _Preview:
             for encoder, files in parts:
                 rows = encoder.read(files, self.warnings.append, split.held_out)
                 chunks = list(islice(row_chunks(rows), _CHUNKS))
+                name = named(path if len(parts) == 1 else [file.path for file in files])
+                heading = f"task.{'eval_share' if split.held_out and task.eval is None else key}: {_printable(name)}"
+                if not chunks:
+                    console.print(heading, style="bold")
+                    console.print(f"  {'no' if split.held_out else 'every'} row is held out")
+                    continue
                 examples = list(self._examples(split, encoder, chunks, self.warnings.append))
                 for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
                     self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
-                name = named(path if len(parts) == 1 else [file.path for file in files])
-                title = "eval_share" if split.held_out and task.eval is None else key
-                console.print(f"task.{title}: {_printable(name)}", style="bold")
+                console.print(heading, style="bold")
                 if split.held_out:
                     self._warn_of_overlap(examples)
                 inputs = [self._model_input(example) for example in examples]
@@ -217,7 +222,9 @@ class _Preview:
 
     def _training_examples(self, warn: Callable[[str], None]) -> Iterator[Example]:
         for encoder, files in self._encoders(self._training, self._config.task.train):
-            yield from self._examples(self._training, encoder, row_chunks(encoder.read(files, warn)), warn)
+            chunks = row_chunks(encoder.read(files, warn))
+            if first := next(chunks, None):
+                yield from self._examples(self._training, encoder, chain([first], chunks), warn)
 
     def _first_prompts(self, count: int) -> list[_ModelInput]:
         """Begin an episode for each of the first rows, and return its prompt: with tools, and what `reset` adds.
@@ -260,15 +267,15 @@ class _Preview:
         deadline = time.process_time() + _COUNTING_SECONDS
         among = ""
 
-        def training() -> Iterator[Sequence[int]]:
+        def training() -> Iterator[Example]:
             nonlocal among
             for number, example in enumerate(self._training_examples(lambda _: None)):
                 if number and time.process_time() > deadline:
                     among = f"first {number:,} "
                     return
-                yield example["tokens"]
+                yield example
 
-        if found := also_trained((example["tokens"] for example in held_out), training()):
+        if found := also_trained(held_out, training(), task, self._encoder.masked):
             self.warnings.append(overlap_warning(found, len(held_out), among))
 
     def _warn_of_cuts(self, name: str, examples: list[_ModelInput]) -> None:

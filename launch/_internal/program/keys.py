@@ -22,7 +22,7 @@ class TaskKeys(TypedDict, total=False):
     eval: Any
     """Held-out data, named as `train` is."""
     eval_share: float | None
-    """Share of the rows of `train` that are held out, and not trained on. Equal rows land on the same side."""
+    """Share of the rows of `train` that are held out, and not trained on. Rows with one prompt land on one side."""
     other_forms: Sequence[Mapping[Any, Any]]
     """For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default:
     what their columns say (docs/data.md).
@@ -179,7 +179,7 @@ class RunKeys(TypedDict, total=False):
     """Seconds after which steps go on without a site that has no replica. Default: they wait."""
     site: str | None
     """For commands that read data, such as `preview` and `eval`: this machine's site."""
-    data_rules: Literal[1, 2, 3, 4, 5, 6]
+    data_rules: Literal[1, 2, 3, 4, 5, 6, 7]
     """Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it
     began with.
     """

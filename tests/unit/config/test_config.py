@@ -343,7 +343,7 @@ def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):
     path = tmp_path / "config.yaml"
     path.write_text("model: m\nmax_steps: 1\nmethod: curvature\ntask: {kind: causal_lm, train: data.jsonl}\n")
     new, stored = load(path), load(path, stored=True)
-    assert (new.data_rules, stored.data_rules) == (6, 1)
-    assert ("data_rules", 1, 6) in changed(stored, new)
+    assert (new.data_rules, stored.data_rules) == (7, 1)
+    assert ("data_rules", 1, 7) in changed(stored, new)
     assert changed(stored, with_rules_of(stored, new)) == []
-    assert fixed_keys(new)["data_rules"] == 6 and "data_rules" not in fixed_keys(stored)
+    assert fixed_keys(new)["data_rules"] == 7 and "data_rules" not in fixed_keys(stored)

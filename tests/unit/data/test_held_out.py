@@ -3,6 +3,7 @@
 import csv
 import json
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -20,8 +21,8 @@ from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError, DataError
 
 ROWS = [{"text": f"the film number {number}", "label": number % 2} for number in range(200)]
-FIRST_HELD_OUT = [3, 6, 16, 19, 21]
-"""At a share of 0.2. Stored runs depend on this choice."""
+FIRST_HELD_OUT = {6: [3, 6, 16, 19, 21], 7: [4, 10, 11, 26, 34]}
+"""At a share of 0.2, by `data_rules`. Stored runs depend on this choice."""
 
 LABELS = {"kind": "classification"}
 WORDS = {"kind": "classification", "prompt": "{text}:", "label_words": {0: "a", 1: "the"}, "examples": 2}
@@ -65,13 +66,141 @@ def zoray(*words):
     return " ".join(result.output.split())
 
 
-def test_a_rows_content_decides_its_side_in_any_format_and_order():
-    training, held_out = sides(opened(LABELS | {"train": saved(ROWS * 2), "eval_share": 0.2}))
+@pytest.mark.parametrize("rules", FIRST_HELD_OUT)
+def test_a_rows_content_decides_its_side_in_any_format_and_order(rules):
+    training, held_out = sides(opened(LABELS | {"train": saved(ROWS * 2), "eval_share": 0.2}, data_rules=rules))
     assert len(training) + len(held_out) == 400 and not set(training) & set(held_out)
-    assert sorted(int(text.split()[-1]) for text in set(held_out))[:5] == FIRST_HELD_OUT and 50 < len(held_out) < 110
+    assert sorted(int(text.split()[-1]) for text in set(held_out))[:5] == FIRST_HELD_OUT[rules]
+    assert 50 < len(held_out) < 110
     shuffled = [{"label": row["label"], "id": "x", "text": row["text"]} for row in random.Random(0).sample(ROWS, 200)]
-    _, again = sides(opened(LABELS | {"train": saved(shuffled, "train.csv"), "eval_share": 0.2}))
+    _, again = sides(opened(LABELS | {"train": saved(shuffled, "train.csv"), "eval_share": 0.2}, data_rules=rules))
     assert set(again) == set(held_out)
+
+
+def chat(*texts):
+    return [{"role": ("user", "assistant")[number % 2], "content": text} for number, text in enumerate(texts)]
+
+
+def pair(question, answer):
+    return {"chosen": f"{question} {answer}", "rejected": f"{question} It is no list."}
+
+
+ANSWERS = ["It is a list.", "It is not a dict.", "A file."]
+CHATS = {"chat_template": "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"}
+CHATS["chat_template"] += "{{ 'assistant:' if add_generation_prompt }}"
+REWARD = {"kind": "reward", "reward": "zoray.rewards:exact", "max_new_tokens": 4}
+PAIRS = {"kind": "multiple_choice", "choices": ["chosen", "rejected"], "answer": "chosen"}
+
+KINDS = {
+    "references": ({}, lambda q, a: {"prompt": q, "completion": f" {a}"}),
+    "alpaca": (CHATS, lambda q, a: {"Instruction": "Do it.", "Input": q, "Output": a}),
+    "expression": ({"kind": "generation", "prompt": "{x.q}", "answer": "x.a"}, lambda q, a: {"x": {"q": q, "a": a}}),
+    "labels": (LABELS, lambda q, a: {"text": q, "label": len(a) % 3}),
+    "words": (WORDS | {"examples": 0}, lambda q, a: {"text": q, "label": int(a == ANSWERS[0])}),
+    "pairs": ({}, lambda q, a: {"prompt": q, "chosen": f" {a}", "rejected": " No."}),
+    "marked pairs": (PAIRS | {"prompt": None}, lambda q, a: pair(f"Human: {q}\n\nAssistant:", a)),
+    "plain pairs": (PAIRS | {"prompt": None}, pair),
+    "pairs of chats": (CHATS, lambda q, a: {"chosen": chat(q, a), "rejected": chat(q, "No.")}),
+    "chats": (CHATS, lambda q, a: {"messages": chat(q, a)}),
+    "chats as text": (CHATS, lambda q, a: {"messages": json.dumps(chat(q, a))}),
+    "branching chats": (CHATS, lambda q, a: {"messages": chat(q, a, f"Why {len(a)}?", a)}),
+    "greetings": (CHATS, lambda q, a: {"messages": chat("Hi!" if "1" in q else "Hello", "Hi.", q, a)}),
+    "one opening": (CHATS, lambda q, a: {"messages": chat("Can you help me?", "Yes.", q, a)}),
+    "system column": (CHATS, lambda q, a: {"system": q, "messages": chat("Do as I say.", a)}),
+    "rewards": (REWARD, lambda q, a: {"prompt": q, "answer": a}),
+    "rewards of chats": (REWARD | CHATS | {"prompt": "{m[:-1]}"}, lambda q, a: {"m": chat(q, a), "answer": a}),
+}
+"""The keys of a task, and the row for a question and its answer."""
+
+
+def rows_of(kind, items, answers=ANSWERS):
+    return [KINDS[kind][1](f"Describe item {item} now.", answer) for item in items for answer in answers]
+
+
+def items_by_side(task):
+    """Return the numbers of the items that the training examples ask for, and those of the held-out ones."""
+    texts = ([task.tokenizer.decode(row) for row in side.each("tokens")] for side in (task._train, task._held_out))
+    return [[int(re.findall(r"item (\d+)", text)[-1]) for text in side] for side in texts]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_rows_with_one_prompt_land_on_one_side(kind):
+    keys = KINDS[kind][0] | {"train": saved(rows_of(kind, range(60))), "eval_share": 0.25}
+    task = opened(keys)
+    training, held_out = items_by_side(task)
+    assert not set(training) & set(held_out) and len(training + held_out) == 180 and 15 <= len(held_out) <= 75
+    assert task.count_also_trained() == 0
+    assert load(written(keys, max_steps=None, num_train_epochs=1)).expected_examples == len(training)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", sorted(KINDS.keys() - {"plain pairs", "marked pairs"}))
+def test_an_eval_file_with_other_answers_to_trained_prompts_is_counted(kind):
+    train = saved(rows_of(kind, range(30), ANSWERS[:2] if kind in ("labels", "words") else ANSWERS[:1]))
+    held_out = saved(rows_of(kind, [3, 40, 7, 41, 42], ANSWERS[2:]), "eval.jsonl")
+    task = opened(KINDS[kind][0] | {"train": train, "eval": held_out})
+    assert task.count_also_trained() == 2 and "1, 3" in task.warnings[-1]
+    assert task.warnings[-1] in zoray("preview", "run.yaml")
+
+
+@pytest.mark.slow
+def test_a_prompt_has_one_side_in_files_of_all_forms_and_in_all_parts(monkeypatch):
+    monkeypatch.setattr("zoray._core.data.parallel._CHUNK_ROWS", 4)
+    alpaca = [{"instruction": "describe  item", "input": f"{item} now.", "output": "No."} for item in range(60)]
+    files = [saved(rows_of(kind, range(60)), f"{kind}.jsonl") for kind in ("references", "chats")]
+    files.append(saved(alpaca, "alpaca.csv"))
+    task = opened(CHATS | {"train": files, "eval_share": 0.25})
+    texts = ([task.tokenizer.decode(row) for row in side.each("tokens")] for side in (task._train, task._held_out))
+    training, held_out = ([re.search(r"item\s+(\d+)", text)[1] for text in side] for side in texts)
+    assert not set(training) & set(held_out) and len(held_out) == 7 * len(set(held_out))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["references", "rewards"])
+def test_rows_that_all_have_one_prompt_are_split_by_rows(kind):
+    rows = rows_of(kind, [1], [f"Number {number}." for number in range(100)])
+    task = opened(KINDS[kind][0] | {"train": saved(rows), "eval_share": 0.2})
+    assert 10 < task.eval_size < 30 and task.train_size + task.eval_size == 100
+    (told,) = (warning for warning in task.warnings if "one prompt" in warning)
+    assert told in zoray("preview", "run.yaml")
+    assert kind == "rewards" or task.count_also_trained() == 0
+
+
+def test_a_prompt_that_takes_most_rows_to_the_held_out_side_is_reported():
+    held_out = ROWS[FIRST_HELD_OUT[7][0]]
+    task = opened(LABELS | {"train": saved(ROWS + [held_out] * 300), "eval_share": 0.2}, max_eval_samples=500)
+    assert any(f"{task.eval_size} of 500 rows" in warning for warning in task.warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("small", [{"instruction": "Who are you?", "output": "A model."}, {"text": "Some words."}])
+@pytest.mark.parametrize("share", [0.05, 0.95])
+def test_all_files_count_together_for_a_side(small, share):
+    files = [saved([small], "small.jsonl"), saved(rows_of("references", range(100)))]
+    forms = [{"prompt": "{instruction}", "text_column": "output"}, {"prompt": None, "text_column": "text"}]
+    keys = {"kind": "causal_lm", "prompt": "{prompt}", "text_column": "completion", "other_forms": forms}
+    keys |= {"train": files, "eval_share": share}
+    task = opened(keys, max_steps=None, num_train_epochs=1, max_eval_samples=500)
+    assert task.train_size + task.eval_size == 301 and min(task.train_size, task.eval_size) > 1
+    assert "row is held out" in zoray("preview", "run.yaml") and "item" in zoray("preview", "run.yaml", "--json")
+    with pytest.raises(DataError, match="row is held out"):
+        opened(keys | {"eval_share": 1e-6 if share < 0.5 else 1 - 1e-6})
+
+
+def test_a_prompt_counts_however_much_of_it_is_cut():
+    def row(item, answer):
+        return {"prompt": f"{'Read this text. ' * 20}Describe item {item}.", "completion": answer}
+
+    train = saved([row(item, " A list.") for item in range(5)])
+    held_out = saved([row(item, " It is not a dict of files.") for item in (1, 9)], "eval.jsonl")
+    assert opened({"train": train, "eval": held_out, "max_length": 32}).count_also_trained() == 1
+
+
+def test_a_stored_run_keeps_its_split_by_rows_and_is_told_of_the_overlap():
+    task = opened({"train": saved(rows_of("references", range(60))), "eval_share": 0.25}, data_rules=6)
+    training, held_out = items_by_side(task)
+    assert task.count_also_trained() == sum(item in training for item in held_out) > 0
 
 
 def test_few_shot_examples_and_epochs_come_from_the_training_side():
@@ -140,9 +269,9 @@ def test_a_replica_that_joins_does_not_compare_large_data(monkeypatch):
 
 @pytest.mark.slow
 def test_the_summary_the_card_and_an_evaluation_say_so(tmp_path):
-    run_file = written(
-        LABELS | {"train": saved(ROWS), "eval": saved([*ROWS[:3], {"text": "new", "label": 1}], "e.jsonl")}
-    )
+    held_out = [*rows_of("references", range(3), ANSWERS[1:2]), *rows_of("references", [99], ANSWERS[:1])]
+    train = saved(rows_of("references", range(50), ANSWERS[:1]))
+    run_file = written({"train": train, "eval": saved(held_out, "e.jsonl")})
     with without_ray():
         zoray("train", run_file)
     zoray("export", "r", "--to", "model")

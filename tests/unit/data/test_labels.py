@@ -162,3 +162,11 @@ def test_label_words_are_found_by_the_same_rules():
     ):
         with pytest.raises(DataError, match=message):
             number_of_label(task, {"label": label}, "here", rules)
+
+
+@pytest.mark.parametrize("variant", [COMPOSED, DECOMPOSED, "\uff3aebra", "zebra"])
+def test_classes_have_one_order_however_a_row_spells_its_label(configure, variant):
+    labels = ["Zebra", "Zebra", COMPOSED, "apple", variant]
+    assert read_classes(configure(labels, rules=7)).names == ["apple", COMPOSED, "Zebra"]
+    stored = ["Zebra", "apple", COMPOSED] if variant == COMPOSED else ["apple", COMPOSED, "Zebra"]
+    assert read_classes(configure(labels, rules=6)).names == stored

@@ -60,7 +60,7 @@ def test_the_same_command_continues_a_run_with_the_former_defaults(trainable, is
     begun = load(path, ["data_rules=5"])
     if is_rendered:
         path.write_text(dump(load(path)))
-    assert changed(begun.model_copy(update={"data_rules": 6}), load(path))
+    assert changed(begun.model_copy(update={"data_rules": 7}), load(path))
     assert not changed(begun, _as_begun(RunFolder.create(begun, "old"), load(path), str(path), [], is_rendered))
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.held_out import rows_of_side
+from zoray._core.data.held_out import needs_other_columns, rows_of_side
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
@@ -54,9 +54,9 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
     examples = 0.0
     is_estimate = False
     keep_empty = keeps_empty_rows(task, rules)
-    others = bool(task.eval_share and task.optional_columns)
+    others = needs_other_columns(task)
     rows = read_rows(files, dict.fromkeys(task.columns, "value"), others, rules=rules, keep_empty=keep_empty)
-    for cells, _ in with_progress(rows_of_side(naming_keys(rows, task), task, held_out=False), _COUNTING):
+    for cells, _ in with_progress(rows_of_side(naming_keys(rows, task), task, held_out=False, rules=rules), _COUNTING):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
             is_estimate = True
@@ -113,6 +113,8 @@ def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple
             sampled -= heapq.heappop(sample)[2]
         if total > enough * (_MAX_CHARACTERS_PER_TOKEN * task.max_length if is_document else 1):
             break
+    if not sample:  # all rows of this form are held out
+        return 0, False
     chunks = row_chunks(row for *_, row in sorted(sample, key=lambda entry: entry[1]))
     examples = encoder.finish(example for chunk in chunks for example in encoder.encode(iter(chunk)))
     return sum(1 for _ in examples) * total / sampled, sampled < total

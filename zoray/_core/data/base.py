@@ -23,7 +23,14 @@ from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.examples import Examples, fingerprint, first_epoch, fixed_sample, ids_after, open_examples
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.held_out import UNUSED_SHARE, also_trained, can_compare, overlap_warning
+from zoray._core.data.held_out import (
+    COMPARED_COLUMNS,
+    UNUSED_SHARE,
+    Compared,
+    also_trained,
+    can_compare,
+    overlap_warning,
+)
 from zoray._core.data.parallel import Job, encode_all
 from zoray._core.data.parts.cache import Cache
 from zoray._core.data.parts.contents import Shared, key_of, local_key
@@ -47,6 +54,7 @@ from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.files import cache_root
 from zoray._core.system.progress import with_progress
 from zoray._core.user_code.functions import import_function
+from zoray._upload_names import with_submitted_names
 from zoray.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
@@ -59,10 +67,10 @@ _EVAL_TOKENS = 1024
 """Tokens in a forward beyond which a token takes no less time."""
 
 _FEWEST_EVAL_BATCHES = 16
+"""Batches that remain when they grow. Replicas divide them, and the standard error of a change comes from them."""
 
 _QUICKLY_COMPARED = 50_000
 """Number of training examples that are compared with the held-out ones in a moment."""
-"""Batches that remain when they grow. Replicas divide them, and the standard error of a change comes from them."""
 
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
 
@@ -184,9 +192,9 @@ class Task(ABC, Generic[_Section]):
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
 
     def count_also_trained(self, only_if_quick: bool = False) -> int | None:
-        """Return how many of the evaluated examples are trained on too, and warn of them. None means not compared.
+        """Return how many of the evaluated examples are trained on too, or have such a prompt, and warn of them.
 
-        Hidden data are not compared, and large data only on a machine that has all their tokens.
+        None means not compared: hidden data never are, and large data only on a machine that has all their tokens.
         """
         if self._held_out is None or self._config.hides_data or not can_compare(self.settings):
             return None
@@ -195,8 +203,9 @@ class Task(ABC, Generic[_Section]):
         is_evaluated = np.zeros(len(self._held_out), bool)
         is_evaluated[self._eval_ids] = True
         ids = np.flatnonzero(is_evaluated)
-        held_out = itertools.compress(self._held_out.each("tokens"), is_evaluated)
-        found = also_trained(held_out, with_progress(self._train.each("tokens"), "comparing the held-out examples"))
+        held_out = itertools.compress(_compared(self._held_out), is_evaluated)
+        training = with_progress(_compared(self._train), "comparing the held-out examples")
+        found = also_trained(held_out, training, self.settings, self.encoder.masked)
         if found:
             self._warn(overlap_warning(ids[found].tolist(), len(ids)))
         return len(found)
@@ -330,7 +339,10 @@ class Task(ABC, Generic[_Section]):
                 ids = set(first_epoch(seed, total, 0, count, self._rules).tolist())
             numbers = itertools.count()
             for task, form, of_form in parts:
-                rows = split.rows(task.encoder, of_form, warnings.append)
+                rows = iter(split.rows(task.encoder, of_form, warnings.append))
+                if (first := next(rows, None)) is None:
+                    continue  # `task.eval_share` has put this form's rows on the other side
+                rows = itertools.chain([first], rows)
                 if ids is not None:
                     rows = (row for row in reading(rows, f"sampling {named(path)}") if next(numbers) in ids)
                 job = self._job(task, form, split)
@@ -373,6 +385,11 @@ class Task(ABC, Generic[_Section]):
         return task
 
 
+def _compared(examples: Examples) -> Iterator[Compared]:
+    names = [name for name in COMPARED_COLUMNS if name in examples.column_names]
+    return (dict(zip(names, values, strict=True)) for values in zip(*map(examples.each, names), strict=True))
+
+
 def _eval_batch_size(config: DataConfig, lengths: npt.NDArray[np.int64]) -> int:
     """Return the examples in a batch of an evaluation: `rows_read`, or more if they are short.
 
@@ -385,6 +402,7 @@ def _eval_batch_size(config: DataConfig, lengths: npt.NDArray[np.int64]) -> int:
 
 
 def _append_once(warnings: list[str], text: str) -> None:
+    text = with_submitted_names(text)
     if text not in warnings:
         warnings.append(text)
 

@@ -59,6 +59,7 @@ class Examples:
 
     Attributes:
         digest: SHA-256 (hex) of all examples.
+        column_names: The names of their columns.
         warnings: What was noticed while they were made.
         variables: Usual variables of the chat template, or None if no example is a chat.
         tokens: The different values in the column `tokens`.
@@ -72,6 +73,7 @@ class Examples:
         self._index = index
         self._cache = cache or Cache(path.parent)
         self.digest = index.digest
+        self.column_names = index.columns
         self.warnings = index.warnings
         self.variables: dict[str, Any] | None = index.variables
         self.tokens = index.tokens

@@ -36,6 +36,8 @@ class Rule(Enum):
     CHECKED_VOCABULARY = "data_rules", 6, "A reward model without a vocabulary is refused."
     TODAYS_DEFAULTS = "data_rules", 6, "Unwritten keys get the defaults of release 0.6.0 and later."
     TODAYS_PROBE = "data_rules", 6, "A linear probe combines with everything that the manual lists."
+    PROMPTS_TOGETHER = "data_rules", 7, "`task.eval_share` puts the rows with one prompt on one side."
+    ONE_CLASS_ORDER = "data_rules", 7, "Classes are sorted whatever their letter case and Unicode form."
     NAMED_HEAD = "model_rules", 2, "`trainable: head` is a linear probe, and no pattern of names."
     REPLACED_HEAD = "model_rules", 2, "A checkpoint's head for other classes is replaced."
     QUANTIZED_IN_DTYPE = "model_rules", 4, "Quantized layers compute in the run's `dtype`."
@@ -54,8 +56,11 @@ class Rule(Enum):
 
 
 def rules_bound_to_key(data_rules: int, looks_ahead: bool) -> int:
-    """Return the `data_rules` that a privacy key is bound to. 5 and 6 differ only for several forms or labels."""
-    return 5 if data_rules == 6 and not looks_ahead else data_rules
+    """Return the `data_rules` that a privacy key is bound to. 5 and 6 differ only for several forms or labels.
+
+    7 is 6 to a private run, which lists its classes and holds out no share.
+    """
+    return (6 if looks_ahead else 5) if data_rules in (6, 7) else data_rules
 
 
 def rules_of_noise(model_rules: int) -> int:

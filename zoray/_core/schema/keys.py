@@ -135,8 +135,8 @@ class TopLevelKeys(Section):
         None, "Seconds after which steps go on without a site that has no replica. Default: they wait.", gt=0
     )
     site: str | None = key(None, "For commands that read data, such as `preview` and `eval`: this machine's site.")
-    data_rules: Literal[1, 2, 3, 4, 5, 6] = key(
-        6,
+    data_rules: Literal[1, 2, 3, 4, 5, 6, 7] = key(
+        7,
         "Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it "
         "began with.",
         fixed=True,

@@ -436,7 +436,7 @@ def held_out_share(value: Any, source: GivenKeys) -> Advice:
         return Advice({}, what, "differs")
     if advised_task(source).get("eval"):
         return Advice({}, "No rows are split off, because task.eval names held-out data.", "differs")
-    return Advice({"task.eval_share": value}, "A row's content decides its side, so about that share is held out.")
+    return Advice({"task.eval_share": value}, "A row's prompt decides its side, so about that share is held out.")
 
 
 def evaluations_per_epoch(value: Any, source: GivenKeys) -> Advice:

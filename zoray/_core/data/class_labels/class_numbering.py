@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from zoray._core.data.class_labels.label_counts import LabelCount
 from zoray._core.data.labels import find_label, integer, is_missing, is_score, label_key, no_label, spelling
-from zoray._core.lookup.versions import ANY_RULES
+from zoray._core.lookup.versions import ANY_RULES, Rule
 from zoray.errors import DataError, shorten
 
 _MAYBE_MISSING = ("none", "nil", "?", "-", "--", ".", "missing")
@@ -31,7 +31,7 @@ def numerals(count: int) -> list[str]:
 
 
 def by_rules_2(
-    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str]
+    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str], rules: int
 ) -> Numbering:
     """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
@@ -40,6 +40,7 @@ def by_rules_2(
         declared: Names of a `ClassLabel` in the data files.
         trained: Classes of the checkpoint's head.
         warnings: List to which warnings are appended.
+        rules: The run's `data_rules`.
 
     Raises:
         DataError: A label is missing, is a score, or is no number of a declared class.
@@ -50,7 +51,7 @@ def by_rules_2(
             numbering = _from_checkpoint_numbers(labels, trained, warnings)
         if numbering is not None:
             return numbering
-    return _from_declared(labels, declared) if declared else _from_labels(labels, warnings)
+    return _from_declared(labels, declared) if declared else _from_labels(labels, warnings, rules)
 
 
 def from_run_file(labels: list[LabelCount], declared: list[str] | None, given: list[str]) -> Numbering:
@@ -121,7 +122,7 @@ def _from_declared(labels: list[LabelCount], declared: list[str]) -> Numbering:
     return Numbering(declared, numbers)
 
 
-def _from_labels(labels: list[LabelCount], warnings: list[str]) -> Numbering:
+def _from_labels(labels: list[LabelCount], warnings: list[str], rules: int) -> Numbering:
     """Return a class for each label. Integers from 0 are the numbers of the classes, and all other labels are names."""
     groups: _Groups = {}
     for label in labels:
@@ -134,8 +135,8 @@ def _from_labels(labels: list[LabelCount], warnings: list[str]) -> Numbering:
         # Codes such as 01 and 02 keep their zeros.
         keep_spelling = not has_variants and all(map(str.isdecimal, names.values()))
         names = {key: names.get(key, key) if keep_spelling else key for key in keys}
-    elif has_variants:
-        keys = sorted(groups)  # which variant is the most common must not decide the order
+    elif has_variants or Rule.ONE_CLASS_ORDER.holds_in(rules):
+        keys = sorted(groups)  # how a row spells its label must not decide the order
     else:
         keys = sorted(groups, key=lambda key: names[key])
     ordered = [names[key] for key in keys]

@@ -119,7 +119,7 @@ def read_classes(config: DataConfig) -> Classes:
             declared = trained or class_numbering.numerals(width)
     if not declared:
         _check_single_labels(config, labels, trained or [], warnings)
-    numbering = class_numbering.by_rules_2(labels, declared, trained, warnings)
+    numbering = class_numbering.by_rules_2(labels, declared, trained, warnings, config.data_rules)
     classes = with_rows(numbering, labels, where, config.data_rules)
     classes.vectors = width is not None
     warnings += _spelling_warnings(classes, labels) + _size_warnings(classes, labels)

@@ -96,7 +96,8 @@ class Encoder(Generic[_Section]):
         Raises:
             DataError: They cannot be read, or no training row has a column that the prompt asks for.
         """
-        rows = rows_of_side(self._rows(files, warn, held_out), self.task, held_out)
+        task = self._config.task if self.task.classifies else self.task  # the split decides the few-shot examples
+        rows = rows_of_side(self._rows(files, warn, held_out), task, held_out, self.rules, warn)
         names = sorted(columns(self._prompt_template) - getattr(self.task, "given", set()))
         return counting_blank(rows, names, warn, keeps_empty_rows(self.task, self.rules)) if names else rows
 

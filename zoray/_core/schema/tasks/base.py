@@ -114,7 +114,7 @@ class TaskSection(Section):
     eval: str | list[str] | None = key(None, "Held-out data, named as `train` is.")
     eval_share: float | None = key(
         None,
-        "Share of the rows of `train` that are held out, and not trained on. Equal rows land on the same side.",
+        "Share of the rows of `train` that are held out, and not trained on. Rows with one prompt land on one side.",
         fixed=True,
         gt=0,
         lt=1,
@@ -129,6 +129,8 @@ class TaskSection(Section):
     functions_dir: str | None = key(
         None, "Folder with the modules of your own functions and classes. Default: the run file's folder.", min_length=1
     )
+
+    _first_form: TaskSection | None = None
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
@@ -197,7 +199,15 @@ class TaskSection(Section):
     def forms(self) -> list[Self]:
         """Return the section for each form that a file may have, this one first."""
         shared = self.model_dump() | {"other_forms": []}
-        return [self, *(self.model_validate(shared | keys) for keys in self.other_forms)]
+        others = [self.model_validate(shared | keys) for keys in self.other_forms]
+        for form in others:
+            form._first_form = self
+        return [self, *others]
+
+    @property
+    def with_all_forms(self) -> TaskSection:
+        """Return the section among whose `forms` this one is."""
+        return self._first_form or self
 
     @classmethod
     def defaults(cls, trainable: str) -> dict[str, Any]:
