@@ -26,6 +26,7 @@ from zoray._core.store import bucket_lock, lock, mail
 from zoray._core.store.base import StorageError
 from zoray._core.store.mail import BucketMailboxes, MailDenied
 from zoray._core.system import files
+from zoray._core.system.deleting import Proof
 from zoray.errors import RunError
 
 pytestmark = pytest.mark.slow
@@ -103,7 +104,7 @@ def test_the_policy_of_the_manual_lets_a_guest_read_only_the_run_and_its_uploads
                     RunFolder(folder).store.names()
     finally:
         s3fs.S3FileSystem.clear_instance_cache()
-        lead.objects.remove(list(lead.objects.sizes()))
+        lead.objects.remove(list(lead.objects.sizes()), Proof(lead.address))
 
 
 @pytest.mark.release
@@ -136,7 +137,7 @@ def test_with_the_policy_of_the_manual_a_guest_carries_large_adapters(proxy, mon
             boxes.write("orders/current", b"")
     finally:
         s3fs.S3FileSystem.clear_instance_cache()
-        lead.objects.remove(list(lead.objects.sizes()))
+        lead.objects.remove(list(lead.objects.sizes()), Proof(lead.address))
 
 
 def test_neither_short_pages_nor_the_objects_of_one_guest_hide_another(runs, proxy, monkeypatch):

@@ -28,6 +28,7 @@ from zoray._core.store import manifest, objects
 from zoray._core.store.ledger import BLOCK
 from zoray._core.store.lock import JobNotes, this_process
 from zoray._core.system import file_clients
+from zoray._core.system.deleting import Proof
 from zoray.errors import LedgerError, RunError
 
 pytestmark = pytest.mark.slow
@@ -320,7 +321,7 @@ def test_damage_is_named_and_repaired(runs, slot, content, kept):
     ledger = folder.store.create_ledger({})
     commits = [commit_to(ledger) for _ in range(5)]
     name = f"ledger/slots/{0:012d}/{slot:012d}"
-    folder.store.objects.remove([name])
+    folder.store.objects.remove([name], Proof(folder.address))
     if content is not None:
         folder.store.write(name, content)
     with pytest.raises(LedgerError, match=name):

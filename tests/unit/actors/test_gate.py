@@ -28,6 +28,7 @@ from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.store.folder import FolderStore
 from zoray._core.system import file_clients, files
+from zoray._core.system.deleting import Proof
 from zoray._core.system.files import cache_root
 from zoray._core.user_code.pickles import PYTHON, write_stub
 from zoray.errors import ModelError, RunError, ZorayError
@@ -353,7 +354,8 @@ def test_a_guest_that_leads_a_deleted_run_stops_it_and_frees_its_name(keeps_ledg
             pass
 
         def prepare(self):
-            run.store.objects.remove(["config.yaml"] if keeps_ledger else list(run.store.objects.sizes()))
+            names = ["config.yaml"] if keeps_ledger else list(run.store.objects.sizes())
+            run.store.objects.remove(names, Proof(run.address))
 
         def stop(self):
             self.interrupted = True
