@@ -17,6 +17,7 @@ import pytest
 import s3fs
 
 from actors._internal.reporting.status import Progress
+from launch._internal.results.delete import delete
 from launch._internal.watching.status import show
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Request, error
@@ -29,7 +30,7 @@ from zoray._core.store.ledger import BLOCK
 from zoray._core.store.lock import JobNotes, this_process
 from zoray._core.system import file_clients
 from zoray._core.system.deleting import Proof
-from zoray.errors import LedgerError, RunError
+from zoray.errors import LedgerError, RunError, ZorayError
 
 pytestmark = pytest.mark.slow
 
@@ -359,3 +360,17 @@ def test_the_status_of_a_killed_run_takes_few_requests(runs, proxy, capsys):
     proxy.requests.clear()
     show(folder.address, False, "runs")
     assert "killed" in capsys.readouterr().out and len(proxy.requests) <= 20
+
+
+@pytest.mark.parametrize(
+    "name", ["config.yaml", "log.txt", "ledger/header", "manifest/000000000001", "guests/a.csv", f".check-{'0' * 16}"]
+)
+def test_a_users_object_with_one_of_zorays_names_stays(runs, name):
+    folder = RunFolder.at(runs, "a")
+    for planted in {name, "config.yaml"} if name.startswith(("ledger", "manifest")) else {name}:
+        folder.store.objects.put(planted, b"mine")
+    before = folder.store.objects.sizes()
+    for verb in (partial(new_run, runs), partial(delete, folder.address, True, "runs"), folder.store.delete):
+        with pytest.raises(ZorayError):
+            verb()
+    assert folder.store.objects.sizes() == before
