@@ -109,12 +109,20 @@ def best_of(losses: dict[int, float]) -> int | None:
     return min(finite, key=losses.__getitem__, default=None)
 
 
+def data_of(series: str) -> str:
+    """Return the digest in the name of a series: `DIGEST`, or `/COUNT` for evaluations without one.
+
+    Floors up to release 0.7.0 have `DIGEST/BATCHES`, which is the same series.
+    """
+    return series.partition("/")[0]
+
+
 def _best_steps(stock: Stock, end: float) -> dict[int, dict[str, float]]:
     """Return the best step of each series among those within reach up to `end`, with its loss by series."""
     with_floor = {series: dict(losses) for series, losses in stock.losses.items()}
     for step, entry in (stock.floor.kept if stock.floor else {}).items():
         for series, loss in entry.best.items():
-            with_floor.setdefault(series, {}).setdefault(step, loss)
+            with_floor.setdefault(data_of(series) or series, {}).setdefault(step, loss)
     best: dict[int, dict[str, float]] = {}
     # The two differ if the table has lost rows. Commands then advise the best of those that are left.
     for series, losses in (*stock.losses.items(), *with_floor.items()):

@@ -17,7 +17,7 @@ from typing import Any
 from zoray._core.evaluation import comparable_rows
 from zoray._core.ledger.floor import Floor
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.keeping import Stock, unneeded_steps
+from zoray._core.run.keeping import Stock, data_of, unneeded_steps
 from zoray._core.run.keeping import best_of as best_of
 from zoray._core.run.keeping import kept_by_replica as kept_by_replica
 from zoray._core.run.own_files import remove_snapshot
@@ -151,12 +151,12 @@ def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | N
     recorded = [(series, step, loss) for step, entry in kept for series, loss in entry.best.items()]
     if floor is None or not recorded:
         return best, fault
-    latest = _data_of(_series_of(rows[-1]) if rows else recorded[-1][0])
+    latest = data_of(_series_of(rows[-1]) if rows else recorded[-1][0])
     without_digest = {row["step"] for row in rows if not row.get("data")}
     of_floor = {
         step: loss
         for series, step, loss in recorded
-        if (step in losses if step in without_digest else _data_of(series) == latest)
+        if (step in losses if step in without_digest else data_of(series) == latest)
     }
     if not of_floor:
         return best, fault or f"ends with other held-out data than those on which step {recorded[-1][1]} was the best"
@@ -171,11 +171,6 @@ def _has_loss(row: dict[str, Any]) -> bool:
 def _series_of(row: dict[str, Any]) -> str:
     """Return a name of what an evaluation measures: its digest, or in rows without one, the number of examples."""
     return str(row.get("data") or f"/{row['count']}")
-
-
-def _data_of(series: str) -> str:
-    """Return the digest in the name of a series. In floors up to release 0.7.0, the number of batches follows it."""
-    return series.partition("/")[0]
 
 
 def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
