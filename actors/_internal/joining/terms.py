@@ -20,6 +20,7 @@ from zoray._core.config.yaml12 import Document, Keys, parse
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
+from zoray._core.schema.keys import ONLY_IF_SET
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.base import CONFIG
 from zoray._core.system.files import absolute, is_uri
@@ -119,7 +120,9 @@ def for_takeover(folder: RunFolder, accepted: Accepted, offer: Offer) -> RunConf
     given = {_key_of(text)[0] for text in offer.overrides}
     names = [name for name in RunConfig.model_fields if is_plain(name) and name not in given]
     pinned = accepted.for_lead
-    keys = pinned.model_dump(mode="json") | {name: document.data[name] for name in names if name in document.data}
+    # Such a key is missing from the file if a resume has set it back to its default.
+    keys = pinned.model_dump(mode="json", exclude=set(ONLY_IF_SET).intersection(names))
+    keys |= {name: document.data[name] for name in names if name in document.data}
     config = validate_keys(Document(document.source, keys))
     for key, old, new in changed(pinned.with_dtype(config.dtype), config):
         what = f"{key} was {old!r} when this guest joined, and is {new!r} now."

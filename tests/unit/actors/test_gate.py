@@ -253,6 +253,12 @@ def test_the_end_of_a_run_is_shown_without_loading_its_configuration(has_pickle,
     assert not marking.flag.exists() and "5 steps are left" in capsys.readouterr().out
 
 
+def test_a_takeover_drops_a_limit_that_a_resume_has_removed(tmp_path):
+    accepted = accept(stored(tmp_path, save_total_limit=1, compact=True), Offer())
+    config = for_takeover(stored(tmp_path), accepted, Offer())
+    assert (config.save_total_limit, config.compact) == (None, False)
+
+
 def test_a_takeover_follows_the_runs_numbers_and_nothing_else(tmp_path, marking):
     constant = {"lr_scheduler_type": "constant", "warmup_steps": 0}
     offer = Offer(["save_steps=3"])

@@ -47,8 +47,17 @@ ONLY_IF_SET = (
     "teacher_revision",
     "from_adapter",
     "from_adapter_revision",
+    "accelerator_type",
+    "save_total_limit",
+    "compact",
 )
-"""Keys that are not recorded at their defaults, so that a ledger that lacks them stays valid."""
+"""Keys that are neither written nor recorded at their defaults. Each new key belongs here, or in the next table.
+
+So a ledger that lacks them stays valid, and an earlier release reads the configuration of a run that does not use them.
+"""
+
+IN_SECTION_ONLY_IF_SET = {"task": ("class_weight", "eval_share"), "privacy": ("unit", "pass_seconds")}
+"""Keys of sections that a configuration is written without, if they have their default of None."""
 
 
 class TopLevelKeys(Section):

@@ -106,6 +106,12 @@ def _default_parts(given: Mapping[str, Any], pass_seconds: object) -> int:
     return max(1, min(_MOST_DEFAULT_PARTS, size // _LEAST_PART[key]))
 
 
+def has_one_part_by_default(config: Any) -> bool:
+    """Return whether a private `RunConfig` gets its parts without the key, as a new run and as a stored one."""
+    privacy = config.privacy
+    return privacy is not None and privacy.parts == 1 == _default_parts(vars(config), privacy.pass_seconds)
+
+
 def stored_privacy(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the section `privacy` of a config.yaml, if it has one. A run that names no parts began with one."""
     privacy = stored.get("privacy")

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any, Self
@@ -29,9 +30,9 @@ from zoray._core.schema.batch_schedule import (
 )
 from zoray._core.schema.conflicts import check_conflicts
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
-from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
+from zoray._core.schema.keys import IN_SECTION_ONLY_IF_SET, ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.pass_size import sampling_pass
-from zoray._core.schema.privacy import hiding_key
+from zoray._core.schema.privacy import has_one_part_by_default, hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid, listed
@@ -374,7 +375,20 @@ class RunConfig(TopLevelKeys):
         if self.dtype == "auto" and "epsilon" not in self.model_fields_set:
             unused |= {"epsilon"}  # its default is known once the dtype is
         scheduled = self.scheduled_keys
-        return {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
+        written = {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
+        for section, name in self._unset_in_sections():
+            (written.get(section) or {}).pop(name, None)
+        return written
+
+    def _unset_in_sections(self) -> Iterator[tuple[str, str]]:
+        for section, names in IN_SECTION_ONLY_IF_SET.items():
+            keys = getattr(self, section)
+            fields = type(keys).model_fields if keys else {}  # a user's task may give such a name another default
+            for name in fields.keys() & names:
+                if getattr(keys, name) is None and fields[name].default is None:
+                    yield section, name
+        if has_one_part_by_default(self):
+            yield "privacy", "parts"
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:
