@@ -15,8 +15,9 @@ from launch._internal.policy import policy_of
 from launch._internal.runtime.threads import with_threads_of
 from launch._internal.stored.summary import write_start_error
 from launch._internal.terminal.console import plain_console
+from launch._internal.training.changes import keeping_advice
 from launch._internal.training.guest_lead import other_job
-from launch._internal.training.train import Stopped, continue_run, is_being_prepared, length_advice, train
+from launch._internal.training.train import Stopped, continue_run, is_being_prepared, train
 from zoray._core.config.load import RunFile
 from zoray._core.config.uploads import INPUTS, UPLOAD
 from zoray._core.ledger.floor import FOLDER
@@ -127,7 +128,7 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
         raise RunError(
             f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
             where=f"{path}, {key}",
-            advice=advice + length_advice(folder, key),
+            advice=f"{advice}. {keeping_advice(folder, key, config, in_file=True)}",
         )
     return config
 

@@ -26,6 +26,7 @@ from launch._internal.stored.summary import remove_start_error, stored_status
 from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.display import Display
 from launch._internal.terminal.view import exchanged
+from launch._internal.training.changes import resumed_config
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch._internal.watching.distant import publishing_page
 from launch._internal.watching.status import show_end
@@ -47,8 +48,6 @@ from zoray._core.run.retention import Shelf
 from zoray._core.run.skipped_steps import step_to_resume
 from zoray._core.run.snapshot_owner import take_for_stored_run
 from zoray._core.schema import RunConfig
-from zoray._core.schema.batch_schedule import LARGEST_SIZES
-from zoray._core.schema.fixed import changed
 from zoray._core.store import open_store
 from zoray._core.store.lock import Lock
 from zoray._core.system.files import exists, expanded
@@ -171,14 +170,9 @@ def resume(
     """
     RunFolder.meant_by(run, output_dir, to_change=True)  # it refuses a name that two runs have
     folder = in_job.find_run(run, output_dir)
-    config = folder.config(overrides)
-    stored = folder.config()
-    for key, old, new in changed(stored, config):
-        advice = f"resume without it, or start a new run{length_advice(folder, key)}"
-        what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
-        raise RunError(what, where=f"{folder.address}/config.yaml, {key}", advice=advice)
+    config = resumed_config(folder, overrides)
     given = {override.partition("=")[0].partition(".")[0].strip() for override in overrides}
-    config = with_kept_adapter(folder, config, stored)
+    config = with_kept_adapter(folder, config, folder.config())
     continue_run(folder, config, break_lock, repair, given, host)
 
 
@@ -356,18 +350,6 @@ def _delete_unless_started(folder: RunFolder, keep_tokens: bool = True) -> None:
         plain_console().print(f"what is tokenized so far is kept: continue with `zoray resume {folder.reference}`")
     elif not folder.store.has_ledger():
         remove_run(folder)
-
-
-def length_advice(folder: RunFolder, key: str) -> str:
-    """Return what to add to the refusal of another value of a key, if that is the length of the run or of a step."""
-    if key in LARGEST_SIZES and folder.config().can_grow:
-        return f". {key} and its schedule are fixed, but with grow=replicas the batch follows the replicas"
-    if key not in ("max_steps", "num_train_epochs"):
-        return ""
-    return (
-        ". max_steps can change only with lr_scheduler_type: constant and a warmup in steps. To train these weights "
-        f"further, `zoray export {folder.reference} --to DIR`, and start a new run with model=DIR"
-    )
 
 
 def check_length(config: RunConfig, committed: int, last: Pace | None = None) -> None:

@@ -78,7 +78,7 @@ def test_or_resume_keeps_it(tmp_path, capsys, begun_with, size, is_rendered):
     keys = {"model": str(MODEL), "task": TASK | {"train": "rows.jsonl"}, "learning_rate": 1e-4}
     path.write_text(yaml.safe_dump(GRPO | keys))
     begun = load(path, begun_with)
-    folder = SimpleNamespace(config=lambda: begun, reference="run")
+    folder = SimpleNamespace(config=lambda: begun, reference="run", scan=lambda table: iter(()))
     if is_rendered:
         path.write_text(dump(load(path, ["replicas=4"])))
 

@@ -129,6 +129,14 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
     return from_document(document, Path(path).resolve().parent, overrides, complete=stored)
 
 
+def as_advised(path: Path, overrides: Sequence[str]) -> RunConfig:
+    """Return a run's config.yaml with overrides, of which unknown keys are replaced as their error advises."""
+    document = stored_document(path)
+    _apply(document, path.resolve().parent, overrides, is_new_run=False)
+    follow(document.data, {keys: key.advice for keys, key in wrong_keys(document).items()})
+    return validate_keys(document)
+
+
 def stored_document(path: Path) -> Document:
     """Return a run's config.yaml unchecked, with the keys that it began with, and its inputs' present paths."""
     document = read_document(path)

@@ -354,6 +354,8 @@ def shortage_error(error: BaseException, config: RunConfig, who: str, loading: b
     if not loading:
         sizes = config.plan.pass_sizes
         key = next((key for key, size in sizes.items() if size > 1 and not notes), "task.max_length")
+        if not (notes or config.privacy):
+            advice = f"resume with a lower limit of a pass's tokens in memory.max_tokens; or {advice}"
         advice = f"a smaller {key} needs a new run. To keep this one, {advice}"
     what = f"There is not enough memory for {who}: {_request(error)}; {_usage(config)}."
     return ResourceError(" ".join([what, *notes]), where="memory", advice=advice)
