@@ -29,7 +29,8 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     def run(kind, step, count):
         """Return the results of a step's items. Shards divide them, unless they must all run the same one."""
         items = [Item(kind, step, part) for part in range(count)]
-        if kind is not Kind.PASS or config.privacy or memory.runs_jointly or count % memory.size:
+        is_divided = kind is Kind.PASS or (kind is Kind.EVAL and not config.trainable_rule.is_linear_probe)
+        if not is_divided or config.privacy or memory.runs_jointly or count % memory.size:
             return memory.from_all(actor._run_items(items, 0.0, None))[0]
         shares = memory.from_all(actor._run_items(items[rank :: memory.size], 0.0, None))
         return list(chain(*zip(*shares, strict=True)))

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import cast
 
 import numpy as np
 import numpy.typing as npt
+from torch import distributed
 
 from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
 from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
+from zoray._core.memory.lockstep import Lockstep
+from zoray._core.memory.process_group import Shards
 from zoray._core.models.outputs import moved
 from zoray._core.pacing.pace import Extent
 from zoray._core.plan import Plan
@@ -64,11 +68,17 @@ class Batches:
 
     def _on_device(self, batch: Batch) -> Batch:
         memory = self._config.memory
-        # A `Divisible` batch is split and run again if memory runs out. A shard cannot retry alone, because the other
-        # shards take part in each of its forwards.
-        if isinstance(batch, Divisible) and not memory.is_sharded:
-            return batch.place(self.device, memory.max_tokens)
+        # Without a limit, shards split nothing, and need not agree on it.
+        if isinstance(batch, Divisible) and (memory.max_tokens or not memory.is_sharded):
+            return batch.place(self.device, memory.max_tokens, self._lockstep)
         return moved(batch, self.device)
+
+    @cached_property
+    def _lockstep(self) -> Lockstep | None:
+        memory = self._config.memory
+        if not (memory.is_sharded and distributed.is_initialized()):  # `zoray eval` is one process for any run
+            return None
+        return Lockstep(Shards() if memory.lanes > 1 else None)
 
 
 class StoredFeatures(Batches):

@@ -125,7 +125,6 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
         (SPSA, {"memory": {"shards": 2}}),
         (SPSA, {"memory": {"offload": "cpu"}}),
         (SPSA, {"memory": {"nvme_path": "/fast"}}),
-        (SPSA, {"memory": {"kind": "zero3", "max_tokens": 100}}),
         (SPSA, {"memory": {"kind": "zero3", "shards": 2}, "gpus_per_replica": 2}),
         (SPSA, {"trainable": "subspace", "trainable_tokens": ["<a>"]}),
         (SPSA, {"trainable": "subspace", "memory": {"kind": "streamed"}}),

@@ -16,7 +16,6 @@ from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import Gradient
-from zoray.errors import ConfigError
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 TWO_ROWS_EACH = {"prompt": "{text}", "label_words": {"bad": "the a", "good": "the the"}, "max_length": 24}
@@ -113,8 +112,6 @@ def test_a_limit_splits_without_an_attempt_and_an_example_too_large_is_named(tmp
     item = Item(Kind.PASS, 0)
     failed = decode_reply("r0", item, encode_reply(Failed.of("r0", item, error)))
     assert failed.lacks_resources and not failed.fatal
-    with pytest.raises(ConfigError, match="max_tokens"):
-        load(path, ["memory.kind=zero3"])
 
 
 def test_the_mean_and_the_spread_of_parts_are_those_of_the_whole():

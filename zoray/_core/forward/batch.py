@@ -18,6 +18,7 @@ import torch
 from torch.nn import functional
 
 from zoray._core.forward.rows import RowsUnclear
+from zoray._core.memory.lockstep import Lockstep
 from zoray._core.system.devices import out_of_memory
 from zoray.errors import DataError
 
@@ -214,6 +215,8 @@ class Divisible(dict[str, torch.Tensor]):
         collate: Function that returns the batch of some examples.
         ids: The indices of its examples. In a matrix they are the first column, and the others are for `collate`.
         max_tokens: The key `memory.max_tokens`.
+        lockstep: The rounds of a replica's shards. A shard splits a batch only by `max_tokens`. It cannot try again
+            after a lack of memory, because the other shards take part in each of its forwards.
     """
 
     def __init__(self, collate: Callable[[Indices], Batch], ids: Indices) -> None:
@@ -221,22 +224,50 @@ class Divisible(dict[str, torch.Tensor]):
         self.collate = collate
         self.ids = ids
         self.max_tokens: int | None = None
+        self.lockstep: Lockstep | None = None
         self._device: str | None = None
 
-    def place(self, device: str | None, max_tokens: int | None) -> Divisible:
+    def place(self, device: str | None, max_tokens: int | None, lockstep: Lockstep | None = None) -> Divisible:
         """Move the batch and its future parts to a device, give them a limit, and return the batch."""
         self._device = device
         self.max_tokens = max_tokens
+        self.lockstep = lockstep
         self.update({name: tensor.to(device) for name, tensor in self.items()})
         return self
 
-    def halves(self) -> Iterator[Divisible]:
-        """Yield the batches of the first and the second half of the examples."""
-        for ids in np.array_split(self.ids, 2):
-            yield Divisible(self.collate, ids).place(self._device, self.max_tokens)
+    def part(self, ids: Indices) -> Divisible:
+        """Return the batch of some of the examples."""
+        return Divisible(self.collate, ids).place(self._device, self.max_tokens, self.lockstep)
 
 
-def in_parts(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
+def in_parts(batch: Batch, work: Callable[[Batch], _T], idle: Callable[[Batch], object] | None = None) -> Iterator[_T]:
+    """Yield the results of `in_halves`, in step with the replica's other shards. The caller must take all of them.
+
+    Args:
+        idle: What `keep_up` calls. Default: `work`.
+    """
+
+    def announced(part: Batch) -> _T:
+        announce(part)
+        return work(part)
+
+    yield from in_halves(batch, announced)
+    keep_up(batch, idle or work)
+
+
+def announce(batch: Batch) -> None:
+    """Tell the replica's other shards that this one runs a batch, or a part of one (`memory.lockstep`)."""
+    if isinstance(batch, Divisible) and batch.lockstep:
+        batch.lockstep.announce()
+
+
+def keep_up(batch: Batch, idle: Callable[[Batch], object]) -> None:
+    """After a batch's last part, call `idle` with one of its examples for as long as other shards have parts."""
+    if isinstance(batch, Divisible) and batch.lockstep:
+        batch.lockstep.keep_up(lambda: idle(batch.part(batch.ids[-1:])))
+
+
+def in_halves(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
     """Yield `work(batch)`, or else the results of its halves in their order, which are split again if they must be."""
     if not isinstance(batch, Divisible):
         yield work(batch)
@@ -247,8 +278,8 @@ def in_parts(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
     elif (whole := if_it_fits([batch], lambda: work(batch))) is not None:
         yield whole
     else:
-        for half in batch.halves():
-            yield from in_parts(half, work)
+        for ids in np.array_split(batch.ids, 2):
+            yield from in_halves(batch.part(ids), work)
 
 
 def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
@@ -260,7 +291,7 @@ def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
         rows, widths = zip(*map(_shape, batches), strict=True)
         if sum(rows) * max(widths) > first.max_tokens:
             return None
-    return unless_out_of_memory(work)
+    return work() if first.lockstep else unless_out_of_memory(work)
 
 
 def forced_splits() -> int:

@@ -65,6 +65,10 @@ class Objective:
         """Run the model for a probe."""
         return losses()
 
+    def idle(self, model: nn.Module, batch: Batch, losses: Losses) -> None:
+        """Run the model as `forward` does, for a shard that only keeps up with the others."""
+        self.forward(model, batch, losses)
+
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """Return what a probe minimizes, for each example; the losses are those of one point."""
         by_example = self.by_example(losses, batch)

@@ -17,11 +17,13 @@ import torch
 
 from zoray._core.forward.batch import (
     Batch,
+    announce,
     batch_device,
     count_rows,
     if_it_fits,
-    in_parts,
+    in_halves,
     join_batches,
+    keep_up,
     pad_to_bucket,
     split_batch,
 )
@@ -80,7 +82,14 @@ class Prober:
         if prepare is not None:
             self.before_passes = None
             prepare(len(points))
-        return mean_losses(self.objective.compared(self._costs(points, batches, epsilon), batches))
+        costs = self._costs(points, batches, epsilon)
+        keep_up(batches[0], partial(self._idle, points[0], epsilon))
+        return mean_losses(self.objective.compared(costs, batches))
+
+    def _idle(self, point: Point, epsilon: float, batch: Batch) -> None:
+        """Run a forward only because other shards gather weights from this one."""
+        with torch.no_grad(), self.model.perturbed([point], epsilon, count_rows(batch), batch_device(batch), False):
+            self.objective.idle(self.model.model, batch, partial(self.run, batch))
 
     def _costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
         """Return the costs at each point. If memory runs out, split the work."""
@@ -109,11 +118,12 @@ class Prober:
         joined = {}
         for batch in {id(batch): batch for batch in batches}.values():
             places = [place for place, other in enumerate(batches) if other is batch]
-            for place, *parts in zip(places, *in_parts(batch, partial(costs, places)), strict=True):
+            for place, *parts in zip(places, *in_halves(batch, partial(costs, places)), strict=True):
                 joined[place] = _joined(parts)
         return [joined[place] for place in range(len(points))]
 
     def _cost(self, point: Point, batch: Batch, epsilon: float) -> RowLosses:
+        announce(batch)
         (losses,) = self.forward([point], batch, [count_rows(batch)], epsilon, compiled=False)
         return self._minimized(losses, batch)
 
@@ -176,6 +186,7 @@ class Prober:
         return mean_losses(self.objective.compared(self._joined_costs(points, batches, epsilon), batches))
 
     def _joined_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
+        announce(batches[0])
         sizes = [count_rows(batch) for batch in batches]
         batch = join_batches(batches, self._padding)
         if self.model.compiled:

@@ -97,6 +97,11 @@ def is_taking_turns() -> bool:
     return isinstance(work, _Work) and not work.is_alone
 
 
+def is_before_first_block() -> bool:
+    """Return whether the caller takes turns, and has not paused yet."""
+    return is_taking_turns() and not getcurrent().input_bytes
+
+
 def wait_for_turn(block: object, inputs: Any) -> None:
     """Pause until all other works have reached this block too. A weight store calls this before the block runs."""
     if is_taking_turns():

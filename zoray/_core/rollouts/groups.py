@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -117,7 +118,7 @@ class Groups(Source[Rollouts]):
         while replica.memory.total(len(parts)):
             if not parts:  # all processes of a sharded replica must take part in the backward pass of any
                 idle = work(Rollouts(rewards, 0, self._rows(replica, episodes[:1])))
-            elif isinstance(batch, Divisible):
+            elif isinstance(batch, Divisible) and not batch.lockstep:
                 yield from _in_halves(parts.pop(0), of_rows)
             else:
                 yield of_rows(parts.pop(0))
@@ -143,13 +144,13 @@ class Groups(Source[Rollouts]):
 
         rewarded = _rewarded(replica)
 
-        def play(prompts: Batch) -> list[Episode]:
+        def play(prompts: Batch, is_scored: bool = True) -> list[Episode]:
             rows = with_samples(prompts, self.size, replica.directions.run_seed, step)
-            on_end = rewarded.scoring.early(self.size)
+            on_end = rewarded.scoring.early(self.size) if is_scored else None
             return rewarded.player.with_replica(replica, rows, self.temperature, on_end=on_end)
 
         # Another engine has its own memory, and schedules the rows within it.
-        parts = [play(batch)] if rewarded.player.sampler else in_parts(batch, play)
+        parts = [play(batch)] if rewarded.player.sampler else in_parts(batch, play, partial(play, is_scored=False))
         episodes = [episode for part in parts for episode in part]
         rewards = replica.memory.together(lambda: rewarded.scoring.of_groups(episodes, self.size))
         for first in () if rewarded.scoring.is_dense else range(0, len(episodes), self.size):

@@ -76,6 +76,10 @@ class Rewarded(Objective):
         """Play episodes at the perturbed weights, and return `losses_of` them."""
         return self.losses_of(self.player.with_model(model, batch, self.generator.temperature))
 
+    def idle(self, model: nn.Module, batch: Batch, losses: Losses) -> None:
+        """Play episodes that nothing scores or counts."""
+        self.player.with_model(model, batch, self.generator.temperature)
+
     def losses_of(self, episodes: Sequence[Episode]) -> RowLosses:
         """Return the negative rewards, with the episodes' indices as `outputs`.
 

@@ -52,8 +52,8 @@ class MemoryConfig(Section):
     )
     max_tokens: int | None = key(
         None,
-        "A batch with more tokens, padding included, is split. By default only one that runs out of memory is, and "
-        "[long completions](reward.md#memory).",
+        "A batch with more tokens, padding included, is split. By default only [long completions](reward.md#memory) "
+        "are, and without shards a batch that runs out of memory.",
         ge=1,
     )
 
@@ -75,9 +75,6 @@ class MemoryConfig(Section):
         if not self.is_sharded and self.shards > 1:
             advice = "Set memory.kind to zero3 or pipeline, or leave memory.shards out."
             raise invalid("memory.shards", f"A {self.kind} replica is one process.", advice)
-        if self.is_sharded and self.max_tokens is not None:
-            advice = "Use more shards or streamed replicas, or leave memory.max_tokens out."
-            raise invalid("memory.max_tokens", "Shards run their batches in lockstep, and cannot split one.", advice)
         if self.kind in ("resident", "pipeline") and self.offload != "none":
             advice = "Set memory.kind to streamed or zero3, or leave memory.offload out."
             raise invalid("memory.offload", f"A {self.kind} replica keeps its weights where it computes.", advice)

@@ -27,7 +27,7 @@ def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
     """Return the key and the size of a pass, if that is larger than the one which the run has from other defaults."""
     if not (config.gpus_per_replica and config.task.generates and config.estimator in PASS_SIZE_KEYS):
         return {}
-    # Shards cannot split a pass that does not fit, and a robust mean needs many passes. Private steps have `parts`.
+    # Shards cannot retry a pass that does not fit, and a robust mean needs many passes. Private steps have `parts`.
     if config.memory.is_sharded or config.aggregation != "mean" or config.privacy:
         return {}
     is_spsa = config.estimator == "spsa"

@@ -206,7 +206,7 @@ def batch(value: Any, source: GivenKeys) -> Advice:
         return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
     examples = math.ceil(in_step / group)
     # GRPO samples a device's share of a step in one call. A pass does too, and splits only its backward pass.
-    # Shards cannot split a pass that does not fit.
+    # Shards cannot retry a pass that does not fit.
     is_whole_share = source.method.generates and not _is_sharded(source)
     in_pass = math.ceil(examples / (devices or 1)) if is_whole_share else max(1, rows // group)
     write = {"batch_size": examples, "per_pass_batch_size": in_pass}
