@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
@@ -18,13 +19,13 @@ from launch._internal.results.stored import base_replica
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
 from zoray._core.config.file_forms import with_held_out_forms
+from zoray._core.data.chat.turns import TAGS
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.prompting import save_prompting
 from zoray._core.data.source import Row
-from zoray._core.data.tokens import Example
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import load_tokenizer
@@ -35,6 +36,12 @@ from zoray._core.schema import RunConfig
 
 _OF_DOCUMENT = 32
 """Tokens of a plain document that are the prompt, at most. As many more are the reference, and the completion."""
+
+_UNCUT = 1 << 20
+"""A `max_length` that cuts no row. The card's code reads a whole prompt, so its answer may lie beyond the run's."""
+
+_NOT_COMPARED = re.compile("|".join([r"\s", *map(re.escape, (*TAGS, *TAGS.values()))]))
+"""What a prompt may differ in from the text before its answer: white space, and an opened or empty thought."""
 
 
 class _Question(NamedTuple):
@@ -95,19 +102,23 @@ def _questions(config: RunConfig, ledger: Ledger, tokenizer: Any, model: Any) ->
     for form, files in files_by_form(task, split.files(task.held_out or task.train), config.data_rules):
         keys = config.model_copy(update={"task": form})
         encoder = make_encoder(keys, tokenizer)
+        uncut = make_encoder(
+            keys.model_copy(update={"task": form.model_copy(update={"max_length": _UNCUT})}), tokenizer
+        )
         names = code_of(keys, tokenizer, ledger.header).definitions_with(model, exported)
         for row in split.rows(encoder, files, _ignore):
-            yield from _question(row, encoder, names)
+            yield from _question(row, encoder, uncut, names)
 
 
-def _question(row: Row, encoder: Encoder, names: dict[str, Any]) -> Iterator[_Question]:
+def _question(row: Row, encoder: Encoder, uncut: Encoder, names: dict[str, Any]) -> Iterator[_Question]:
     """Yield the question of a row, unless training leaves the row out."""
-    for example in list(encoder.encode(iter([deepcopy(row)])))[-1:]:  # of a chat with several, that of its last turn
+    for example in list(encoder.encode(iter([deepcopy(row)])))[-1:]:  # a chat may have several
         tokens = list(example["tokens"])
         options = {}
         if "start" in example or encoder.task.generates:
             prompt = names["prompt_tokens"](row[0])
-            reference = _reference(example) if encoder.task.has_targets else []
+            is_chat = isinstance(names["prompt_of"](row[0]), list) and not encoder.seq2seq
+            reference = _reference(row, prompt if is_chat else None, uncut) if encoder.task.has_targets else []
         else:
             length = max(1, min(_OF_DOCUMENT, len(tokens) // 2))
             prompt = tokens[:length]
@@ -122,16 +133,27 @@ def _complete(names: dict[str, Any], prompt: list[int], options: dict[str, int])
     return str(names["generate"]([prompt], **options)[0])
 
 
-def _reference(example: Example) -> list[int]:
-    """Return the tokens of the last trained turn, or of the right choice."""
-    tokens = list(example["tokens"])
-    if "correct" in example:
-        right = list(example["correct"]).index(1)
-        offset = sum(example["length"][:right])
-        return tokens[offset + example["start"][right] : offset + example["length"][right]]
-    boundaries = [*example["start"], len(tokens)]
-    last = 2 * ((len(boundaries) - 2) // 2)
-    return tokens[boundaries[last] : boundaries[last + 1]]
+def _reference(row: Row, prompt: list[int] | None, encoder: Encoder) -> list[int]:
+    """Return the tokens of the trained text that follows a row's prompt, or of the right choice; or none.
+
+    Args:
+        prompt: Tokens of a chat's prompt, which tell the turn. None if the row has only one.
+    """
+
+    def text(tokens: list[int]) -> str:
+        return _NOT_COMPARED.sub("", str(encoder.tokenizer.decode(tokens)))
+
+    for example in encoder.encode(iter([deepcopy(row)])):
+        tokens = list(example["tokens"])
+        if "correct" in example:
+            right = list(example["correct"]).index(1)
+            offset = sum(example["length"][:right])
+            return tokens[offset + example["start"][right] : offset + example["length"][right]]
+        boundaries = [*example["start"], len(tokens)]
+        for start, end in zip(boundaries[::2], boundaries[1::2], strict=False):
+            if prompt is None or text(tokens[:start]) == text(prompt):
+                return tokens[start:end]
+    return []
 
 
 def _ignore(warning: str) -> None:

@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from launch.cli import app
-from tests.support.chats import PLAIN
+from tests.support.chat_templates import TEMPLATES
+from tests.support.chats import PLAIN, assistant, user
 from tests.support.paths import ROOT
 from tests.support.tiny_models import make_model
 from tests.support.without_ray import without_ray
@@ -78,6 +79,41 @@ def test_completions_are_those_of_the_cards_code(name, tmp_path, monkeypatch):
         ] * 2
     before, after = (by_the_card(tmp_path, step, rows[:2]) for step in (0, 4))
     assert (shown("before", output), shown("after", output)) == (before, after) and (model or before != after)
+
+
+FIRST = [user("one"), assistant("first")]
+WITH_THOUGHT = [user("one"), assistant("first", reasoning_content="so")]
+CHATS = [
+    ([*FIRST, user("two"), assistant("second")], "second"),
+    ([*FIRST, user("word " * 80 + "two"), assistant("second")], "second"),  # max_length cuts it before its answer
+    ([user("word " * 80), assistant("only")], "only"),
+    ([*FIRST, user("one")], None),
+    ([*WITH_THOUGHT, user("two")], None),
+    ([*FIRST, user("two"), assistant("second", weight=0)], None),
+    ([*WITH_THOUGHT, user("two"), assistant("second", reasoning_content="well")], "second"),
+]
+
+
+def references(output):
+    return [next(iter(shown("reference", entry)), None) for entry in re.split(r"(?m)^prompt: ", output)[1:]]
+
+
+@pytest.mark.every(3)
+@pytest.mark.parametrize("template", ["hides reasoning before a user", "plain", "closes the thought in the prompt"])
+def test_a_reference_answers_the_prompt_that_is_shown(template, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    text = TEMPLATES[template].replace("<|end|>", "{{ eos_token }}")
+    train(tmp_path, [{"messages": messages} for messages, _ in CHATS], {"chat_template": text})
+    last_words = [text and re.findall(r"\w+", text)[-1] for text in references(zoray("answers", "r", "--count=9"))]
+    assert last_words == [answer for _, answer in CHATS]
+
+
+def test_the_reference_of_a_completion_with_several_turns_is_its_first(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    row = {"prompt": [*FIRST, user("two")], "completion": [assistant("second"), user("three"), assistant("third")]}
+    train(tmp_path, [row] * 2, {"chat_template": PLAIN, "max_length": 128})
+    (reference,) = references(zoray("answers", "r", "--count=1"))
+    assert reference.startswith("second") and "third" not in reference
 
 
 def test_documents_are_continued_and_a_run_without_held_out_data_says_so(tmp_path, monkeypatch):
