@@ -155,6 +155,52 @@ def test_axolotl(capsys):
     assert "fsdp" in to_do and "sample_packing" in changed and "flash_attention" in needless
 
 
+SHARDED = {"kind": "zero3", "shards": 2}
+OFFLOADED = SHARDED | {"offload": "cpu"}
+ZERO3 = {"zero_optimization": {"stage": 3, "offload_param": {"device": "cpu"}}}
+QLORA = {"use_peft": True, "load_in_4bit": True}
+REWARDS = {"reward_funcs": ["zoray.rewards:exact"], "use_peft": True, "use_vllm": True}
+
+
+@pytest.mark.parametrize(
+    ("keys", "memory"),
+    [
+        (QLORA | {"fsdp": ["full_shard", "auto_wrap"]}, SHARDED),
+        (QLORA | {"deepspeed": "zero3.json"}, SHARDED),
+        (QLORA | REWARDS | {"fsdp": "full_shard"}, SHARDED),  # vLLM does not take the quantization
+        ({"fsdp": "full_shard", "memory": {"max_tokens": 64}}, SHARDED | {"max_tokens": 64}),
+        ({"fsdp": "full_shard offload"}, OFFLOADED),
+        ({"fsdp": "full_shard", "fsdp_config": {"fsdp_offload_params": True}}, OFFLOADED),
+        ({"fsdp_config": {"offload_params": True}}, OFFLOADED),
+        ({"fsdp_config": {"offload_params": False}}, SHARDED),
+        ({"deepspeed": "missing/ds_z3_offload_config.json"}, OFFLOADED),
+        ({"deepspeed": "ds_config.json"}, OFFLOADED),
+        ({"deepspeed": ZERO3}, OFFLOADED),
+        ({"deepspeed": "missing/ds_z2_config.json"}, None),
+        ({"fsdp": "no_shard"}, None),
+    ],
+)
+def test_sharding_and_offloading_are_converted(keys, memory):
+    Path("ds_config.json").write_text(json.dumps(ZERO3))
+    Path("theirs.yaml").write_text(TRL + dump_yaml(keys))
+    result = convert(Path("theirs.yaml"), Path("ours")).keys
+    assert result.get("memory") == memory and ("quantization" in result) == ("load_in_4bit" in keys)
+
+
+@pytest.mark.parametrize(
+    ("keys", "name"),
+    [
+        (REWARDS | {"fsdp": "full_shard"}, "fsdp"),
+        ({"deepspeed": "missing.json"}, "deepspeed"),
+        ({"use_peft": True, "lora_target_linear": True, "lora_target_modules": ["lm_head"]}, "lora_target_modules"),
+    ],
+)
+def test_what_cannot_be_converted_is_reported(keys, name):
+    Path("theirs.yaml").write_text(TRL + dump_yaml(keys))
+    conversion = convert(Path("theirs.yaml"), Path("ours"))
+    assert "memory" not in conversion.keys and dict(conversion.advised)[name].effect != "same"
+
+
 def test_llama_factory_finds_its_data_in_the_registry():
     Path("data").mkdir()
     Path("data/rated.jsonl").write_text('{"question": "Day?", "good": "Monday.", "bad": "No."}\n' * 16)

@@ -8,6 +8,7 @@ from typing import Any, get_args
 
 from zoray._core.config.column_forms import CHATS, identifier
 from zoray._core.config.other_trainers.data_sets import advised_task, has_held_out
+from zoray._core.config.other_trainers.sharding import is_sharded
 from zoray._core.config.other_trainers.source import METHODS, Advice, GivenKeys, Rule, is_number, is_on, items, mapping
 from zoray._core.config.recognize import from_keys
 from zoray._core.methods.base import Schedule
@@ -207,22 +208,13 @@ def batch(value: Any, source: GivenKeys) -> Advice:
     examples = math.ceil(in_step / group)
     # GRPO samples a device's share of a step in one call. A pass does too, and splits only its backward pass.
     # Shards cannot retry a pass that does not fit.
-    is_whole_share = source.method.generates and not _is_sharded(source)
+    is_whole_share = source.method.generates and not is_sharded(source)
     in_pass = math.ceil(examples / (devices or 1)) if is_whole_share else max(1, rows // group)
     write = {"batch_size": examples, "per_pass_batch_size": in_pass}
     if devices:
         return Advice(write, f"{note} together.")
     what = f"{note} together: if the other trainer ran on several GPUs, multiply it by their number."
     return Advice(write, what, "to do")
-
-
-def _is_sharded(source: GivenKeys) -> bool:
-    """Return whether the run gets `memory.kind: zero3`, by a key of ours or of theirs."""
-    if "memory" in source.data:
-        return mapping(source.data["memory"]).get("kind") == "zero3"
-    advised = [deepspeed(source.get("deepspeed"), source)]
-    advised += [sharding(source.get(name), source) for name in ("fsdp", "fsdp_config")]
-    return any(advice.write for advice in advised)
 
 
 def eps(value: Any, source: GivenKeys) -> Advice:
@@ -341,7 +333,10 @@ def target_modules(value: Any, source: GivenKeys) -> Advice:
     is_pattern = isinstance(value, str) and not re.fullmatch(r"[\w., -]*", value)
     names = value if is_pattern else items(value)
     if names in (["all"], ["all-linear"]) or is_on(source.get("lora_target_linear")):
-        names = "all-linear"
+        write = {"trainable.lora.target_modules": "all-linear"}
+        if re.search("embed|head|wte", str(names)):
+            return Advice(write, "all-linear leaves out the embeddings and the head. For those, name all.", "differs")
+        return Advice(write)
     return Advice({"trainable.lora.target_modules": names} if names else {})
 
 
@@ -375,7 +370,7 @@ def vllm(value: Any, source: GivenKeys) -> Advice:
     """Advise on `use_vllm`."""
     if not is_on(value):
         return Advice()
-    if _is_quantized(source) or mapping(source.data.get("memory")).get("kind") not in (None, "resident"):
+    if source.is_quantized or mapping(source.data.get("memory")).get("kind") not in (None, "resident"):
         return Advice({}, "With quantized or sharded weights, transformers samples, which is slower.", "differs")
     return _on_frozen_weights({"task.engine": "vllm"}, source, "Each replica starts a server (docs/reward.md).")
 
@@ -390,30 +385,6 @@ def _on_frozen_weights(write: dict[str, Any], source: GivenKeys, note: str = "")
         write["trainable.lora.r"] = source.lora_rank
         note = f"{note} The model's own weights are then frozen, and adapters are trained.".strip()
     return Advice(write, note)
-
-
-def _is_quantized(source: GivenKeys) -> bool:
-    switches = (source.get(name) for name in ("load_in_4bit", "load_in_8bit", "quantization_bit"))
-    return any(map(is_on, switches)) or "bits" in mapping(source.data.get("quantization"))
-
-
-def deepspeed(value: Any, source: GivenKeys) -> Advice:
-    """Advise on a configuration of DeepSpeed, of which only the third stage shards the weights."""
-    stage = mapping(mapping(value).get("zero_optimization")).get("stage")
-    if stage == 3 or (isinstance(value, str) and re.search(r"(z|zero|stage|ds)[-_]?3", value.lower())):
-        return sharding(value, source)
-    return Advice(note="Each replica has all weights. The key memory shards them, if they do not fit (docs/gpus.md).")
-
-
-def sharding(value: Any, source: GivenKeys) -> Advice:
-    """Advise on ZeRO-3 and FSDP."""
-    if not is_on(value):
-        return Advice()
-    if _is_quantized(source) or is_on(source.get("use_vllm")) or "memory" in source.data:
-        what = "The weights are not sharded: that is not converted beside quantization, vLLM or the key memory."
-        return Advice({}, f"{what} `zoray plan` says whether they fit.", "to do")
-    what = "`zoray plan` says how many shards the model needs."
-    return Advice({"memory.kind": "zero3", "memory.shards": 2}, what, "to do")
 
 
 def further_evaluation(value: Any, source: GivenKeys) -> Advice:

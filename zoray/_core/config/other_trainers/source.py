@@ -286,6 +286,11 @@ class GivenKeys:
         return is_switched_on or "peft_config" in self.data or self.trainer == LLAMA_FACTORY
 
     @property
+    def is_quantized(self) -> bool:
+        switches = (self.get(name) for name in ("load_in_4bit", "load_in_8bit", "quantization_bit"))
+        return any(map(is_on, switches)) or "bits" in mapping(self.data.get("quantization"))
+
+    @property
     def continued_adapter(self) -> str | None:
         """Return the adapter that the other trainer would go on training. It merges any before the last."""
         names = items(self.get("lora_model_dir", "adapter_name_or_path"))

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
-from zoray._core.config.other_trainers import data_sets, rules, zeroth_order
+from zoray._core.config.other_trainers import data_sets, rules, sharding, zeroth_order
 from zoray._core.config.other_trainers.rules import always, lost, needless, renamed, switch, unsupported
 from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, GivenKeys, Rule, is_on
 from zoray._core.config.yaml12 import Keys, in_yaml
@@ -155,8 +155,8 @@ _TRAINING: _Table = {
     "label_smoothing label_smoothing_factor dpo_label_smoothing": lost("Labels are not smoothed."),
     "router_aux_loss_coef moe_aux_loss_coef": lost("Routers are not trained, and have no loss of their own."),
     "use_dft_loss use_eaft* eaft_* use_asft_loss asft_*": lost("Texts are trained with the negative log-likelihood."),
-    "deepspeed": rules.deepspeed,
-    "fsdp fsdp_config": rules.sharding,
+    "deepspeed": sharding.deepspeed,
+    "fsdp fsdp_config": sharding.fsdp,
     "tensor_parallel_size context_parallel_size sequence_parallel_degree dp_shard_size dp_replicate_size "
     "expert_parallel_* *_model_parallel_size parallelism_config": lost(
         "Replicas share out the examples, and the key memory shards the weights. `zoray plan` says what fits.", 1
