@@ -24,6 +24,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.run.model_card import Usage
 from zoray._core.run.usage.code import Code, code_of
 from zoray._core.run.usage.comparison import first_difference
+from zoray._core.run.usage.generation import generation_note
 from zoray._core.run.usage.servers import server_notes
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
@@ -88,7 +89,8 @@ def usage_of(folder: RunFolder, config: RunConfig, header: Header, tokenizer: An
     with quiet():
         codes = [code_of(config.model_copy(update={"task": form}), tokenizer, header) for form in config.task.forms]
         script, *others = dict.fromkeys(code.script() for code in codes)
-    paragraphs = [_ROWS, *_remarks(config, header, codes[0]), scores]
+    settings = generation_note(config, header) if codes[0].generates else ""
+    paragraphs = [_ROWS, *_remarks(config, header, codes[0]), *filter(None, [settings]), scores]
     for other in others:
         paragraphs += ["## Rows with other columns", "Load the model as above.", f"```python\n{other}\n```"]
     if codes[0].generates:

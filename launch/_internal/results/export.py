@@ -28,6 +28,7 @@ from zoray._core.replica import Replica
 from zoray._core.run.export import Comparison, Export
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.snapshot import replay
+from zoray._core.run.usage.generation import generation_note, remove_unused
 from zoray._core.run.usage.tokenizer import exported_tokenizer, fit_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import MASK
@@ -98,6 +99,9 @@ def _export(
             with weights_in_files(scratch, read_only=True) if has_base else nullcontext():
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
+            changes += remove_unused(config, header, staging)
+            if adapter and config.task.generates:  # peft generates with the base model's file
+                changes += filter(None, [generation_note(config, header)])
             tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
             tokenizer_notes += fit_tokenizer(config, tokenizer, staging)
             warning = None

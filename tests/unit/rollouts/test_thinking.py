@@ -188,7 +188,7 @@ def test_an_episode_runs_the_calls_that_a_real_template_writes(name, tmp_path, m
     tokenizer = real(name)
     if name.startswith("glm"):  # the model's generation_config.json has this stop token
         ends = {"eos_token_id": tokenizer.convert_tokens_to_ids("<|observation|>")}
-        monkeypatch.setattr("zoray._core.data.prompting._generation", lambda config: ends)
+        monkeypatch.setattr("zoray._core.data.prompting.base_generation", lambda config: ends)
     prompt = [{"role": "system", "content": "You have the tool sample."}, *QUESTION]
     task = recording(tmp_path, tokenizer, prompt=prompt, tools=[f"{FUNCTIONS}:sample"], max_length=4096, max_turns=2)
     calls = [{"id": "0" * 9, "type": "function", "function": {"name": "sample", "arguments": ARGUMENTS}}]

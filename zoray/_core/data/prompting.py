@@ -67,14 +67,14 @@ def _items(note: bytes) -> list[tuple[str, str]]:
 def template_of(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
     """Return a run's chat template, or raise ModelError if it has none."""
     variables = getattr(config.task, "chat_template_kwargs", None)
-    eos_tokens = _eos_tokens(_generation(config))
+    eos_tokens = _eos_tokens(base_generation(config))
     return ChatTemplate(tokenizer, config.model, own_template(config), variables, eos_tokens, config.data_rules)
 
 
 def template_inputs(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """Return what the examples of chats depend on besides the tokenizer and the task: the model's EOS tokens."""
     has_template = own_template(config) or getattr(tokenizer, "chat_template", None)
-    return _eos_tokens(_generation(config)) if has_template else []
+    return _eos_tokens(base_generation(config)) if has_template else []
 
 
 def own_template(config: DataConfig) -> str | None:
@@ -102,13 +102,13 @@ def with_stops(eos_token_id: int | list[int] | None, prompting: Prompting) -> li
 def stop_tokens_of(config: DataConfig, prompting: Prompting | None, tokenizer: Any) -> list[int]:
     """Return the ids that end a run's completions: those of the model, the chat template and the tokenizer."""
     of_template = prompting["stop_tokens"] if prompting else []
-    tokens = dict.fromkeys([*_eos_tokens(_generation(config)), *of_template, tokenizer.eos_token_id])
+    tokens = dict.fromkeys([*_eos_tokens(base_generation(config)), *of_template, tokenizer.eos_token_id])
     return [token for token in tokens if token is not None]
 
 
 def _save_stops(config: DataConfig, trained: Sequence[int], tokenizer: Any, folder: Path) -> list[str]:
     path = folder / _GENERATION_CONFIG
-    settings = json.loads(path.read_bytes()) if path.exists() else _generation(config)
+    settings = json.loads(path.read_bytes()) if path.exists() else base_generation(config)
     stops = list(dict.fromkeys([*_eos_tokens(settings), *trained]))
     if set(stops) == set(_eos_tokens(settings)):
         return []
@@ -155,7 +155,7 @@ def _effective(source: TemplateSource, variables: Mapping[str, Any]) -> dict[str
     return {} if read.keys() <= set(_SWITCHES) and with_them == without else read
 
 
-def _generation(config: DataConfig) -> dict[str, Any]:
+def base_generation(config: DataConfig) -> dict[str, Any]:
     """Return the base model's settings for generation. Without their own file, config.json has the special tokens."""
     try:
         source = find(config.model_keys, weights=False)

@@ -31,6 +31,7 @@ from zoray._core.run.usage.conventions import (
     stop_texts,
     with_prompt,
 )
+from zoray._core.run.usage.generation import off_in_sampler
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import MASK, columns, evaluate, optional_columns, render, sole_expression
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
@@ -172,6 +173,7 @@ def _of_prompt(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, A
         "truncates": isinstance(task, GenerationTask),
         "max_new_tokens": getattr(task, "max_new_tokens", min(_NEW_TOKENS, task.max_length // 2)),
         "stops": stops,
+        "turned_off": off_in_sampler(config, header),
         "stop_tokens": sorted({*stop_tokens_of(config, header.get("prompting"), tokenizer), *single_tokens}),
         "has_stop_strings": len(single_tokens) < len(stops) or any(stop[0].isalnum() for stop in stops),
     }
