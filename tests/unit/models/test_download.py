@@ -5,15 +5,21 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import os
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
 from tests.support.configs import model_config
 from zoray._core.models.download import downloading
+from zoray._core.models.source import find, load_tokenizer, model_file, read_config, weight_files
+from zoray._core.system import pulse
 from zoray._core.system.progress import progress, share_in
+from zoray.errors import ResourceError
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +36,13 @@ FILES = {
 
 class Hub(BaseHTTPRequestHandler):
     def do_HEAD(self):
+        if self.server.refusals and self.requestline.startswith(self.server.refused):
+            status, headers = self.server.refusals.pop()
+            self.send_response(status)
+            for header in {"Content-Length": 0, **headers}.items():
+                self.send_header(*header)
+            self.end_headers()
+            return b""
         content = FILES.get(self.path.rpartition("/")[2], b"")
         self.send_response(200 if content else 404)
         self.send_header("X-Repo-Commit", COMMIT)
@@ -52,6 +65,8 @@ class Hub(BaseHTTPRequestHandler):
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.refusals = []
+        server.refused = ("GET /some", "HEAD /some")
         server.has_begun = threading.Event()
         server.may_end = threading.Event()
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -87,6 +102,46 @@ def test_a_download_begins_unasked_ends_with_its_block_and_shows_a_share(hub, tm
     assert arrived == {name: content for name, content in FILES.items() if name != "pytorch_model.bin"}
     with downloading(keys):
         assert set(psutil.Process().children()) <= set(others)
+
+
+@pytest.fixture
+def sleeps(hub, monkeypatch):
+    """Whether each sleep of the hub's client in this process has counted as progress."""
+    counted = []
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    template = os.environ["HF_ENDPOINT"] + "/{repo_id}/resolve/{revision}/{filename}"
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", os.environ["HF_ENDPOINT"])
+    monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", template)
+    monkeypatch.setattr(pulse, "_waits_until", 0.0)
+    monkeypatch.setattr(time, "sleep", lambda seconds: counted.append(pulse._waits_until >= time.monotonic() + seconds))
+    return counted
+
+
+def test_the_wait_after_a_429_counts_as_progress(hub, sleeps):
+    hub.refusals = [(429, {"RateLimit": '"resolvers";r=0;t=200'})] * 2
+    assert model_file(find(model_config("some/model", revision=COMMIT).model_keys), "config.json").exists()
+    assert sleeps and all(sleeps) and pulse.is_waiting()
+
+
+def test_a_503_for_a_file_is_a_busy_hub(hub, sleeps):
+    hub.refusals = [(503, {})] * 100
+    keys = model_config("some/model", revision=COMMIT).model_keys
+    for read in (read_config, load_tokenizer, weight_files):
+        with pytest.raises(ResourceError) as raised:
+            read(keys)
+        assert raised.value.exit_code == 7
+
+
+def test_a_wait_of_the_downloading_process_is_progress_of_its_parent(hub, monkeypatch):
+    hub.refusals = [(429, {"RateLimit": '"resolvers";r=0;t=200'})] * 100
+    hub.refused = f"GET /some/model/resolve/{COMMIT}/1.safetensors"
+
+    class Waits(Exception):
+        pass
+
+    with downloading(model_config("some/model", revision=COMMIT).model_keys) as wait, pytest.raises(Waits):
+        monkeypatch.setattr(pulse, "advance", Mock(side_effect=Waits))
+        wait()
 
 
 @pytest.mark.parametrize(("free", "expected"), [(8 * HALF, 4 * HALF), (4 * HALF, 2 * HALF)])

@@ -23,6 +23,7 @@ from zoray._core.models.bnb import identify_by_checkpoint, quantized_layers, sta
 from zoray._core.models.bnb_cpu import correct_dequantization, quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
+from zoray._core.models.busy_hub import telling_busy
 from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
 from zoray._core.models.experts import quantizing
 from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_parameters
@@ -206,7 +207,8 @@ def _multimodal_class(config: ModelKeys, settings: PreTrainedConfig) -> Any:
 def _explained(config: ModelKeys) -> Iterator[None]:
     """Turn what `transformers` raises into a ModelError."""
     try:
-        yield
+        with telling_busy(config.model):
+            yield
     except Exception as error:
         if isinstance(error, ZorayError) or out_of_memory(error):
             raise

@@ -13,6 +13,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent import futures
 from contextlib import contextmanager, suppress
@@ -21,9 +22,11 @@ from typing import Any
 
 import psutil
 
+from zoray._core.models.busy_hub import count_waits_as_progress
 from zoray._core.models.hub_cache import SMALL_FILES, remove_partial_files
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.system import pulse
 from zoray._core.system.devices import free_host_bytes
 from zoray._core.system.progress import Ticker, share_line
 from zoray.errors import ModelError
@@ -61,7 +64,10 @@ def downloading(config: SourceKeys, unneeded: Collection[str] | None = None) -> 
         def wait() -> None:
             ticker = Ticker()
             for share in process.stdout or ():
-                ticker.say("{}", share_line("downloading the model", float(share)))
+                if share.strip():
+                    ticker.say("{}", share_line("downloading the model", float(share)))
+                else:
+                    ticker.say("waiting for the Hugging Face hub, which is busy")
 
         try:
             yield wait
@@ -113,6 +119,8 @@ def _download(source: Mapping[str, Any], unneeded: Collection[str]) -> None:
     """Fetch the weights. Print their share that has arrived, through this process or another, whenever it grows."""
     from huggingface_hub import file_exists, get_hf_file_metadata, hf_hub_url
 
+    count_waits_as_progress()
+    threading.Thread(target=_report_waits, daemon=True).start()
     parent = os.getppid()
     model = source["pretrained_model_name_or_path"]
     revision = source["revision"]
@@ -131,8 +139,16 @@ def _download(source: Mapping[str, Any], unneeded: Collection[str]) -> None:
         # With three digits, all lines fit into a pipe that nobody reads.
         share = round(sum(_arrived_bytes(blobs, str(file.etag)) for file in files) / total, 3)
         if share != printed:
-            print(share, flush=True)
+            os.write(1, f"{share}\n".encode())  # in one piece, beside the other thread
             printed = share
+
+
+def _report_waits() -> None:
+    """Print empty lines while the hub's client waits to ask again."""
+    while True:
+        if pulse.is_waiting():
+            os.write(1, b"\n")
+        time.sleep(_WATCH_INTERVAL)
 
 
 def _arrived_bytes(blobs: Path, etag: str) -> int:

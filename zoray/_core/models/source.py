@@ -18,12 +18,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.models import hub_cache
 from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, is_needed, local_name, require_config
+from zoray._core.models.busy_hub import (
+    HubBusy,
+    asked_delay,
+    count_waits_as_progress,
+    does_not_answer,
+    is_busy,
+    status_of,
+    telling_busy,
+)
 from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
 from zoray._core.system import pulse
-from zoray.errors import ModelError, ResourceError, reason, shorten
+from zoray.errors import ModelError, reason, shorten
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -34,9 +43,6 @@ WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.b
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 
 _TIMEOUT_SECONDS = 10.0
-
-_LONGEST_DELAY = 300.0
-"""Seconds of the window in which the hub limits requests."""
 
 _RETRY_DELAYS = (2.0, 8.0)
 """Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
@@ -185,10 +191,12 @@ def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
     from transformers import AutoConfig, AutoTokenizer
 
     try:
-        with quiet():
+        with quiet(), telling_busy(origin.model):
             if origin is not config:  # transformers may choose the class by the model's type
                 source["config"] = AutoConfig.from_pretrained(**find(config, weights=False))
             tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(**source)
+    except HubBusy:
+        raise
     except Exception as error:
         cause = cause_in_tokenizer(source["pretrained_model_name_or_path"], error)
         what = f"The tokenizer of {origin.model} cannot be loaded. {cause.what}."
@@ -223,9 +231,10 @@ def local_folder(config: SourceKeys) -> Path:
         return Path(name)
     is_local = not _has_hub(source)
     patterns = ["*.safetensors", "*.json"]
-    return Path(
-        snapshot_download(name, allow_patterns=patterns, revision=source["revision"], local_files_only=is_local)
-    )
+    with telling_busy(name):
+        return Path(
+            snapshot_download(name, allow_patterns=patterns, revision=source["revision"], local_files_only=is_local)
+        )
 
 
 def needs_download(config: SourceKeys) -> bool:
@@ -252,7 +261,10 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
         is_local = source["local_files_only"]
         if (model, source["revision"]) in _unasked:
             is_local = hub_cache.is_known(model, source["revision"], name)
-        return Path(hf_hub_download(model, name, revision=source["revision"], local_files_only=is_local))
+        if not is_local:
+            count_waits_as_progress()
+        with telling_busy(model):
+            return Path(hf_hub_download(model, name, revision=source["revision"], local_files_only=is_local))
     except EntryNotFoundError:
         return None
     except OSError as error:
@@ -267,7 +279,8 @@ def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
         from huggingface_hub import snapshot_download
 
         try:
-            with redirect_stderr(io.StringIO()):  # its progress bars, also for files that are here already
+            # It shows progress bars also for files that are here already.
+            with redirect_stderr(io.StringIO()), telling_busy(config.model):
                 snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
         except OSError as error:
             what = f"The files of {config.model} cannot be downloaded: {reason(error)}."
@@ -376,7 +389,7 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
                 return Snapshot(cached, only_in_cache=True)
             if not delays or not _is_busy(error):
                 raise _hub_error(name, revision, error) from error
-            seconds = max(delays.pop(0), _asked_delay(error))
+            seconds = max(delays.pop(0), asked_delay(_response(error)))
             with pulse.waiting(seconds):
                 time.sleep(seconds)
 
@@ -399,6 +412,7 @@ def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> s
 def _ask_hub(name: str, revision: str | None) -> str:
     from huggingface_hub import HfApi
 
+    count_waits_as_progress()
     info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT_SECONDS)
     if info.gated:
         HfApi().auth_check(name)
@@ -406,35 +420,25 @@ def _ask_hub(name: str, revision: str | None) -> str:
     return str(info.sha)
 
 
-def _status(error: Exception) -> int:
-    """Return the HTTP status of a reply, or 0 if there was none."""
-    return int(getattr(getattr(error, "response", None), "status_code", 0))
-
-
-def _asked_delay(error: Exception) -> float:
-    """Return the seconds that a reply asks to wait, by `Retry-After` or by the hub's `RateLimit: "api";r=0;t=40`."""
-    headers = getattr(getattr(error, "response", None), "headers", {})
-    until_reset = headers.get("RateLimit", "").partition("t=")[2].partition(";")[0] if _status(error) == 429 else ""
-    seconds = headers.get("Retry-After") or until_reset
-    return min(float(seconds), _LONGEST_DELAY) if seconds.isdecimal() else 0.0
-
-
-class _HubBusy(ResourceError, ModelError):
-    """The model may well exist, so another replica can try again."""
+def _response(error: Exception) -> Any:
+    return getattr(error, "response", None)
 
 
 def _is_busy(error: Exception) -> bool:
-    return _status(error) == 429 or _status(error) >= 500 or "Timeout" in type(error).__name__
+    return is_busy(_response(error)) or "Timeout" in type(error).__name__
 
 
 def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
     if _is_busy(error):
-        what = f"The Hugging Face hub does not answer, and this machine does not have {name}: {reason(error)}."
-        return _HubBusy(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")
+        return does_not_answer(name, error)
     if type(error).__name__ == "GatedRepoError":
         advice = "Ask for access on the model's page, and set HF_TOKEN on every machine to a token of that account."
         return ModelError(f"{name} is gated, and this machine has no access to it.", where="model", advice=advice)
-    if revision is not None and _status(error) == 404 and type(error).__name__ != "RepositoryNotFoundError":
+    if (
+        revision is not None
+        and status_of(_response(error)) == 404
+        and type(error).__name__ != "RepositoryNotFoundError"
+    ):
         what = f"The Hugging Face hub has no revision {revision} of {name}."
         return ModelError(what, where="model and revision", advice="Name a branch, a tag or a commit of that model.")
     model = name if revision is None else f"{name} (revision {revision})"

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 
 _count = 0
 _last_piece = -math.inf
+_waits_until = 0.0
 _deadlines: list[float] = []
 
 
@@ -51,6 +52,12 @@ def waiting(seconds: float) -> Iterator[None]:
         advance()
 
 
+def begin_wait(seconds: float) -> None:
+    """Let the next seconds count as progress, in which a library will sleep."""
+    global _waits_until
+    _waits_until = max(_waits_until, time.monotonic() + seconds)
+
+
 def is_waiting() -> bool:
-    """Return whether some thread is in `waiting`, and still has time."""
-    return time.monotonic() < max(_deadlines, default=0.0)
+    """Return whether some thread is in `waiting` or has called `begin_wait`, and still has time."""
+    return time.monotonic() < max([_waits_until, *_deadlines])
