@@ -28,6 +28,8 @@ from zoray._core.loading.load import load_model, load_placed, make_replica, make
 from zoray._core.models.generator import Completion
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.system import pulse
+from zoray._core.trainables import calibration
 from zoray._core.trainables.calibrated_layers import output_projections
 from zoray._core.trainables.discriminants import class_directions, input_directions
 from zoray.errors import DataError, RunError
@@ -97,6 +99,13 @@ def test_the_factors_come_from_the_positions_that_predict_a_label(tmp_path: Path
     layers = ("self_attn.o_proj", "mlp.down_proj")
     assert factors.keys() == {f"model.layers.{block}.{layer}" for block in (1, 2) for layer in layers}
     assert all(factor.any(1).sum() == 2 for factor in factors.values()), "the answer's position, and that of its end"
+
+
+def test_each_factor_counts_as_progress() -> None:
+    """They are computed on the CPU, whose time does not count beside a GPU."""
+    before = pulse.count()
+    calibration._factor(SimpleNamespace(layer=torch.nn.Linear(4, 4)), SimpleNamespace(inputs=[]), 2, True, False)
+    assert pulse.count() > before
 
 
 def test_a_block_that_lists_its_parts_has_an_adapter_in_each() -> None:

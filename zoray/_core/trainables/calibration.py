@@ -35,6 +35,7 @@ from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
+from zoray._core.system import pulse
 from zoray._core.system.progress import expect_forwards
 from zoray._core.trainables.discriminants import class_directions, input_directions
 from zoray.errors import DataError
@@ -346,6 +347,7 @@ def _other_positions(trained: torch.Tensor, batch: Batch) -> torch.Tensor:
 
 def _factor(target: Target, recording: _Recording, rank: int, for_spsa: bool, for_classes: bool) -> torch.Tensor:
     """Return a layer's A. Rows are 0 beyond the number of directions that its inputs have."""
+    pulse.advance()  # beside a GPU, the CPU's time does not count as progress
     factor = torch.zeros(rank, _shape(target)[1])
     inputs = torch.cat([factor[:0], *recording.inputs]).float()
     if not (inputs.any() and inputs.isfinite().all()):

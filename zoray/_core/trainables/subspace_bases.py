@@ -32,6 +32,7 @@ from zoray._core.memory.blocks import text_blocks
 from zoray._core.methods.base import TARGET_SLOPE
 from zoray._core.models.outputs import moved
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig
+from zoray._core.system import pulse
 from zoray._core.system.progress import expect_forwards
 from zoray._core.trainables.subspace_layers import Bases, add_subspaces, remove_subspaces, subspaces_of
 from zoray._core.trainables.targets import adaptable_layers
@@ -257,6 +258,7 @@ def _find_candidates(
 ) -> dict[str, Candidates]:
     candidates = {}
     for name, recorded in record_tokens(loss, task, layers, examples, backward=settings.bases == "gradient").items():
+        pulse.advance()  # beside a GPU, the CPU's time does not count as progress
         shape = linear_shape(layers[name])
         assert shape is not None
         out_features, in_features = shape
