@@ -82,7 +82,7 @@ def export(
     address: Address = None,
     env: Env = None,
     kubernetes: Kubernetes = False,
-    memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it has no limit.")] = None,
+    memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it requests 2Gi.")] = None,
     image: Image = DEFAULT_IMAGE,
     namespace: Namespace = "zoray",
     storage_claim: Claim = "zoray",
@@ -101,7 +101,7 @@ def export(
         refuse_without_address({"--env": env})
         options = PodOptions(image, namespace, storage_claim, memory, service_account, image_pull_secret)
         transfer.require_volume(run, output_dir, to)
-        transfer.download(run, Path(to), [f"--output-dir={output_dir}", *words], transfer.VolumePod(options))
+        transfer.download(run, Path(to), [f"--output-dir={output_dir}", *words], transfer.ExportPod(options))
         return
     refuse_without_kubernetes(
         namespace, storage_claim, memory=memory, service_account=service_account, image_pull_secret=image_pull_secret

@@ -46,6 +46,8 @@ _FATAL_REASONS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "
 class VolumePod:
     """A pod like a run's workers, without Ray and GPUs, that mounts the volume. It exists within a `with` block."""
 
+    memory_request = "512Mi"
+
     def __init__(self, options: PodOptions) -> None:
         self.options = options
         self.name = ""
@@ -78,7 +80,7 @@ class VolumePod:
         for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
             del sleeper[probe]
         sleeper["command"] = ["sleep", "infinity"]
-        sleeper["resources"] = {"requests": {"cpu": "100m", "memory": self.options.memory or "512Mi"}}
+        sleeper["resources"] = {"requests": {"cpu": "100m", "memory": self.options.memory or self.memory_request}}
         if self.options.memory:
             sleeper["resources"]["limits"] = {"memory": self.options.memory}
         return {"apiVersion": "v1", "kind": "Pod", **pod}
@@ -114,6 +116,12 @@ class VolumePod:
             advice = "check kubectl's context, --namespace and --storage-claim; k8s/base/cluster makes the last two"
             raise ResourceError(f"`kubectl {words[0]}` has failed: {complaint}", advice=advice)
         return result.stdout
+
+
+class ExportPod(VolumePod):
+    """A pod with the memory that the export of a model of 8B needs. A full node evicts those that use more first."""
+
+    memory_request = "2Gi"
 
 
 def _obstacle(status: Object) -> str:

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from launch._internal.kubernetes.disk import worker_disk
 from launch._internal.kubernetes.nodes import SPOT_LABELS
 from launch._internal.kubernetes.templates import PodOptions
-from launch._internal.kubernetes.transfer import VolumePod
+from launch._internal.kubernetes.transfer import ExportPod, VolumePod
 from launch.cli import app
 from tests.support.paths import ROOT
 from tests.support.render import objects, render
@@ -232,6 +232,11 @@ def test_all_pods_have_the_account_and_the_pull_secret(write: Write) -> None:
         assert pod["spec"]["imagePullSecrets"] == [{"name": "registry"}]
     assert plain["RoleBinding"]["subjects"] == [{"kind": "ServiceAccount", "name": "trainer"}]
     assert "ServiceAccount" not in plain
+
+
+def test_the_pod_of_an_export_requests_what_8b_need() -> None:
+    (container,) = ExportPod(PodOptions("a:1", "b", "c", None, None, None)).manifest()["spec"]["containers"]
+    assert container["resources"] == {"requests": {"cpu": "100m", "memory": "2Gi"}}
 
 
 def test_a_job_can_grow_beyond_its_first_replicas(write: Write) -> None:
