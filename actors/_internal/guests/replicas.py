@@ -7,6 +7,7 @@ import itertools
 import math
 import secrets
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,6 +20,7 @@ from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.member import MOST_SWEPT_ROUNDS
+from zoray._core.protocol.membership import NodesSeen
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of
 from zoray._core.schema import RunConfig
@@ -120,6 +122,7 @@ class OwnReplicas:
         self.is_leaving = False
         self.store_is_up = asyncio.Event()
         self._has_joined = False
+        self._unused: NodesSeen | None = None
         self._terms = terms
         self._transport = transport
         self._say = say
@@ -152,7 +155,7 @@ class OwnReplicas:
         config = terms.config if terms.has_labels else terms.config.model_copy(update={"sites": None})
         try:
             while True:
-                if seen := await self._transport.look(config):
+                if seen := await self._look(config):
                     views = (view if terms.has_labels else replace(view, sites=terms.owners) for view in seen.nodes)
                     self._rebalance(replace(seen, nodes=tuple(views)))
                     if self.members.wanted and not self.members.launched:
@@ -169,6 +172,20 @@ class OwnReplicas:
             self._transport.withdraw(config)
             self._reader.shutdown(wait=False, cancel_futures=True)
             self._commits.close()
+
+    async def _look(self, config: RunConfig) -> NodesSeen | None:
+        """Return the machines with their room. A Ray of this guest's own is asked only once, before any replica starts.
+
+        Slurm and systemd signal that Ray too, and Ray aborts a process whose question it cancels as it ends.
+        """
+        if not self._transport.is_local:
+            return await self._transport.look(config)
+        self._unused = self._unused or await self._transport.look(config)
+        if self._unused is None:
+            return None
+        taken = Counter(node for replica in self._replicas.values() for node in replica.link.nodes)
+        views = (replace(view, room=max(0, view.room - taken[view.node])) for view in self._unused.nodes)
+        return NodesSeen(tuple(views), time.monotonic())
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
         """End a replica, if it has not ended. Another one takes its place."""

@@ -14,7 +14,7 @@ from actors._internal.joining.succession import has_ended
 from actors._internal.joining.terms import Accepted, Offer, accept, for_takeover, guest_name, of_own_run
 from actors._internal.reporting.status import Progress
 from launch._internal.runtime.cluster import connect, describe_connect, importing_ahead
-from launch._internal.runtime.signals import STOPPED, on_signal
+from launch._internal.runtime.signals import STOPPED, leaving_with_own_ray, on_signal
 from launch._internal.stored.code import Outline
 from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.console import plain_console
@@ -137,6 +137,7 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
     display = Display(folder, follows_log=False)
     screen = _Screen(display)
     guest = Guest(folder, accepted, offer, lead_config, screen)
+    farewell = f"this guest has left; {folder.name} goes on as long as it has other machines"
 
     def exit_now() -> None:
         display.close()
@@ -156,10 +157,10 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
             # A site opens another's model only after `with_confined_models`.
             embedded = connect(None if config.sites and not os.path.isdir(config.model) else config)
         guest.start(embedded)
-        with on_signal(interrupt):
+        with on_signal(interrupt), leaving_with_own_ray(farewell):
             exists = guest.work()
     if guest.is_interrupted:
-        screen.say(f"this guest has left; {folder.name} goes on as long as it has other machines")
+        screen.say(farewell)
         if embedded:
             exit_now()  # Slurm and systemd send the signal to that Ray too, and its shutdown would then hang
         raise SystemExit(STOPPED)

@@ -20,7 +20,7 @@ from launch._internal.jobs.stopping import stop_own_job
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect, describe_connect, importing_ahead
 from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
-from launch._internal.runtime.signals import STOPPED, on_signal
+from launch._internal.runtime.signals import STOPPED, leaving_with_own_ray, on_signal
 from launch._internal.runtime.threads import with_shared_cores
 from launch._internal.stored.summary import remove_start_error, stored_status
 from launch._internal.terminal.console import clock, plain_console
@@ -289,13 +289,15 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             in_job.keep_uploads(config, folder)  # only now, when a replica has found them to be the run's
             folder.write_config(config)
         remove_start_error(folder)
-        finish = lead_until_end(supervisor, folder)
+        advice = f"nothing that was committed is lost: continue with `zoray resume {folder.reference}`"
+        farewell = f"stopped by a signal to all processes of this command; {advice}"
+        with leaving_with_own_ray(farewell):
+            finish = lead_until_end(supervisor, folder)
         in_job.leave_deleted_folder()
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
             # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
             display.close()
-            advice = f"nothing that was committed is lost: continue with `zoray resume {folder.reference}`"
-            console.print(f"stopped by a signal to all processes of this command; {advice}")
+            console.print(farewell)
             lock.release()  # or other machines would wait until it expires
             os._exit(STOPPED)
         display.show_warnings()
