@@ -64,7 +64,8 @@ def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() 
     sources = [f"{{spot/hour-{name}/used:.1%}}" for name in ("zoray", "zoray-fixed", "torchft")]
     stored = results.stored_figures()
     sources += ["{soak/shards/steps}", "{soak/shards/faults}"]
-    assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in sources]
+    with_simulated = [*sources[:2], "{simulated_hour/gpus/used:.0%}", *sources[2:]]
+    assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in with_simulated]
     versions = {minor_version(stored[name]) for name in results.quoted_figures(" ".join(sources))}
     assert versions == {figures(sections(README)["Measured"].partition("|")[0])[-1]}
 
