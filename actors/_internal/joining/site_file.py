@@ -84,7 +84,9 @@ def at_site(config: RunConfig, site: Site, runs: str) -> RunConfig:
     keys["sites"][site.name] |= {"train": site.train, "eval": site.eval if evaluates else None}
     if config.privacy or site.key:
         _check_privacy(config, site, evaluates, runs)
-        keys["privacy"] |= {"key": site.key, "pass_seconds": site.pass_seconds or keys["privacy"]["pass_seconds"]}
+        keys["privacy"]["key"] = site.key
+        if site.pass_seconds:
+            keys["privacy"]["pass_seconds"] = site.pass_seconds
     return RunConfig.model_validate(keys)
 
 
