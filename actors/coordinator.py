@@ -217,7 +217,7 @@ class Coordinator:
     async def _compact(self, floor: int, now: float) -> None:
         """Delete the commits before the snapshot of step `floor`, unless a rewind or a replica may still need them."""
         assert self.state is not None and self.ledger is not None
-        expects_more = len(self.fleet.members.everyone) > len(self.state.members)
+        expects_more = len(self.fleet.members.everyone) > len(self.state.present)
         if floor > settled_step(self.state, expects_more) or self.fleet.handshake.replaying:
             return
         self._waits_for_store = True

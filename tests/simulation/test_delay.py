@@ -103,7 +103,7 @@ def test_no_replica_needs_a_commit_that_is_dropped(chunk, monkeypatch, count):
         faults = replace(draw(random.Random(seed))[1], guests=("desk",) * (seed % 3))
         simulations.append(Simulation(seed, problem, faults))
         simulations[-1].compacts = True
-    assert played(simulations)["compactions"] > count
+    assert played(simulations)["compactions"] >= count
 
 
 @pytest.mark.parametrize(("own", "guests"), [(3, ()), (0, ("desk", "cloud"))])

@@ -17,7 +17,7 @@ from tests.support.simulation.replica import Replica
 from tests.support.simulation.scenarios import schedules, settings, step_time
 from tests.support.simulation.simulator import Simulation, with_guests
 from zoray._core.protocol import messages as m
-from zoray._core.protocol import shares
+from zoray._core.protocol import planner
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 
@@ -113,16 +113,18 @@ def test_equal_guests_that_start_together_get_equal_shares_at_once(guests, round
 
 @pytest.mark.slow
 def test_the_plans_of_a_step_do_not_grow_with_the_guests(monkeypatch):
-    plans = Mock(wraps=shares.plan)
-    monkeypatch.setattr(shares, "plan", plans)
+    plans = Mock(wraps=planner._Plan)
+    monkeypatch.setattr(planner, "_Plan", plans)
     commits, largest = start_together(256, 256, steps=4)
     assert largest == 1 and commits[-1] < 4 * 6.0
     assert plans.call_count < 256 + 4 * 25  # one for each that joins, and one for each tick
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("own", "guests"), [((1.0, 1.0), (20.0,)), ((1.0,), (5.0, 5.0)), ((1.0, 1.0, 20.0), ())])
-def test_a_growing_batch_does_not_count_slow_replicas(own, guests):
+@pytest.mark.parametrize(
+    ("own", "guests", "size"), [((1.0, 1.0), (20.0,), 2), ((1.0,), (5.0, 5.0), 7), ((1.0, 1.0, 20.0), (), 2)]
+)
+def test_a_growing_batch_counts_slow_replicas_by_their_speed(own, guests, size):
     names = tuple(f"g{number}" for number in range(len(guests)))
     faults = Faults(len(own), guests=names, round_trip=0.8, longest_start=5.0)
     simulation = GrowingSimulation(0, growing(first=1, max_steps=100, grow="replicas"), faults)
@@ -132,7 +134,7 @@ def test_a_growing_batch_does_not_count_slow_replicas(own, guests):
     simulation.tick = 1.0
     simulation.spread = 0.02
     sizes = simulation.run().sizes
-    assert set(sizes[10:]) == {own.count(1.0)}
+    assert set(sizes[10:]) == {size}
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.replica import DEFECTS, PHASES
-from tests.support.simulation.scenarios import SIX_STEPS, after_step, any_schedule, schedules, steady
+from tests.support.simulation.scenarios import SIX_STEPS, after_step, any_schedule, schedules, short_run, steady
 from tests.support.simulation.simulator import Simulation, with_a_liar
 
 
@@ -28,23 +28,24 @@ def test_a_schedule_meets_the_requirements(seed):
 
 @pytest.mark.slow
 def test_a_pass_that_is_not_finite_does_not_wait_for_a_machine_that_always_fails():
-    assert any_schedule(813057631).run().ends
+    assert short_run(813057631).run().ends
 
 
 @pytest.mark.slow
 def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
-    assert (
-        any_schedule(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
-    )
+    assert short_run(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
 
 
 @pytest.mark.slow
 def test_a_liar_whose_weights_flip_may_end_before_its_first_check():
-    assert any_schedule(947091771).run().happened["undetectable wrong results"]
+    assert short_run(947091771).run().happened["undetectable wrong results"]
 
 
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
-    assert any_schedule(135716292).run().happened["wrong results with a warning"]
+    problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))
+    world = Simulation(0, problem, Faults(3, speeds=(1.0,), longest_start=5.0), liars={"r1": 2})
+    world.is_exact = False
+    assert world.run().happened["wrong results with a warning"]
 
 
 @pytest.mark.slow

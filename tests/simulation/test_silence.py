@@ -19,7 +19,7 @@ from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.membership import LONG_SILENCE
-from zoray._core.protocol.shares import uneven_share
+from zoray._core.protocol.planner import uneven_share
 
 
 def present(machines):
@@ -58,7 +58,7 @@ def test_no_step_waits_for_the_digest_or_the_check_of_a_suspect(doing):
 def test_the_others_are_checked_while_a_lost_pass_is_repeated():
     played = TraceSimulation([*present("abcdef"), Change(27.0, False, "c")], 50.0, check_share=1e-6).play()
     state = played.coordinator.state
-    assert state.counters.checks == 3 and {state.unchecked[name].since for name in state.members} == {2}
+    assert state.counters.checks == 3 and {state.unchecked[name].since for name in state.present} == {2}
     assert played.step_seconds(27.0) <= 2 * PASS_SECONDS + 3
 
 
@@ -88,8 +88,12 @@ def test_a_false_suspicion_ends_no_replica_and_ray_s_report_ends_an_idle_one():
     simulation = TraceSimulation([*present("abcde"), Change(8.0, False, "e")], 90.0, passes=4, check_share=0.0)
     simulation.at(20.0, lambda: simulation.silence("a", 4 * LONG_SILENCE, freezes=False))
     coordinator = simulation.play().coordinator
-    assert sorted(coordinator.state.members) == ["r0", "r1", "r2", "r3"] and coordinator.members.launched == 5
-    assert coordinator.state.counters.lost == 1 and not coordinator.state.suspects and not coordinator.members.silent
+    assert sorted(coordinator.state.present) == ["r0", "r1", "r2", "r3"] and coordinator.members.launched == 5
+    assert (
+        coordinator.state.counters.lost == 1
+        and not coordinator.state.silent_machines
+        and not coordinator.members.silent
+    )
 
 
 @pytest.mark.parametrize(("lost", "places"), [("bd", [("a", "c")]), ("b", [("a", "b"), ("c", "d")])])
@@ -97,7 +101,7 @@ def test_surviving_shards_are_freed_before_ray_s_report_if_they_make_a_new_repli
     trace = [*present("abcd"), *(Change(10.0, False, machine) for machine in lost)]
     coordinator = TraceSimulation(trace, RAY_TIMEOUT / 2, shards=2).play().coordinator
     assert [place.nodes for place in coordinator.members.replicas.values()] == places
-    assert len(coordinator.state.members) == 1 and not coordinator.members.failing
+    assert len(coordinator.state.present) == 1 and not coordinator.members.failing
 
 
 def test_a_silent_joiner_gets_no_pass_and_holds_up_no_start():

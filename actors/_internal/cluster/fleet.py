@@ -49,6 +49,12 @@ _LOOK_INTERVAL = 1.0
 _EAGER_LOOK_INTERVAL = 0.25
 """Seconds between two looks at the machines: usually, and while a replica waits for a machine."""
 
+_JOIN_BATCHES = 16
+"""Ready replicas join together once they are 1 in this many of those that start, or at the next look at the machines.
+
+Each join looks at all replicas, so a thousand that join one by one would cost a million looks.
+"""
+
 _REPORT_INTERVAL = 15.0
 """Seconds between two reports of a replica: its memory, and completions of prompts."""
 
@@ -101,6 +107,7 @@ class Fleet:
         self._replicas: dict[str, Link] = {}
         self._tasks = Tasks()
         self._last_work: dict[str, asyncio.Task[None]] = {}
+        self._ready: list[messages.ReplicaReady] = []
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
@@ -240,7 +247,7 @@ class Fleet:
 
     def note_stuck(self, name: str, phase: str) -> None:
         """Note the phase in which a replica is stuck, or with "" that it is not."""
-        place = self.members.replicas.get(name) or self.members.guests[name]
+        place = self.members.place_of(name)
         if place.stuck_in != phase:
             if not phase:
                 self._journal.say(f"replica {name} makes progress again")
@@ -335,6 +342,7 @@ class Fleet:
                 has_had_machine = self.members.launched != self._lost_races
                 if self.members.owners and not has_had_machine:
                     self._transport.wait_for_first_machine(config)
+            self._admit_ready()
             self._transport.provide(self._config, self.members)
             if began >= next_reports:
                 next_reports = began + _REPORT_INTERVAL
@@ -406,17 +414,28 @@ class Fleet:
 
     def _note_ready(self, replica: Link, step: int, proven: bool) -> None:
         name = replica.name
-        replica.joining = None
         reply = self.handshake.replies[name]
-        ready = messages.ReplicaReady(
-            name, step, len(replica.nodes), replica.nodes, proven, reply.swept, reply.platform
-        )
-        self._events.put_nowait(ready)
-        self._rebalance(membership.ReplicaJoined(name))
+        stages = len(replica.nodes) if reply.runs_jointly else 1
+        width = len(replica.nodes) // stages
+        ready = messages.ReplicaReady(name, step, width, replica.nodes, proven, reply.swept, reply.platform, stages)
+        self._ready.append(ready)
+        if len(self._ready) * _JOIN_BATCHES >= sum(one.joining is not None for one in self._replicas.values()):
+            self._admit_ready()
+
+    def _admit_ready(self) -> None:
+        """Let the replicas that are ready work, unless they were ended meanwhile."""
+        events = [ready for ready in self._ready if ready.replica in self._replicas]
+        self._ready = []
+        for ready in events:
+            self._replicas[ready.replica].joining = None
+            self._events.put_nowait(ready)
+        if events:
+            first, *others = (ready.replica for ready in events)
+            self._rebalance(membership.ReplicaJoined(first, tuple(others)))
 
     def _hosts(self, name: str) -> list[str]:
         """Return the host of each process of a replica."""
-        return [self.members.host(node) for node in self.members.everyone[name].nodes]
+        return [self.members.host(node) for node in self.members.place_of(name).nodes]
 
     def _explain(self, name: str, error: Exception) -> ZorayError:
         return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
@@ -487,7 +506,8 @@ class Fleet:
         with replica.following_evaluation(len(items)) if is_sweep else nullcontext():
             outcomes, received = await replica.run_items(items, commits, extent, cut)
         self._journal.exchanged(received=received)
-        if first.kind in (Kind.DIGEST, Kind.SNAPSHOT) and not replica.has_ended:
+        is_last = self._last_work.get(replica.name) is asyncio.current_task()  # a report would wait behind the next
+        if first.kind in (Kind.DIGEST, Kind.SNAPSHOT) and is_last and not replica.has_ended:
             await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
         return outcomes
 

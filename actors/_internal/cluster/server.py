@@ -21,7 +21,8 @@ _DONE_ONCE = _BEFORE_LOADING | {"load", "make_trainable_file", "handshake", "joi
 _WITHOUT_COLLECTIVES = _BEFORE_LOADING | {"report", "position"}
 """Calls that the processes of a sharded replica need not make together."""
 
-_NO_REPLY = (0, 0, b"")
+_UNDER_WAY = 3
+"""Most calls that a coordinator has under way: the running request, a digest, and the next request."""
 
 
 class Superseded(RunError):
@@ -33,7 +34,7 @@ class ReplicaServer(ReplicaActor):
 
     _tenant: str
     _calls: int
-    _last_reply: tuple[int, int, bytes]
+    _replies: dict[tuple[int, int], bytes]
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,12 +48,12 @@ class ReplicaServer(ReplicaActor):
         Args:
             number: Id of the call within the epoch, or 0. A call that is repeated gets the reply that it has missed.
         """
-        if number and self._last_reply[:2] == (epoch, number):
-            return self._last_reply[2]
+        if (epoch, number) in self._replies:
+            return self._replies[epoch, number]
         calls = self._calls
         reply = self._serve(epoch, data)
-        if number and self._calls > calls:  # a coordinator has only one such call under way
-            self._last_reply = (epoch, number, reply)
+        if number and self._calls > calls:
+            self._replies[epoch, number] = reply
         return reply
 
     def _serve(self, epoch: int, data: bytes) -> bytes:
@@ -90,7 +91,7 @@ class ReplicaServer(ReplicaActor):
             return self._results[method]
         if method not in _WITHOUT_COLLECTIVES:
             self._calls += 1
-            self._last_reply = _NO_REPLY  # it may be large
+            self._replies = dict(list(self._replies.items())[1 - _UNDER_WAY :])  # they may be large
         self._busy = True
         try:
             with listing_once():
@@ -106,7 +107,7 @@ class ReplicaServer(ReplicaActor):
         self._tenant = ""
         self._epoch = 0
         self._calls = 0
-        self._last_reply = _NO_REPLY
+        self._replies = {}
         self._results: dict[str, Any] = {}
 
     def _obey(self, epoch: int) -> None:

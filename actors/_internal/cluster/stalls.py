@@ -91,7 +91,8 @@ class Stalls:
         return self._stall_timeout or max(_LIMIT, _LIMIT_STEPS * self.usual_step)
 
     def is_stuck(self, name: str) -> bool:
-        place = self._fleet.members.everyone.get(name)
+        members = self._fleet.members
+        place = members.replicas.get(name) or members.guests.get(name)
         return place is not None and bool(place.stuck_in)
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from statistics import median_low
@@ -11,6 +12,7 @@ from actors._internal.reporting.growth import Stretch, steps_ahead
 from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.attendance import awaited_sites
+from zoray._core.protocol.decide import COUNTED_STEPS
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind, replica_guest
 from zoray._core.protocol.state import Phase, State
@@ -36,11 +38,14 @@ def describe(
     faults = asdict(state.counters) if state else {}
     checks = faults.pop("checks", 0)
     phase = "starting" if state is None else "stopping" if state.stopping else "running"
+    shares = _pass_shares(state) if state and not progress.hides_times else {}
     return RunStatus(
         run=run,
         state=finish.reason if finish else phase,
         target=members.wanted + len(members.guests),
-        replicas=tuple(_replica(name, members, state, handshakes.get(name), now) for name in members.everyone),
+        replicas=tuple(
+            _replica(name, members, state, handshakes.get(name), shares.get(name), now) for name in members.everyone
+        ),
         progress=progress,
         faults=faults,
         text=finish.text if finish else None,
@@ -50,6 +55,15 @@ def describe(
         capacity=capacity_of(members),
         machines=_machines(members),
     )
+
+
+def _pass_shares(state: State) -> dict[str, float]:
+    """Return each member's share of the passes in the last commits, or nothing before the first."""
+    passes = Counter[str]()
+    for of_step in state.contributions:
+        passes.update(of_step)
+    total = passes.total()
+    return {name: passes[name] / total for name in state.members} if total else {}
 
 
 def _machines(members: Membership) -> dict[str, str]:
@@ -70,10 +84,10 @@ def describe_progress(
     remaining = progress.remaining
     if remaining is None and state is not None and not progress.hides_times:
         remaining = first_estimate(state, progress)
-    activity = _activity(state, progress, evaluated) if state is not None and state.members else joining
+    activity = _activity(state, progress, evaluated) if state is not None and state.present else joining
     if stuck := [(name, place.stuck_in) for name, place in members.everyone.items() if place.stuck_in]:
         name, phase = stuck[0]
-        others_work = state is not None and any(one.items and not one.is_stuck for one in state.members.values())
+        others_work = state is not None and any(one.items and not one.is_stuck for one in state.present.values())
         who = f"{name} on {members.hosts_of(name)}"
         activity = f"{activity}, without {who}" if others_work else f"waiting for {who}"
         activity += f", which is stuck in {phase}"
@@ -91,10 +105,10 @@ def first_estimate(state: State, progress: Progress) -> float | None:
         ahead = [Stretch(1, total)] if progress.loss is None else []
     else:
         ahead = _ahead(state, progress, total)
-        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
+        durations = durations[len(state.present) :]  # a replica's first pass warms it up, and may compile
     if state.phase is not Phase.PROBING or not durations or not ahead or not total:
         return None
-    members = max(1, len(state.members))
+    members = max(1, len(state.present))
     rounds = sum(stretch.steps * max(1.0, stretch.passes / members) for stretch in ahead)
     return median_low(durations) * (rounds - done / min(total, members))
 
@@ -119,16 +133,22 @@ def _activity(state: State, progress: Progress, evaluated: float) -> str:
         return f"{share} of {total} {state.settings.eval_unit}" if total > 1 else EVALUATING
     if state.settings.keeps_batches and progress.loss is None:
         return "reading the examples"
-    if {member.kind for member in state.members.values()} - {None} == {Kind.SNAPSHOT}:
+    if {member.kind for member in state.present.values()} - {None} == {Kind.SNAPSHOT}:
         return "writing a snapshot"
     return "comparing weights" if state.phase is Phase.CLOSING else "training"
 
 
 def _replica(
-    name: str, members: Membership, state: State | None, handshake: HandshakeReply | None, now: float
+    name: str,
+    members: Membership,
+    state: State | None,
+    handshake: HandshakeReply | None,
+    share: float | None,
+    now: float,
 ) -> ReplicaStatus:
-    place = members.everyone[name]
-    member = state.live.get(name) if state else None
+    place = members.place_of(name)
+    member = state.members.get(name) if state else None
+    had_time = bool(state and member and member.status.gets_work and state.step - member.joined >= COUNTED_STEPS)
     return ReplicaStatus(
         name=name,
         state=place.phase.value,
@@ -144,4 +164,6 @@ def _replica(
         hosts=tuple(dict.fromkeys(map(members.host, place.nodes))),
         is_silent=not place.is_reachable,
         stuck_in=place.stuck_in,
+        pass_share=share,
+        adds_nothing=had_time and share == 0,
     )

@@ -95,7 +95,7 @@ class Exporter:
         for site in state.settings.sites:
             self._series("site_replicas", site).set(replying.count(site))
         self._clear("replica_lag_steps", "replica_memory_bytes")
-        for name, member in state.live.items():
+        for name, member in state.members.items():
             self._series("replica_lag_steps", name).set(state.step - member.held)
             for kind, size in self._memory_sizes.get(name, {}).items():
                 self._series("replica_memory_bytes", name, kind).set(size)

@@ -145,7 +145,7 @@ def _uses_by_machine(members: Membership, state: State | None) -> dict[str, _Use
 
 def _use_of(replica: str, state: State) -> str | _Attempt:
     member = state.members.get(replica)
-    if member is None or member.kind not in (Kind.PASS, Kind.EVAL):
+    if member is None or not member.status.is_present or member.kind not in (Kind.PASS, Kind.EVAL):
         return "waiting"
     if member.kind is Kind.EVAL:
         return "evaluating"

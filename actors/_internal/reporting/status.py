@@ -163,6 +163,9 @@ class ReplicaStatus:
         hosts: Names of all its machines, each once.
         is_silent: Whether one of them does not reply, so that it gets no work.
         stuck_in: The phase in which it makes no progress, or empty.
+        pass_share: Its share of the passes in the last 10 commits. None while it starts, and in a private run.
+        adds_nothing: Whether it could have worked in all those steps, and has none of their passes: it is too slow, or
+            a step has too few.
     """
 
     name: str
@@ -179,6 +182,8 @@ class ReplicaStatus:
     hosts: tuple[str, ...] = ()
     is_silent: bool = False
     stuck_in: str = ""
+    pass_share: float | None = None
+    adds_nothing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +221,11 @@ class RunStatus:
     def guests(self) -> dict[str, int]:
         """Return the number of each guest's replicas. `target` includes them."""
         return dict(Counter(replica.guest for replica in self.replicas if replica.guest))
+
+    @property
+    def adding_nothing(self) -> list[str]:
+        """Return the replicas that add nothing to the run's speed, each as in "r3 on gpu-7"."""
+        return [f"{one.name} on {', '.join(one.hosts)}" for one in self.replicas if one.adds_nothing]
 
     @property
     def own_replicas(self) -> int:

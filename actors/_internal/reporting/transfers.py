@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from zoray._core.config.yaml12 import in_yaml
-from zoray._core.loading.step_cost import busy_share, with_kind
+from zoray._core.loading.step_cost import busy_share, shares_sweeps, with_kind
+from zoray._core.pacing.pace import advice_for_more_passes
 
 if TYPE_CHECKING:
     from actors._internal.reporting.status import Progress
@@ -72,7 +73,12 @@ class TransferWaits:
 
 
 def _remedy(config: RunConfig, reports: Sequence[Transfers], share: float) -> str:
-    """Name a kind of `memory` that the run can have, and that would wait less than a replica's `share`."""
+    """Say what would make a replica wait less than its `share`: more passes, or a kind of `memory` that fits."""
+    is_filling = reports[0].kind == "pipeline" and shares_sweeps(config) and 1 - busy_share(config) >= share / 2
+    if is_filling and not config.grow:  # on any link
+        return (
+            f"A step has too few passes to keep a pipeline full: {advice_for_more_passes(config, 'zoray scale RUN N')}"
+        )
     for kind in _BETTER[reports[0].kind]:
         changed = with_kind(config, kind, max(2, len(reports)) if kind in ("zero3", "pipeline") else 1)
         if changed and (kind != "pipeline" or (reports[0].can_be_cut and 1 - busy_share(changed) < share)):

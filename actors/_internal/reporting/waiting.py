@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from pydantic import ValidationError
 
 from actors._internal.reporting.status import RECENT, Progress, Split
-from zoray._core.protocol.shares import uneven_share
+from zoray._core.protocol.planner import uneven_share
 
 if TYPE_CHECKING:
     from zoray._core.protocol.messages import StepRecord

@@ -17,6 +17,7 @@ from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import clock, plain_console, size
 from zoray._core.rollouts.statistics import by_function
+from zoray.errors import shorten
 
 _MAX_REPLICAS = 12
 """Largest number of rows in the table of replicas."""
@@ -67,6 +68,9 @@ def view(status: RunStatus, width: int) -> RenderableType:
         grid.add_row(Text("lead", "dim"), Text(f"the guest {status.lead}"))
     if unused := [f"{host} ({why})" for host, why in status.machines.items() if why != "usable"]:
         grid.add_row(Text("left out", "dim"), Text(", ".join(unused), overflow="fold", no_wrap=False))
+    if idle := status.adding_nothing:
+        text = f"{shorten(idle)}: no pass in the last steps. Others are faster, or a step has too few (docs/scaling.md)"
+        grid.add_row(Text("adds nothing", "dim"), Text(text, overflow="fold", no_wrap=False))
     if progress.refusal and active < status.target:
         grid.add_row(Text("refused", "dim"), Text(progress.refusal, overflow="fold", no_wrap=False))
     for label, value in facts(progress):
@@ -170,14 +174,15 @@ def _replicas(status: RunStatus) -> Table:
     more = len(status.replicas) - _MAX_REPLICAS
     caption = f"and {more} more" if more > 0 else None
     table = Table(box=None, caption=caption, caption_justify="left", pad_edge=False)
-    for column in ("replica", "state", "for", "step", "doing", "process", "machine"):
+    for column in ("replica", "state", "for", "passes", "step", "doing", "process", "machine"):
         table.add_column(column, no_wrap=True)
     for replica in status.replicas[:_MAX_REPLICAS]:
         step = "-" if replica.step is None else str(replica.step)
         processes = ", ".join(map(str, replica.pids)) or "-"
         machine = ", ".join(replica.hosts) if len(replica.hosts) > 1 else replica.host or replica.node[:8]
         state = "silent" if replica.is_silent else "stuck" if replica.stuck_in else replica.state
-        cells = replica.name, state, clock(replica.seconds), step, replica.item or "-", processes, machine
+        share = "-" if replica.pass_share is None else f"{replica.pass_share:.1%}"
+        cells = replica.name, state, clock(replica.seconds), share, step, replica.item or "-", processes, machine
         table.add_row(*map(Text, cells))
     return table
 

@@ -31,6 +31,8 @@ class Faults:
     max_machines: int = 0  # up to which an autoscaler adds machines
     guests: tuple[str, ...] = ()
     speeds: tuple[float, ...] = (1.0, 1.0, 1.3, 5.0)  # each replica draws a factor on its times
+    memory: str = "zero3"  # of a replica with several shards, or "pipeline"
+    backprops: bool = False  # so that no passes share a sweep
 
     # The most seconds that something takes.
     delay: float = 0.01  # a message

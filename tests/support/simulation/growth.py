@@ -19,7 +19,7 @@ from zoray._core.methods.base import Method
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.protocol.attendance import Sites, follow_sites
-from zoray._core.protocol.messages import Item, Kind, Payload
+from zoray._core.protocol.messages import Finish, Item, Kind, Payload
 from zoray._core.protocol.state import Settings
 from zoray._core.records import PassResult, Step
 from zoray._core.schema.rules import Grow
@@ -157,8 +157,13 @@ class GrowingSimulation(Simulation):
     def before_append(self, commit: Commit) -> None:
         size = commit.pace.size if commit.pace else self.problem.pacing.first.size
         self.sizes[commit.step :] = [size]
-        if self.follows_replicas and (self.wrong or self.expected.sizes[: commit.step + 1] != tuple(self.sizes)):
+        if self.follows_replicas and not self.wrong and self.expected.sizes[: commit.step + 1] != tuple(self.sizes):
             self.expected = self.expect()
+
+    def judge(self, finish: Finish) -> None:
+        if self.follows_replicas and self.wrong:  # nothing is compared with it before the end
+            self.expected = self.expect()
+        super().judge(finish)
 
     def run(self) -> GrowingSimulation:
         super().run()

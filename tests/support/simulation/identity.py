@@ -24,12 +24,12 @@ HEADER = {
 
 
 @cache
-def run_config(replicas: int, shards: int, sites: tuple[str, ...]) -> RunConfig:
+def run_config(replicas: int, shards: int, sites: tuple[str, ...], kind: str = "zero3") -> RunConfig:
     """Return the keys that the fleet reads. The arithmetic is that of a `Problem`."""
     keys = {"model": "m", "dtype": "float32", "method": "mezo", "learning_rate": 0.1, "directions": 256}
     keys |= {"max_steps": 1000, "replicas": replicas, "threads_per_replica": 1, "gpus_per_replica": 0}
     if shards > 1:
-        keys["memory"] = {"kind": "zero3", "shards": shards}
+        keys |= {"memory": {"kind": kind, "shards": shards}} | ({"trainable": "lora"} if kind == "pipeline" else {})
     if sites:
         keys |= {"task": {"kind": "causal_lm"}, "sites": {site: {"train": "t"} for site in sites}}
     return RunConfig.model_validate({"task": {"kind": "causal_lm", "train": "t"}, **keys})

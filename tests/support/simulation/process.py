@@ -115,7 +115,8 @@ class Process(VirtualLoop):
 
     async def _coordinate(self) -> m.Finish:
         world = self.world
-        config = run_config(world.faults.replicas or 1, world.faults.shards, world.problem.settings.sites)
+        faults = world.faults
+        config = run_config(faults.replicas or 1, faults.shards, world.problem.settings.sites, faults.memory)
         self.coordinator = WatchedCoordinator(config, str(FOLDER))
         try:
             await self.coordinator.prepare(self.store.has(self.store.ledger_file), term=self.term)

@@ -77,17 +77,24 @@ class Shard(ReplicaServer):
         self.machine = machine
         self.queue: deque[Call] = deque()
         self.under_way: list[asyncio.Future] = []
+        self._served: set[tuple[int, int]] = set()
         self.end()
 
     def is_collective(self, call: Call) -> bool:
         """Return whether a call takes time, and needs the other shards."""
         is_immediate = call.phase == "claim" or call.phase in _WITHOUT_COLLECTIVES or call.phase in self._results
-        is_repeated = call.number and self._last_reply[:2] == (call.epoch, call.number)
+        is_repeated = call.number and (call.epoch, call.number) in self._served
         return call.epoch >= self._epoch and not (is_immediate or is_repeated)
 
     def serve_next(self) -> None:
         call = self.queue.popleft()
-        call.reply(self.serve(call.epoch, call.request, call.number))
+        calls = self._calls
+        reply = self.serve(call.epoch, call.request, call.number)
+        if call.number and self._calls > calls:
+            if (call.epoch, call.number) in self._served:
+                self.group.world.fail(f"{self.group.name} computes a repeated request again")
+            self._served.add((call.epoch, call.number))
+        call.reply(reply)
 
     def fail_calls(self, error: Exception, seconds: float = 0.0) -> None:
         """Let the calls under way raise an error after a while. Those that have arrived still run."""
@@ -111,7 +118,7 @@ class Shard(ReplicaServer):
 
     def handshake(self, *_):
         reply = handshake_reply(self.config, self.machine.name, self.group.swept)
-        return replace(reply, platform=self.group.world.platform)
+        return replace(reply, platform=self.group.world.platform, runs_jointly=self.group.stages > 1)
 
     def join(self, header, genesis, agreed, floor):
         self._genesis = genesis
@@ -156,7 +163,9 @@ class Replica:
         self.nodes = tuple(machine.name for machine in machines)
         self.shards = [Shard(self, machine) for machine in machines]
         self.speed = world.speeds.get(self.guest or name) or world.rng.choice(world.faults.speeds)
-        self.swept = (m.Kind.PASS, m.Kind.EVAL) if len(machines) == 2 else ()
+        self.stages = len(machines) if world.faults.memory == "pipeline" and not self.guest else 1
+        sweeps = (len(machines) == 2 or self.stages > 1) and not world.faults.backprops
+        self.swept = (m.Kind.PASS, m.Kind.EVAL) if sweeps else ()
         self.dead = False
         self.is_busy = False
         self.is_hung = False
@@ -281,7 +290,16 @@ class Replica:
         seconds = world.item_seconds(items[0]) * world.rng.uniform(1 - world.spread, 1 + world.spread)
         seconds *= self.speed * slowness
         world.progress.longest_item = max(world.progress.longest_item, seconds)
-        return seconds * len(items)
+        return seconds * self._in_turn(items[0].kind, len(items))
+
+    def _in_turn(self, kind: m.Kind, count: int) -> float:
+        """Return how long a process takes for a number of items, in times of one. A pipeline overlaps a sweep's."""
+        return (count + self.stages - 1) / self.stages if kind in self.swept else count
+
+    def seconds_for(self, passes: int) -> float:
+        """Return the mean time that it needs for a number of passes, on healthy machines."""
+        rounds = math.ceil(passes * self.stages / len(self.shards))
+        return self.world.item_seconds(m.Item(m.Kind.PASS, 0)) * self.speed * self._in_turn(m.Kind.PASS, rounds)
 
     def _end_as_orphan(self) -> None:
         world = self.world

@@ -1,12 +1,13 @@
-"""What every schedule must show: a right ledger or a warning, progress, and only repeated work that faults explain."""
+"""What every schedule must show: a right ledger or a warning, progress, no needless repeated work, and throughput."""
 
 from __future__ import annotations
 
 import re
+from bisect import bisect
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 RECOVERY = 300.0
 """Seconds for Ray to drop a machine, for the autoscaler to bring another, and for a user to resume."""
 
+LEAST_THROUGHPUT = 0.8
+"""Share of the possible throughput that a run must reach once faults have ceased."""
+
+_MEASURED_STEPS = 30
 _WARNS_OF_RESULT = re.compile(r"no two agree|cannot be computed again")
 _HANDSHAKE_MESSAGES = 24
 _MOST_CHECKS = 5
@@ -74,7 +79,7 @@ class RightResult:
                 world.fail(what)
 
     def _alive(self, state: State) -> list[Replica]:
-        return [self.world.named[name] for name in state.live]
+        return [self.world.named[name] for name in state.members]
 
     def _has_warned(self, step: int, replica: Replica) -> bool:
         of_nan = (f"step {step + 1} leaves out", f"step {step + 1} is skipped") if replica.gives_nan else ()
@@ -222,3 +227,60 @@ class Work:
         repeated = self.computed - self.needed
         if repeated > allowed:
             self.world.fail(f"{repeated} passes are repeated, and the faults explain {allowed}")
+
+
+class _Commit(NamedTuple):
+    at: float
+    passes: int
+    replicas: frozenset[Replica]
+
+
+class Throughput:
+    """From `RECOVERY` after the last fault on, the commits that stay have `LEAST_THROUGHPUT` of the possible passes.
+
+    That is the sum of the speeds of the replicas that are there all that time. A fixed batch allows less: a step takes
+    as long as the best division of its passes, and with a delay that many more steps overlap.
+
+    Attributes:
+        is_required: Whether the run is long enough for it, and spends its time on passes alone.
+        share: What the run has reached, if it has made `_MEASURED_STEPS` steps in that time.
+    """
+
+    def __init__(self, world: Simulation) -> None:
+        self.world = world
+        self.is_required = False
+        self.share: float | None = None
+        self._calm_since = 0.0
+        self._commits: list[_Commit] = []
+        self._grows = False
+
+    def disturb(self, lasting: float = 0.0) -> None:
+        self._calm_since = max(self._calm_since, self.world.now + lasting)
+
+    def note_commit(self, state: State) -> None:
+        if self.is_required:
+            pacing = state.run_settings.pacing
+            self._grows = pacing is not None and pacing.grow == "replicas"
+            passes = len(state.settings.committer.passes)
+            self._commits[state.step :] = [_Commit(self.world.now, passes, frozenset(self.world.alive()))]
+
+    def check(self) -> None:
+        began = self._calm_since + RECOVERY
+        commits = self._commits[bisect(self._commits, began, key=lambda commit: commit.at) : -1]  # the last is checked
+        if len(commits) < _MEASURED_STEPS:
+            return
+        reached = sum(commit.passes for commit in commits) / (commits[-1].at - began)
+        self.share = reached / self._possible(commits[0].replicas & commits[-1].replicas, commits[-1].passes)
+        self.world.happened["measured throughputs"] += 1
+        if self.share < LEAST_THROUGHPUT:
+            self.world.fail(f"waste: after the last fault, the run has {self.share:.0%} of the possible throughput")
+
+    def _possible(self, replicas: frozenset[Replica], passes: int) -> float:
+        """Return the most passes a second."""
+        many = 4 * max(len(replica.shards) for replica in replicas) ** 2 if self._grows else passes
+        speeds = sum(max(count / one.seconds_for(count) for count in range(1, many + 1)) for one in replicas)
+        if self._grows:
+            return speeds
+        passes *= 1 + self.world.problem.settings.delay
+        ends = sorted(replica.seconds_for(count) for replica in replicas for count in range(1, passes + 1))
+        return min(speeds, passes / ends[passes - 1])

@@ -8,12 +8,15 @@ from functools import partial
 
 import pytest
 
-from tests.support.simulation.faults import Faults
-from tests.support.simulation.growth import with_any_faults
+from tests.support.simulation.faults import Faults, draw
+from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.simulator import Simulation, with_guests
+from tests.support.simulation.trace import DEFAULT_CHECK_SHARE
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings
+
+UNLIKE_SPEEDS = (1.0, 1.0, 1.4, 2.7, 8.0)
 
 SIX_STEPS = Settings(
     max_steps=6,
@@ -65,7 +68,26 @@ def with_delay(world, delay):
     return world
 
 
-def any_schedule(seed):
+def long_run(seed):
+    """Return random faults in a run on unlike replicas that goes on long after them, and must then waste little."""
+    rng = random.Random(f"long {seed}")
+    pick = rng.choice
+    _, faults = draw(rng)
+    faults = replace(faults, delay=0.01, computing=0.0, storing=0.0, speeds=pick([(1.0,), *[UNLIKE_SPEEDS] * 3]))
+    faults = replace(faults, shards=min(2, faults.shards), memory=pick(["zero3", "pipeline"]))
+    faults = replace(faults, backprops=pick([False, True]))
+    grows = pick([False, True])
+    problem = growing(pick([2, 4, 12]), max_steps=120 if grows else 80, grow="replicas" if grows else None)
+    changes = {"eval_steps": 1000, "save_steps": 50, "check_share": DEFAULT_CHECK_SHARE, "delay": pick([0, 0, 1])}
+    world = GrowingSimulation(seed, replace(problem, settings=replace(problem.settings, **changes)), faults)
+    world.spread = pick([0.02, 0.1])
+    world.pass_seconds = 20.0
+    world.tick = 8.0
+    world.throughput.is_required = True
+    return world
+
+
+def short_run(seed):
     """Return random faults of all kinds, in a run that may have guests, sites, a growing batch, a delay or a floor."""
     pick = random.Random(f"features {seed}").choice
     grow = pick([None, "replicas", "replicas", "noise"])
@@ -74,6 +96,22 @@ def any_schedule(seed):
     world.tick = pick([10.0] * 9 + [1.0])
     delay = pick([0, 0, 0, 1, 2])
     return with_delay(world, delay) if delay else world
+
+
+def any_schedule(seed):
+    """Return a `long_run` for one seed in twenty. The others get a `short_run`, often on other kinds of replicas."""
+    if seed % 20 == 19:
+        return long_run(seed)
+    world = short_run(seed)
+    pick = random.Random(f"replicas {seed}").choice
+    speeds = pick([world.faults.speeds] * 2 + [UNLIKE_SPEEDS])
+    memory = pick(["zero3", "zero3", "pipeline"])
+    world.faults = replace(world.faults, speeds=speeds, memory=memory, backprops=pick([False, False, True]))
+    world.reviews_rarely = pick([False, False, True])
+    world.pass_seconds = pick([world.pass_seconds] * 3 + [0.5])  # so that requests are sent early
+    check_share = pick([world.problem.settings.check_share] * 4 + [DEFAULT_CHECK_SHARE])
+    world.problem = replace(world.problem, settings=replace(world.problem.settings, check_share=check_share))
+    return world
 
 
 def schedules(slow, release):

@@ -21,7 +21,7 @@ from tests.support.simulation.faults import CALM_AFTER, Faults, draw, plan
 from tests.support.simulation.model import START, Problem, Undisturbed, digest, spsa, undisturbed
 from tests.support.simulation.process import Process
 from tests.support.simulation.replica import Replica, Snapshot
-from tests.support.simulation.requirements import InvariantError, Progress, RightResult, Work
+from tests.support.simulation.requirements import InvariantError, Progress, RightResult, Throughput, Work
 from tests.support.simulation.seams import simulated
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol import messages as m
@@ -52,6 +52,9 @@ def with_a_liar(seed: int) -> Simulation:
     faults = Faults(rng.choice([4, 6]), machines="abcd", takeover_every=rng.choice([NEVER, 80.0]))
     liars = {rng.choice(["r0", "r3", "a", "c"]): rng.randint(0, 12)}
     faults = replace(faults, computing=rng.choice([0.0, 10.0]))
+    if seed % 8 == 7:  # it is found in its first step, so there is nothing to rewind
+        settings = replace(settings, check_share=1.0)
+        liars = dict.fromkeys(liars, 0)
     return Simulation(seed, Problem(settings), faults, liars=liars)
 
 
@@ -72,6 +75,8 @@ class Simulation(Clock):
         speeds: Factor on the times of some replicas. The others draw theirs.
         hangs: The phase in which each of some replicas will hang.
         tick: Seconds by which the coordinator's timers may be late (see `VirtualLoop`). With 0, they are exact.
+        reviews_rarely: Whether the state machine reviews as rarely as with 16 times the replicas.
+        latency: Seconds that each message in the cluster takes at least.
         spread: Share by which the time of a pass varies.
         before_action: Function that is called before a coordinator carries out an action.
         shows_progress: Whether replicas say that they advance. In a user's code that sleeps, they would not.
@@ -111,6 +116,9 @@ class Simulation(Clock):
         self.hangs: dict[str, str] = {}
         self.tick = 10.0
         self.spread = 0.5 if faults else self.rng.choice([0.02, 0.5])
+        self.pass_seconds = PASS_SECONDS
+        self.reviews_rarely = False
+        self.latency = 0.0
         self.shortest_start = 5.0
         self.compacts = False
         self.shows_progress = True
@@ -138,6 +146,7 @@ class Simulation(Clock):
         self.result = RightResult(self)
         self.progress = Progress(self)
         self.work = Work(self)
+        self.throughput = Throughput(self)
         self.happened: Counter[str] = Counter()
         self.story: list[tuple[float, str]] = []
         self.warnings: list[tuple[float, str]] = []
@@ -172,6 +181,7 @@ class Simulation(Clock):
             self.fail(f"no end: still at step {self.acknowledged}")
         if until is None:
             self.work.check()
+            self.throughput.check()
         if self._failure is not None:
             self._failure.add_note(self.told())
             raise self._failure
@@ -186,7 +196,7 @@ class Simulation(Clock):
         """Do nothing: what is expected does not depend on the commits."""
 
     def item_seconds(self, item: m.Item) -> float:
-        return PASS_SECONDS * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
+        return self.pass_seconds * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
 
     # What there is.
 
@@ -234,6 +244,7 @@ class Simulation(Clock):
         self.acknowledged = state.step + 1
         self.times[state.step :] = [self.now]
         self.work.needed += len(state.settings.committer.passes)
+        self.throughput.note_commit(state)
         self.progress.restart()
 
     def fail(self, text: str, cause: BaseException | None = None) -> None:
@@ -251,12 +262,14 @@ class Simulation(Clock):
         self.tell(f"FAULT {kind}: {details}" + (f", for {lasting:.0f} s" if lasting else ""))
         self.symptom(kind)
         self.progress.restart(lasting)
+        self.throughput.disturb(lasting)
 
     def symptom(self, kind: str) -> None:
         """Note an effect of a fault. It explains repeated work, but gives the run no more time."""
         self.happened[kind] += 1
         self._of_job[kind] += 1
         self.work.faults += 1
+        self.throughput.disturb()
 
     def strikes(self, probability: float, kind: str = "", details: str = "") -> bool:
         has_struck = bool(probability) and self.stormy and self.rng.random() < probability

@@ -20,7 +20,7 @@ from zoray._core.protocol.messages import Item, Kind
 from zoray._core.records import Step
 
 _FIRST_PASSES = 4
-_DEFAULT_CHECK_SHARE = 0.01
+DEFAULT_CHECK_SHARE = 0.01
 _ENDLESS = 10**9
 
 
@@ -52,7 +52,7 @@ class TraceSimulation(Simulation):
         delay: int = 0,
         join_seconds: float = 5.0,
         shards: int = 1,
-        check_share: float = _DEFAULT_CHECK_SHARE,
+        check_share: float = DEFAULT_CHECK_SHARE,
         tick: float = 0.5,
     ) -> None:
         problem = growing(passes or _FIRST_PASSES, max_steps=_ENDLESS, grow=None if passes else "replicas")

@@ -120,6 +120,6 @@ class SimulatedLink(Link):
         if world.strikes(world.faults.connection_reset, "connections reset", self.name):
             shard.fail_calls(ActorUnavailableError("Connection reset by peer", None), _LATENCY)
             return
-        due = world.now + _LATENCY + world.rng.uniform(0, world.faults.delay)
+        due = world.now + _LATENCY + world.latency + world.rng.uniform(0, world.faults.delay)
         due = self._arrivals[shard, way] = max(due, self._arrivals.get((shard, way), 0.0))
         world.at(due, lambda: world.once(lambda: not (machine.is_listed and machine.stopped[way]), arrive))

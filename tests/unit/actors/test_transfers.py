@@ -63,6 +63,13 @@ def test_much_waiting_is_told_once_with_a_kind_that_the_run_can_have(keys, repor
     assert with_memory(config(**keys), re.search("memory='(.*?)'", warning)[1]).memory.kind == advised
 
 
+def test_a_pipeline_that_waits_to_be_filled_is_advised_more_passes(tmp_path):
+    journal = journal_of(tmp_path)
+    journal.transferred(reports("pipeline", 0.33), config(**SPSA, replicas=2, memory={"kind": "pipeline", "shards": 2}))
+    (warning,) = journal.progress.warnings
+    assert "--grow" in warning and "zero3" not in warning
+
+
 def test_advice_rests_on_more_than_a_moment_and_on_the_present_kind(tmp_path):
     journal = journal_of(tmp_path)
     journal.transferred(reports("zero3", 0.9, seconds=1), config(**SPSA))

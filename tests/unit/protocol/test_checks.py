@@ -13,7 +13,7 @@ from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import checks
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings, Unchecked
+from zoray._core.protocol.state import Result, Settings, Unchecked
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.protocol.wire import decode_reply, encode_reply
@@ -90,8 +90,28 @@ def test_a_good_neighbor_does_not_clear_a_replica_whose_vote_is_still_open():
     state = initial_state(Settings(9, spsa(2), lambda step: 0.01), 0, bytes(32))
     state.machines = dict.fromkeys(["good", "just left"], ("a",))
     state.unchecked = dict.fromkeys(["good", "just left", "long gone"], Unchecked(0, ("a",)))
-    checks._clear(state, "good")
+    state.cleared = frozenset(["good"])
+    checks._clear(state)
     assert list(state.unchecked) == ["just left"]
+
+
+def test_a_replica_that_is_right_in_one_vote_and_wrong_in_another_loses_all_its_unchecked_steps():
+    """With a delay, its own pass may be from before its fault, and only the pass that it repeats shows that."""
+    state = initial_state(Settings(9, spsa(2), lambda step: 0.01, check_share=1.0, delay=1), 5, bytes(32))
+    for name in "abc":
+        state, _ = transition(state, m.ReplicaReady(name, 5, nodes=(name,), proven=True), 0.0)
+    state.unchecked = {name: Unchecked(2, (name,)) for name in "abc"}
+    own, other = m.Item(m.Kind.PASS, 5, 0), m.Item(m.Kind.PASS, 5, 1)
+    state.results = {own: Result("a", HONEST), other: Result("b", HONEST)}
+    wrong = Result("a", replace(HONEST, slopes=(-100,)))
+    state.votes = {
+        own: (state.results[own], Result("c", HONEST)),
+        other: (state.results[other], wrong, Result("c", HONEST)),
+    }
+    state.asked = {own: ("c",), other: ("a", "c")}
+    state.checked = True
+    _, actions = transition(state, m.Tick(), 0.0)
+    assert of(m.Rewind, actions) == [m.Rewind(2)]
 
 
 def checked_steps(actions):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -59,13 +60,22 @@ def test_late_item_is_given_to_another_replica_and_the_first_answer_counts() -> 
     assert run.state.counters.stale == 1 and run.state.step == 1
 
 
-def test_idle_replica_also_runs_a_pass_that_a_slow_one_would_finish_much_later() -> None:
+def test_a_slow_replica_leaves_its_pass_to_a_fast_one_and_only_repeats_another_to_be_timed() -> None:
     run = Run(max_steps=9)
     slow, quick = run.begin("slow", "quick")
     run.answer(quick, now=1.0)
     todo = {assign.replica: assign for assign in run.answer(slow, now=5.0)}
-    run.answer(todo["quick"], now=6.0)
-    assert of(Assign, run.feed(Tick(), 6.1)) == [Assign("quick", todo["slow"].items, 1)]
+    assert todo["slow"].items == todo["quick"].items == (Item(Kind.PASS, 1, 0),)
+    assert run.answer(todo["quick"], now=6.0) == [Assign("quick", (Item(Kind.PASS, 1, 1),), 1)]
+
+
+def test_idle_replica_also_runs_a_pass_that_a_slow_one_would_finish_much_later() -> None:
+    run = Run(max_steps=9)
+    slow, _ = run.begin("slow", "other")
+    run.state.members["slow"] = replace(run.state.members["slow"], times={Kind.PASS: (5.0,)})
+    run.state.members["quick"] = Member(0, proven=True, times={Kind.PASS: (1.0,)})
+    run.state.idle["quick"] = None
+    assert of(Assign, run.feed(Tick(), 0.1)) == [Assign("quick", slow.items, 0)]
 
 
 def test_replica_that_hangs_delays_neither_a_snapshot_nor_the_end() -> None:
@@ -316,7 +326,7 @@ def test_work_for_an_answer_does_not_grow_with_the_replicas() -> None:
             sys.setprofile(None)
         return count
 
-    assert calls(256) == calls(4)
+    assert calls(1024) == calls(64) < calls(4)
 
 
 @pytest.mark.slow

@@ -9,8 +9,7 @@ import pytest
 from tests.support.simulation.growth import growing
 from zoray._core.protocol import membership as fleet
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.growth import GRACE_PERIOD, Workforce, slow_processes
-from zoray._core.protocol.member import Member
+from zoray._core.protocol.growth import GRACE_PERIOD, Workforce
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 
@@ -115,24 +114,6 @@ def test_there_is_room_only_while_one_more_replica_would_have_a_machine():
     assert fleet.has_room(cluster.members, cluster.now)
     cluster.feed(fleet.ScaleRequested(3))
     assert not fleet.has_room(cluster.members, cluster.now)
-
-
-@pytest.mark.parametrize(
-    ("times", "slow"),
-    [
-        ([(10, 10), (10, 10), (20, 20)], 1),
-        ([(10, 10), (10, 10), (20, 12)], 0),
-        ([(10, 10)] * 15 + [(13, 13)], 0),
-        ([(10, 10)] * 8 + [(2.5, 2.5)], 0),
-        ([(10, 10), (40, 40), (40, 40)], 2),
-        ([(1, 1), (50,), ()], 0),
-        ([(0.01, 0.01), (0.5, 0.5)], 0),
-    ],
-    ids=["slow", "slow once", "a little slower", "one is faster", "most are slow", "warming up", "jitter"],
-)
-def test_only_replicas_that_clearly_hold_up_a_step_are_slow(times, slow):
-    members = [Member(0, times={m.Kind.PASS: own} if own else {}) for own in times]
-    assert slow_processes(members, now=0.0) == slow
 
 
 class Run:

@@ -48,7 +48,7 @@ def pipeline_cuts(config: RunConfig, shapes: Shapes) -> Cuts:
 
 def busy_share(config: RunConfig) -> float:
     """Return the share of a step in which each shard of a pipeline computes, if transfers take no time."""
-    at_once = math.ceil(len(config.passes) / config.replicas) if _shares_sweeps(config) else 1
+    at_once = math.ceil(len(config.passes) / config.replicas) if shares_sweeps(config) else 1
     return at_once / (at_once + config.memory.shards - 1)
 
 
@@ -68,7 +68,7 @@ def moved_bytes(config: RunConfig, shapes: Shapes, can_gather_all: bool = True) 
         crossings = cuts if config.plan.perturbed_forwards else 2 * cuts + memory.shards - 1
         return crossings * _tokens(config) * ModelShapes.of(shapes).hidden * width
     rounds = math.ceil(len(config.passes) / memory.shards)
-    sweeps = min(rounds, config.replicas) if _shares_sweeps(config) else rounds
+    sweeps = min(rounds, config.replicas) if shares_sweeps(config) else rounds
     if not config.plan.perturbed_forwards:
         sweeps *= 2
     if config.task.sampled_tokens and (memory.kind == "streamed" or not can_gather_all):
@@ -92,7 +92,7 @@ def step_seconds(config: RunConfig, shapes: Shapes, moved: int) -> Mapping[str, 
     return {link: max(computing, moved / working / memory.shards / speed) for link, speed in speeds.items()}
 
 
-def _shares_sweeps(config: RunConfig) -> bool:
+def shares_sweeps(config: RunConfig) -> bool:
     """Return whether a replica's passes share one transfer of the weights, or follow each other through a pipeline."""
     return config.estimator == "spsa" and not config.task.generates
 

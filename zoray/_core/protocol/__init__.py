@@ -16,13 +16,33 @@ For example, a step of two passes (micro-batches) on the replicas r0 and r1:
 
 The example leaves out the checksums that new replicas are asked for.
 
+Each replica has one `member.Status`, and the rest of the package asks that what the replica may do:
+
+    status   the replica            is_member  is_present  gets_work  is_sound  owes_check  owes_digest
+    WORKING  is none of the below   yes        yes         yes        yes       yes         yes
+    FAILING  has just had an error  yes        yes         yes        no        no          yes
+    LEAVING  was asked to leave     yes        yes         no         yes       yes         no
+    STUCK    makes no progress      yes        yes         no         no        yes         yes
+    SUSPECT  has a silent machine   yes        no          no         no        no          no
+    GONE     has ended              no         no          no         no        no          no
+
+- `is_member`: Its replies count, and its steps are rewound if it turns out to be faulty.
+- `is_present`: The items that it has stay its own, and it counts where the run needs a second replica.
+- `gets_work`: It has a share in the plan, and counts for a batch that grows.
+- `is_sound`: A result can be expected of it, so its site counts as being there, and it can confirm a snapshot.
+- `owes_check`: A check waits for it until it is late, and the run's last check until it has ended.
+- `owes_digest`: A comparison of all weights waits for it.
+
+Of several conditions, the lowest in the table counts. Speed is no status: a slow replica works, and gets a small share.
+
 Read in this order:
 
 1. `messages`, `member` and `state`: the events, the actions, and what the coordinator knows.
 2. `state_machine`: the handler of each event.
-3. The life of a step: `opening` lists its work, `assign` and `shares` hand that out, and `decide` makes the commit.
+3. The life of a step: `opening` lists its work, `planner` hands that out by the replicas' `speeds`, `assign` keeps the
+   books, and `decide` makes the commit.
 4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `nonfinite` NaN.
-   `failures` handles errors, and `suspects` sets aside the replicas on silent machines.
+   `failures` handles errors, and `suspects` the replicas on silent machines.
 5. `membership`: starting, replacing and ending replicas, by each `machine_record`. `handover`: what the next
    coordinator needs.
 6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas), `guests`, `attendance`
@@ -33,14 +53,14 @@ docs/concepts.md has the project's terms, such as pass, slope, commit, ledger an
 - An *item* is one unit of work: a pass, an eval batch, writing a snapshot (checkpoint), or computing a *digest* (a
   checksum of the weights). An item is *open* while it has no result.
 - A replica is *at step t* when it has applied the commits of the steps 0 to t - 1.
-- A replica's *width* is its number of processes, one for each shard. In a *round*, each process runs one item: 6 passes
-  on a replica of width 2 take 3 rounds. A *sweep* runs several rounds with one transfer of the sharded or offloaded
-  weights.
+- A replica's *width* is its number of processes that run items of their own: its shards under ZeRO-3, and 1 for a
+  pipeline. In a *round*, each of them runs one item: 6 passes on a replica of width 2 take 3 rounds. A *sweep* runs
+  several rounds with one transfer of the sharded or offloaded weights, or one behind the other through a pipeline.
 - An *assignment* is the items of one request. It is *late* after about three times the usual time, and other replicas
   may then run its items too. No request is sent twice. A replica that makes no progress is *stuck*: the fleet finds
   that out by asking it (`actors._internal.cluster.stalls`).
-- A *member* is a replica that gets work. A *suspect* is a replica on a *silent* machine, one that has stopped answering
-  health checks. To *release* a replica is to end it.
+- A *member* is a replica that holds the run's weights. A *suspect* is one on a *silent* machine, which has stopped
+  answering health checks. To *release* a replica is to end it.
 - A replica is *proven* once its digest has agreed with another replica's. A *check* tests its gradients instead:
   another replica repeats one of its passes.
 - A *rewind* removes the last commits from the ledger, so that their steps are computed again. It cannot go below the

@@ -163,7 +163,7 @@ def _say(state: State, site: str, text: str, actions: list[Action]) -> None:
 
 def _leave_out(state: State, site: str, actions: list[Action]) -> None:
     """Release a site's replicas. Take its passes out of the step unless all are done, and likewise its evaluation."""
-    for name in [name for name, member in state.members.items() if member.owner == site]:
+    for name in [name for name, member in state.present.items() if member.owner == site]:
         release(state, name, "it has not replied within site_timeout", actions, fault=True)
     own = [item for item in state.work if state.settings.owner(item) == site]
     unfinished = {item.kind for item in own if is_open(state, item)}

@@ -19,14 +19,17 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import chain, combinations
 from typing import NamedTuple
 
 from zoray._core.protocol.assign import await_rewind, discard_results, give, is_late, release, request_rewind
+from zoray._core.protocol.member import Status
 from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Warn, replica_guest, replica_owner
+from zoray._core.protocol.speeds import round_times
 from zoray._core.protocol.state import Phase, Result, State, Unchecked
 from zoray._core.protocol.suspects import expected_back
 from zoray._core.protocol.tolerance import Tolerance
@@ -80,9 +83,12 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if state.votes:
         compare = partial(_agreements, state.settings.tolerance, dict(state.votes))
         by_item = state.compute(chain(*state.votes.values()), compare, now, actions) or {}
+        independent = _independence(state)
         for item, agreements in by_item.items():
             if state.phase is Phase.PROBING and item in state.votes:
-                _settle(state, item, agreements, now, actions)
+                _settle(state, item, agreements, independent, now, actions)
+    if state.cleared and not state.votes:
+        _clear(state)
     if is_last and state.phase is Phase.PROBING and not state.votes:
         _check_remaining(state, now, actions)
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
@@ -92,7 +98,7 @@ def check_while_idle(state: State, now: float, actions: list[Action]) -> None:
     """Begin a check if most replicas are idle, and the step's last passes have just begun. `check_passes` ends it."""
     if state.checked or state.queue or not state.settings.check_share or state.settings.delay:
         return
-    busy = [member for member in state.members.values() if member.items]
+    busy = [member for member in state.present.values() if member.items]
     have_begun = all(
         member.kind is Kind.PASS and now - member.since <= _JUST_BEGUN * member.pass_seconds for member in busy
     )
@@ -125,13 +131,12 @@ def _check_remaining(state: State, now: float, actions: list[Action]) -> None:
 
 def _is_awaited(state: State, name: str, now: float) -> bool:
     """Return whether a check waits for a replica. Only the last one waits for a late replica, until that is ended."""
-    member = state.members.get(name)
-    return member is not None and not member.misses and (not is_late(state, member, now) or state.may_be_last)
+    return state.status(name).owes_check and (not is_late(state, state.members[name], now) or state.may_be_last)
 
 
 def _replace_lost_checkers(state: State, now: float, actions: list[Action]) -> None:
     """Ask another replica at once if one falls silent or ends while it repeats a pass."""
-    for name in sorted(state.repeating.keys() - state.members.keys()):
+    for name in sorted(state.repeating.keys() - state.present.keys()):
         item = state.repeating.pop(name)
         if len(state.votes.get(item, ())) == 1 and item not in state.repeating.values():
             _ask_another(state, item, now, actions)
@@ -154,21 +159,30 @@ def note_unchecked(state: State) -> None:
     if state.settings.check_share:
         for name in _authors(state):
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
-    departed = [name for name in state.unchecked if name not in state.live]
+    departed = [name for name in state.unchecked if name not in state.members]
     for name in departed[:-_KEPT_DEPARTED]:
         del state.unchecked[name]
-    known = state.live.keys() | {result.replica for result in state.early.values()}
+    known = state.members.keys() | {result.replica for result in state.early.values()}
     state.machines = {name: nodes for name, nodes in state.machines.items() if name in known}
     state.platforms = {name: platform for name, platform in state.platforms.items() if name in known}
-    processes = sum(member.width for member in state.members.values())
-    state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
+    state.rounds_unchecked += _rounds(state)
+
+
+def _rounds(state: State) -> int:
+    """Return how many checks would take as long as the step's passes. A check waits for its slowest replica."""
+    seconds = {name: time or 1.0 for name, time in round_times(state, Kind.PASS).items()}
+    present = state.present
+    due = state.unchecked.keys() & present.keys()
+    slowest = max((present[name].rounds_for(Kind.PASS, 1) * seconds[name] for name in due), default=0.0)
+    in_a_check = sum(member.width * (slowest / seconds[name]) for name, member in present.items())
+    return math.ceil(len(state.settings.committer.passes) / max(1.0, in_a_check))
 
 
 def _lacked_replicas(state: State) -> bool:
     """Return whether this step's check had to do without a replica that is away, has ended or has failed."""
     asked = set(chain(*state.asked.values()))
-    has_failing = any(member.misses for member in state.members.values())
-    return has_failing or bool(state.suspects or asked & state.owing or (asked | state.owing) - state.members.keys())
+    has_absent = not all(member.status.owes_check for member in state.members.values())
+    return has_absent or bool(asked & state.owing or (asked | state.owing) - state.members.keys())
 
 
 def _authors(state: State) -> set[str]:
@@ -190,7 +204,7 @@ def _is_due(state: State) -> bool:
     Checks are 1 / check_share rounds of passes apart on average, and 1.5 / check_share at most. The last step has one.
     """
     share = _share(state)
-    if not share or len(state.live if state.may_be_last else state.members) < 2:
+    if not share or len(state.members if state.may_be_last else state.present) < 2:
         return False
     # The n-th root of a uniform number has the mean n / (n + 1). Any gap may come up, so no step is safe for a liar.
     draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
@@ -224,15 +238,22 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
         author = {item: state.results[item].replica for item in passes}
         aware = {name for name in author.values() if name in state.members and _knows_checks(state, name)}
         lacking = aware - {votes[0].replica for votes in state.votes.values()}
+        # Prefer a pass whose author is due too: that one repetition then checks both replicas.
+        wishes: list[Callable[[Item], bool]] = [
+            lambda item: author[item] in lacking,
+            lambda item: author[item] in due and item not in state.votes,
+            lambda item: author[item] in due,
+            lambda item: item not in state.votes,
+            lambda item: True,
+        ]
+        offers = defaultdict[str, list[deque[Item]]](lambda: [deque() for _ in wishes])
+        for offered in passes:
+            for offer in offers[replica_owner(author[offered])]:
+                offer.append(offered)
         for name in (name for name in ready if name in due):
             due.remove(name)
-            others = (item for item in passes if independent(name, author[item]))
-            # Prefer a pass whose author is due too: that one repetition then checks both replicas.
-            item = max(
-                others,
-                key=lambda item: (author[item] in lacking, author[item] in due, item not in state.votes),
-                default=None,
-            )
+            fitting = chain.from_iterable(map(_still_wished, offers[replica_owner(name)], wishes))
+            item = next((item for item in fitting if independent(name, author[item])), None)
             if item is None or (name in aware and name not in lacking and author[item] not in lacking):
                 continue
             if author[item] not in aware:
@@ -241,6 +262,13 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
             state.votes.setdefault(item, (state.results[item],))
             _ask(state, name, item, now, actions)
     state.due = frozenset(due)
+
+
+def _still_wished(items: deque[Item], wish: Callable[[Item], bool]) -> Iterable[Item]:
+    """Return the items that meet a wish. One that has ceased to meet it never will again, so it is dropped."""
+    while items and not wish(items[0]):
+        items.popleft()
+    return filter(wish, items)
 
 
 def _knows_checks(state: State, name: str) -> bool:
@@ -263,7 +291,7 @@ def _ready_to_repeat(state: State, due: set[str]) -> set[str]:
     near = {name for name in due if state.members[name].round_trip.is_short}
     if near - idle:
         return near & idle
-    return {name for name in due if not state.members[name].draining}
+    return {name for name in due if state.status(name) is not Status.LEAVING}
 
 
 def _ask(state: State, name: str, item: Item, now: float, actions: list[Action]) -> None:
@@ -275,7 +303,14 @@ def _ask(state: State, name: str, item: Item, now: float, actions: list[Action])
     state.members[name] = replace(member, timeout=max(member.timeout, _SLOWDOWN * member.pass_seconds))
 
 
-def _settle(state: State, item: Item, agreements: _Agreements, now: float, actions: list[Action]) -> None:
+def _settle(
+    state: State,
+    item: Item,
+    agreements: _Agreements,
+    independent: Callable[[str, str], bool],
+    now: float,
+    actions: list[Action],
+) -> None:
     """Judge the votes on a pass: clear the voters, convict those that are wrong, or ask one more replica."""
 
     def agree(one: Result, other: Result) -> bool:
@@ -284,7 +319,6 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
 
     votes = state.votes[item]
     tolerance = state.settings.tolerance
-    independent = _independence(state)
     pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
     right = max((pair for pair in pairs if agree(*pair)), key=lambda pair: _are_alike(state, *pair), default=None)
     if right is None and _ask_another(state, item, now, actions):
@@ -292,7 +326,7 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
     close = (pair for pair in combinations(votes, 2) if frozenset(_voters(pair)) in agreements.close)
     differing = next((pair for pair in close if not agree(*pair)), None)
     if differing and not _may_convict_by_bits(state, differing, right, actions):
-        _settle(state, item, agreements, now, actions)
+        _settle(state, item, agreements, independent, now, actions)
         return
     del state.votes[item]
     # Replicas that were paired on the only machine do not vouch for each other once another machine has joined.
@@ -314,10 +348,9 @@ def _settle(state: State, item: Item, agreements: _Agreements, now: float, actio
         _convict(state, item, wrong, right, actions)
     elif _are_alike(state, *right) or tolerance.is_telling(_result(right[0])):
         state.convictions = 0
-        repeated = {state.results[other].replica for other in state.asked if other in state.results}
-        for vote in right:
-            if vote is votes[0] or not (_knows_checks(state, vote.replica) and vote.replica in repeated):
-                _clear(state, vote.replica)
+        repeated = (state.results[other].replica for other in state.asked if other in state.results)
+        aware = {vote.replica for vote in right if vote is not votes[0] and _knows_checks(state, vote.replica)}
+        state.cleared |= set(_voters(right)) - (aware.intersection(repeated) if aware else set())
 
 
 def _are_alike(state: State, one: Result, other: Result) -> bool:
@@ -349,7 +382,8 @@ def _ask_another(state: State, item: Item, now: float, actions: list[Action]) ->
     """Ask for a further result, first on a machine that has not voted. Return whether one can be expected."""
     voters = _voters(state.votes[item])
     asked = {*voters, *state.asked[item]}
-    able = (name for name, member in state.members.items() if not member.draining and _is_awaited(state, name, now))
+    able = (name for name, member in state.members.items() if member.status is not Status.LEAVING)
+    able = (name for name in able if _is_awaited(state, name, now))
     independent = _independence(state)
     independence = {name: sum(independent(name, voter) for voter in voters) for name in able if name not in asked}
     best = max(independence.values(), default=0)
@@ -389,7 +423,7 @@ def _independence(state: State) -> Callable[[str, str], bool]:
     If one machine has a process of each of an owner's replicas, any two of those replicas can.
     """
     shared: dict[str, set[str]] = {}
-    for name, member in state.live.items():
+    for name, member in state.members.items():
         shared.setdefault(member.owner, set(state.machines[name])).intersection_update(state.machines[name])
 
     def independent(one: str, other: str) -> bool:
@@ -401,17 +435,24 @@ def _independence(state: State) -> Callable[[str, str], bool]:
     return independent
 
 
-def _clear(state: State, name: str) -> None:
-    """Mark a replica's work as checked, and likewise that of ended replicas which ran on its machines.
+def _clear(state: State) -> None:
+    """Mark the work of the `cleared` replicas as checked, and likewise that of ended ones which ran on their machines.
 
-    One that has ended in this step is not marked, because another vote may still convict it.
+    All votes must be settled first. With a delay, a replica may be right in a pass that it ran long ago, and wrong in
+    the one that it has just repeated. One that has ended in this step is not marked, as a later vote may convict it.
     """
-    nodes = set(state.machines.get(name, ()))
-    state.unchecked = {
-        other: entry
-        for other, entry in state.unchecked.items()
-        if other != name and (other in state.machines or not nodes.issuperset(entry.nodes))
-    }
+    by_node = defaultdict[str, list[set[str]]](list)
+    for nodes in (set(state.machines.get(name, ())) for name in state.cleared):
+        for node in nodes:
+            by_node[node].append(nodes)
+
+    def is_cleared(name: str, nodes: tuple[str, ...]) -> bool:
+        if name in state.machines:
+            return name in state.cleared
+        return not nodes or any(own.issuperset(nodes) for own in by_node[nodes[0]])
+
+    state.unchecked = {name: entry for name, entry in state.unchecked.items() if not is_cleared(name, entry.nodes)}
+    state.cleared = frozenset()
 
 
 def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ...], actions: list[Action]) -> None:
@@ -430,10 +471,11 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     for name in wrong:
         state.count("wrong_slopes")
         release(state, name, f"its {item} differs from that of {witnesses}", actions, fault=True)
-    for name in sorted(culprits & state.live.keys()):
+    for name in sorted(culprits & state.members.keys()):
         release(state, name, "its machine has sent wrong slopes", actions)
     discard_results(state, culprits)
     state.owing -= culprits
+    state.cleared -= culprits
     state.votes = {other: votes for other, votes in state.votes.items() if culprits.isdisjoint(_voters(votes))}
     state.convictions = 0 if avoided else state.convictions + 1
     if state.convictions > _MAX_CONVICTIONS:

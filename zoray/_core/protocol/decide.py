@@ -33,6 +33,9 @@ from zoray.errors import NumericsError, shorten
 MAX_SKIPPED_STEPS = 5
 """Steps in a row without a finite loss that end the run."""
 
+COUNTED_STEPS = 10
+"""Number of recent steps over which each replica's share of the passes is counted."""
+
 
 def add_early(state: State, now: float, actions: list[Action]) -> None:
     """Sum the passes that have arrived, in a thread, so that little is left to do after the last one."""
@@ -75,7 +78,7 @@ def drop_lost(state: State, error: PassesLost, actions: list[Action]) -> None:
             del state.votes[item]
             state.due |= {vote.replica for vote in votes}
     dropped = {item: result.replica for item, result in state.results.items() if is_among(result, unusable)}
-    ended = set(dropped.values()) - state.members.keys()
+    ended = set(dropped.values()) - state.present.keys()
     dropped |= {item: result.replica for item, result in state.early.items() if result.replica in ended}
     for item in dropped:
         del (state.early if item in state.early else state.results)[item]
@@ -126,7 +129,8 @@ def _repeat_doubted(state: State) -> bool:
         Whether there were such passes.
     """
     passes = {item: result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
-    names = {name for item, name in passes.items() if has_stand_in(state.members, name, state.settings.owner(item))}
+    present = state.present
+    names = {name for item, name in passes.items() if has_stand_in(present, name, state.settings.owner(item))}
     if names:
         state.doubted |= names
         state.update = None
@@ -143,9 +147,11 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     for result in state.results.values():
         state.unproven.setdefault(result.replica, step)
     # Nobody can say any more whether a replica that has died was right.
-    alive = state.live.keys() | state.expected
+    alive = state.members.keys() | state.expected
     state.unproven = {name: since for name, since in state.unproven.items() if name in alive}
     note_unchecked(state)
+    authors = Counter(result.replica for item, result in state.results.items() if item.kind is Kind.PASS)
+    state.contributions = (*state.contributions, authors)[-COUNTED_STEPS:]
     state.skipped = 0 if commit.applied else state.skipped + 1
     if state.skipped:
         metric = state.settings.metric
@@ -168,7 +174,7 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
 
 def close(state: State, now: float, actions: list[Action]) -> None:
     """End the run once the last results and the digest of every replica are in."""
-    if state.stopping and not state.members:
+    if state.stopping and not state.present:
         text = f"stopped at step {state.step}, without a final check of the weights: no replica is left"
         state.end(Finish("stopped", state.step, text), actions)
         return
@@ -247,8 +253,8 @@ def _record(state: State, now: float) -> StepRecord:
         learning_rate=state.settings.learning_rate(state.progress) * state.update.rate_factor if state.update else 0.0,
         evaluation=Evaluation.total(evaluations.values()) if evaluations else None,
         digest=state.agreed,
-        replicas=len(state.members),
-        processes=sum(member.width for member in state.members.values()),
+        replicas=len(state.present),
+        processes=sum(member.processes for member in state.present.values()),
         opened=state.opened,
         decided=state.decided,
         durable=now,

@@ -14,7 +14,8 @@ from dataclasses import replace
 
 from zoray._core.protocol.assign import await_rewind, discard_results, is_late, release, request_rewind
 from zoray._core.protocol.guests import awaited, has_trusted_digest, may_end_run
-from zoray._core.protocol.messages import Action, Finish, Kind, Warn
+from zoray._core.protocol.member import Status
+from zoray._core.protocol.messages import Action, Finish, Item, Kind, Warn, replica_guest
 from zoray._core.protocol.state import Phase, State
 from zoray._core.protocol.suspects import expected_back
 
@@ -34,7 +35,7 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
     right = _majority(state, state.step, state.digests)
     if not right:
         state.comparing_all = True
-        if state.members and not any(awaits_digest(state, name) for name in state.members):
+        if state.present and not any(awaits_digest(state, name) for name in state.members):
             values = ", ".join(f"{name}: {digest:016x}" for name, digest in sorted(state.digests.items()))
             text = f"replicas disagree on the weights at step {state.step}, without a majority, so all are replaced"
             actions.append(Warn(f"{text}. Their checksums are {values}"))
@@ -46,12 +47,12 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
                 request_rewind(state, first, "wrong weights", actions)
             _release_wrong(state, state.step, list(state.digests), others, first, actions)
         return False
-    working = sum(not member.is_stuck for member in awaited(state.members).values())
+    working = sum(member.status is not Status.STUCK for member in awaited(state.present).values())
     is_only_one = working == 1 and not state.expected and not expected_back(state, now)
-    is_alone = is_only_one and has_trusted_digest(state.members, state.digests)
+    is_alone = is_only_one and has_trusted_digest(state.present, state.digests)
     if len(right) > 1 or is_alone or state.phase is Phase.CLOSING:
         state.agreed = state.digests[right[0]]
-    if wrong := [name for name in state.digests if name not in right]:
+    if wrong := [name for name, digest in state.digests.items() if digest != state.digests[right[0]]]:
         _undo(state, state.step, wrong, len(right), actions)
     return state.takes_results and state.missing == 0
 
@@ -60,8 +61,9 @@ def compare_late_digests(state: State, step: int, actions: list[Action]) -> None
     """Compare a digest of an earlier step, which still proves a replica right or wrong."""
     digests = state.late_digests[step]
     right = _majority(state, step, digests)
-    wrong = [name for name in digests if name not in right and name in state.live]
-    if len(right) > 1 and wrong:
+    if len(right) < 2:
+        return
+    if wrong := [name for name in digests if digests[name] != digests[right[0]] and name in state.members]:
         _undo(state, step, wrong, len(right), actions)
 
 
@@ -71,7 +73,7 @@ def disputing(state: State) -> list[str]:
     Such a *dispute* is left when digests arrive after their step, and none has a majority.
     """
     for digests in reversed(state.late_digests.values()):
-        names = [name for name in digests if name in state.members]
+        names = [name for name in digests if state.status(name).is_present]
         if len(names) > 1:
             return names if len({digests[name] for name in names}) > 1 else []
     return []
@@ -82,9 +84,11 @@ def awaits_digest(state: State, name: str) -> bool:
 
     At the end of the run, it does not wait for a guest that has contributed nothing.
     """
-    if name in state.digests or state.members[name].draining:
+    if name in state.digests or not state.status(name).owes_digest:
         return False
-    return state.phase is not Phase.CLOSING or name in state.unproven or name in awaited(state.members)
+    if state.phase is not Phase.CLOSING or name in state.unproven or not replica_guest(name):
+        return True
+    return name in awaited(state.present)
 
 
 def keep_digests(state: State) -> None:
@@ -101,11 +105,13 @@ def _snapshot_needs_digests(state: State, now: float) -> bool:
     New replicas start from a snapshot only if the step's digest was recorded with its commit. That takes two replicas,
     if the run has two that reply in time.
     """
-    saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
-    expected = sum(not (member.draining or is_late(state, member, now)) for member in awaited(state.members).values())
-    lacks_trusted = expected > 0 and not has_trusted_digest(state.members, state.digests)
+    if state.phase is not Phase.PROBING or Item(Kind.SNAPSHOT, state.step) not in state.work:
+        return False
+    members = awaited(state.present).values()
+    expected = sum(member.status.gets_work and not is_late(state, member, now) for member in members)
+    lacks_trusted = expected > 0 and not has_trusted_digest(state.present, state.digests)
     expected += len(expected_back(state, now))  # this matters only while a single replica is left
-    return saving and (len(state.digests) < min(2, expected) or lacks_trusted)
+    return len(state.digests) < min(2, expected) or lacks_trusted
 
 
 def _dispute_needs_digests(state: State, now: float) -> bool:
@@ -113,7 +119,7 @@ def _dispute_needs_digests(state: State, now: float) -> bool:
     if not state.comparing_all:
         return False
     members = (state.members[name] for name in disputing(state) if name not in state.digests)
-    return any(not (member.draining or member.misses or is_late(state, member, now)) for member in members)
+    return any(member.status is Status.WORKING and not is_late(state, member, now) for member in members)
 
 
 def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
@@ -127,7 +133,7 @@ def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
         for name in right:
             if state.unproven.get(name, step) < step:
                 state.unproven[name] = step
-            if name in state.members:
+            if name in state.members and not state.members[name].proven:
                 state.members[name] = replace(state.members[name], proven=True)
     return right
 
@@ -163,7 +169,7 @@ def _release_wrong(
         is_proven: Whether a majority has other weights.
     """
     for name in names:
-        if name in state.live:
+        if name in state.members:
             state.count("diverged")
             reason = f"its weights at step {step} differ from {others}"
             release(state, name, reason, actions, fault=True, is_proven=is_proven)

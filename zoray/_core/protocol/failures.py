@@ -50,13 +50,13 @@ def handle_failure(state: State, event: messages.Failed, now: float, actions: li
         return
     actions.append(warning)
     if item.kind is Kind.SNAPSHOT:
-        state.cannot_save = state.cannot_save.intersection(state.live) | {name}
+        state.cannot_save = state.cannot_save.intersection(state.members) | {name}
         if assign.is_open(state, item) and not assign.can_save(state):  # no step is lost without it
             state.results[item] = Result(name, None)
     elif item.step == state.step and _is_wanted(state, item) and may_end_run(name):
         failed = state.failures[item] = (*state.failures.get(item, ()), name)
         places = {frozenset(state.machines.get(other, ())) for other in failed}
-        able = {other for other in trusted(state.live) if state.settings.may_run(state.live[other], item)}
+        able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
         if len(failed) >= _MAX_FAILURES and (len(places) >= _MAX_FAILURES or able <= set(failed)):
             if name in state.fresh and (len(places) > 1 or not event.has_other_machine):
                 last = f", last on {event.hosts}" if event.hosts else ""

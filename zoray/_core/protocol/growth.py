@@ -1,8 +1,10 @@
-"""Counts the *workers*: the processes for which `grow: replicas` sizes the batch, so that all get equally many passes.
+"""How many passes a step has with `grow: replicas`: the fewest with which the replicas are nearly as fast as can be.
 
-A process counts while its replica is active and can work. If the batch had a pass for any other process, the rest
-would have to run it in an extra round. For the same reason, very slow processes do not count (`slow_processes`).
+Equal replicas get equally many passes. Speeds of 8, 3 and 1 get about 8, 3 and 1, and a pipeline enough to be full. A
+replica that would add only a few percent gets none. The size changes when the replicas do, or when their speeds make it
+clearly worse than another, and not with noise.
 
+The *workers* are the processes for which the batch is sized. A process counts while its replica is active and can work.
 There are two exceptions, so that a start, a takeover or a rewind does not change the batch size:
 
 - The replicas with which a coordinator begins count while they are still starting, for two minutes at most.
@@ -11,22 +13,47 @@ There are two exceptions, so that a start, a takeover or a rewind does not chang
 
 from __future__ import annotations
 
+import heapq
+import math
+from bisect import bisect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from typing import NamedTuple
 
 from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import Pacing
-from zoray._core.protocol.member import FIRST_DEADLINE, Member
+from zoray._core.protocol.assign import timeout
+from zoray._core.protocol.member import MOST_SWEPT_ROUNDS, Member
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Kind, replica_owner
+from zoray._core.protocol.speeds import SETTLED, noise, round_times
+from zoray._core.protocol.state import Sizing, State
 
 GRACE_PERIOD = 120.0
 """Seconds after a coordinator has opened its first step, during which its initial replicas count while they start."""
 
-_SLOWER = 1.5
-_JITTER = 1.0
-"""A replica may take `_SLOWER` times as long as the others, plus `_JITTER` seconds, and still count as a worker."""
+_MOST_PASSES = 8
+"""Passes for each process beyond which a batch does not grow for the sake of speeds or pipelines."""
+
+_CHOSEN = 0.95
+_KEPT = 0.91
+_SHRUNK = 0.99
+"""Shares of the best throughput: that which a new size needs, a size to be kept, and a smaller one to replace it."""
+
+_SAME_END = 1.03
+"""A step also gets the passes that make it longer by at most this factor."""
+
+_VERY_LATE = 2.0
+"""Multiple of its timeout after which a busy replica no longer counts as a worker, if times have no noise."""
+
+_LOSSES = 4
+"""Number of recent losses from which their rate is estimated."""
+
+_COSTLY_LOSSES = 0.05
+"""Share of the time that lost passes may cost, before the batch leaves room for them."""
+
+_MOST_ROUNDS = 4
+"""Rounds beyond which a step does not grow for that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,36 +116,113 @@ def _processes(places: Sequence[Placement]) -> int:
     return sum(len(place.nodes) for place in places)
 
 
-def slow_processes(members: Sequence[Member], now: float) -> int:
-    """Return the number of processes that are so slow that the run has more throughput without them.
+def passes_of(state: State, step: int, now: float) -> int:
+    """Return the `workers` of `Pacing.stride` for a step that opens, or is looked ahead to: the passes it should have.
 
-    A step with one pass for each process lasts as long as its slowest pass. Take three processes that need 2 s and one
-    that needs 10 s: all four run 0.4 passes a second, and the three alone 1.5. So the result is 1.
-
-    Noise in the times must not change the batch. So a replica's best recent time is compared with the others' worst.
+    A step that has begun keeps its number. With sites, it is the smallest that any present site asks for.
     """
-    worst = sorted((max(member.times[Kind.PASS]), member.width) for member in members if Kind.PASS in member.times)
-    best = sorted((_best_time(member, now), member.width) for member in members)
-    if not worst:
+    pacing = state.run_settings.pacing
+    if pacing is None or pacing.grow != "replicas":
+        return 1
+    if step in state.guesses and _has_begun(state, step):
+        return state.guesses[step].passes
+    least = math.ceil(pacing.scheduled(step) / pacing.first.pass_width)
+    most = max(least, pacing.largest_size // pacing.first.pass_width)
+    seconds = round_times(state, Kind.PASS, is_cautious=True)
+    absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
+    owners = [owner for owner, count in state.workers.items() if count and owner not in absent]
+    for owner in owners:
+        if workers := _workers(state, owner, seconds, now):
+            state.sizings[owner] = _sizing(state, workers, state.sizings.get(owner), least, most, now)
+    return min((state.sizings[owner].passes for owner in owners if owner in state.sizings), default=1)
+
+
+def note_loss(state: State, now: float) -> None:
+    """Note that a replica was lost with a pass. Several in one step cost no more than one."""
+    if not state.losses or state.losses[-1] < state.opened:
+        state.losses = (*state.losses, now)[-_LOSSES:]
+
+
+class _Worker(NamedTuple):
+    """A replica, and its seconds for a round."""
+
+    member: Member
+    seconds: float
+
+    def end_of(self, passes: int) -> float:
+        """Return the seconds that it takes for a number of passes. Each sweep fills a pipeline anew."""
+        sweeps, rest = divmod(passes - 1, self.member.width * MOST_SWEPT_ROUNDS)
+        whole = self.member.rounds_for(Kind.PASS, self.member.width * MOST_SWEPT_ROUNDS)
+        return (sweeps * whole + self.member.rounds_for(Kind.PASS, rest + 1)) * self.seconds
+
+
+def _has_begun(state: State, step: int) -> bool:
+    assigned = (item for member in state.members.values() for item in member.assigned)
+    return any(item.kind is Kind.PASS and item.step == step for item in (*state.early, *assigned))
+
+
+def _workers(state: State, owner: str, seconds: Mapping[str, float], now: float) -> list[_Worker]:
+    """Return an owner's workers, the fastest first. Those that still start count as being like the median one."""
+    members = {name: one for name, one in state.members.items() if one.owner == owner and one.status.gets_work}
+    workers = [_Worker(member, seconds[name] or 1.0) for name, member in members.items()]
+    workers.sort(key=lambda worker: worker.seconds)
+    typical = workers[len(workers) // 2] if workers else _Worker(Member(0), 1.0)
+    starting = (state.workers[owner] - sum(member.processes for member in members.values())) // typical.member.processes
+    factor = _VERY_LATE * math.exp(3 * noise(state))
+    workers = [worker for worker in workers if not _is_later_than(factor, state, worker.member, now)]
+    workers += [_Worker(replace(typical.member, times={}), typical.seconds)] * starting
+    return sorted(workers, key=lambda worker: worker.seconds)
+
+
+def _is_later_than(factor: float, state: State, member: Member, now: float) -> bool:
+    is_timed = member.kind in state.durations_of(member.owner)
+    return is_timed and now - member.since > factor * timeout(state, member)
+
+
+def _sizing(state: State, workers: list[_Worker], before: Sizing | None, least: int, most: int, now: float) -> Sizing:
+    """Choose from `least` to `most` passes for some workers, or keep the choice from before."""
+    processes = sum(worker.member.processes for worker in workers)
+    rounds = _rounds_for_losses(state, workers, now)
+    fleet = (processes, least, rounds)
+    if rounds:
+        workers = workers[1:]
+        least = min(most, max(least, rounds * sum(worker.member.width for worker in workers)))
+    ends = _ends(workers, min(most, max(least + processes, _MOST_PASSES * processes)))
+    throughput = {passes: passes / ends[passes - 1] for passes in range(least, len(ends) + 1)}
+    best = max(throughput.values())
+    passes = next(passes for passes in throughput if throughput[passes] >= _CHOSEN * best)
+    passes = bisect(ends, ends[passes - 1] * _SAME_END)
+    if before is not None and before.fleet == fleet and throughput.get(before.passes, 0.0) >= _KEPT * best:
+        are_timed = all(len(worker.member.times.get(Kind.PASS, ())) >= SETTLED for worker in workers)
+        if not (are_timed and passes < before.passes and throughput[passes] >= _SHRUNK * best):
+            return before
+    return Sizing(passes, fleet)
+
+
+def _ends(workers: Sequence[_Worker], passes: int) -> list[float]:
+    """Return when each of some passes ends, if each goes to the worker that finishes it first."""
+    slots = [(worker.end_of(1), number, 1) for number, worker in enumerate(workers)]
+    heapq.heapify(slots)
+    ends: list[float] = []
+    while len(ends) < passes:
+        end, number, count = slots[0]
+        width = workers[number].member.width
+        ends += [end] * width
+        heapq.heapreplace(slots, (workers[number].end_of(count + width), number, count + width))
+    return ends[:passes]
+
+
+def _rounds_for_losses(state: State, workers: Sequence[_Worker], now: float) -> int:
+    """Return the rounds of a step that leaves room for the passes of one lost replica, or 0 if that does not pay.
+
+    Without room, each loss costs all replicas a round. With it, only a loss in a step's last round costs anything. A
+    delay has the same effect.
+    """
+    if state.settings.delay or len(state.losses) < 2:
         return 0
-    round_time, processes = min(_with_all_faster(worst), key=lambda pair: pair[0] / pair[1])  # most passes a second
-    kept = max(
-        count
-        for seconds, count in _with_all_faster(best)
-        if seconds <= round_time * max(_SLOWER, count / processes) + _JITTER
-    )
-    return sum(member.width for member in members) - kept
-
-
-def _with_all_faster(replicas: list[tuple[float, int]]) -> list[tuple[float, int]]:
-    """Accumulate the processes in sorted pairs of (seconds, processes): [(1, 2), (5, 1)] gives [(1, 2), (5, 3)]."""
-    return list(zip((seconds for seconds, _ in replicas), accumulate(width for _, width in replicas), strict=True))
-
-
-def _best_time(member: Member, now: float) -> float:
-    """Return an optimistic estimate of a replica's seconds for a pass. It may be negative for a new replica."""
-    times = member.times.get(Kind.PASS, ())
-    if len(times) > 1:
-        return min(times)
-    so_far = now - member.since if member.kind is Kind.PASS else 0.0
-    return (times[0] if times else so_far) - FIRST_DEADLINE  # a first pass warms the replica up
+    first, *_, last = state.losses
+    interval = max((last - first) / (len(state.losses) - 1), (now - last) / 2)
+    cost = workers[len(workers) // 2].seconds / interval if interval else 0.0
+    if cost <= _COSTLY_LOSSES or min(cost, 1.0) * len(workers) < 4:  # the room costs one replica's share
+        return 0
+    return min(_MOST_ROUNDS, math.ceil(cost / 2 / _COSTLY_LOSSES))

@@ -66,7 +66,7 @@ def is_believed(state: State, name: str, now: float) -> bool:
     a snapshot.
     """
     member = state.members.get(name)
-    if member is None or not replica_guest(name) or len(state.members) < 2 or now - member.since <= member.timeout:
+    if member is None or not replica_guest(name) or len(state.present) < 2 or now - member.since <= member.timeout:
         return True
     return any(item.kind is not Kind.SNAPSHOT for item in state.work - state.results.keys())
 

@@ -58,13 +58,13 @@ class Handover:
     def with_state(self, state: State) -> Handover:
         """Return a copy with what the state machine knows now."""
         awaited = (name for name in self.proven if name in state.expected)
-        released = (name for name in self.replicas if name in state.machines and name not in state.live)
+        released = (name for name in self.replicas if name in state.machines and name not in state.members)
         return replace(
             self,
             leaving=tuple(sorted({*self.leaving, *released})),
             step=state.step,
             disputed=state.digests if len(set(state.digests.values())) > 1 else {},
-            proven=(*awaited, *(name for name, member in state.live.items() if member.proven)),
+            proven=(*awaited, *(name for name, member in state.members.items() if member.proven)),
             unproven=state.unproven,
             unchecked=state.unchecked,
             rounds_unchecked=state.rounds_unchecked,

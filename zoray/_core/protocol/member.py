@@ -1,10 +1,12 @@
-"""What the state machine knows of one replica: what it runs, how fast it is, and how long its round trip takes."""
+"""What the state machine knows of one replica: its status, what it runs, how fast it is, and its round trip."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum
+from statistics import median_low
 from typing import NamedTuple
 
 from zoray._core.lookup.old_names import old_arguments, old_members
@@ -16,6 +18,27 @@ FIRST_DEADLINE = 60.0
 
 MOST_SWEPT_ROUNDS = 32
 """Maximum number of rounds in a sweep. More would save little transfer, and lose more work if the replica dies."""
+
+
+class Status(Enum):
+    """What a replica may do. The package's docstring has this table in words."""
+
+    WORKING = (True, True, True, True, True, True)
+    FAILING = (True, True, True, False, False, True)
+    LEAVING = (True, True, False, True, True, False)
+    STUCK = (True, True, False, False, True, True)
+    SUSPECT = (True, False, False, False, False, False)
+    GONE = (False, False, False, False, False, False)
+
+    def __init__(
+        self, is_member: bool, is_present: bool, gets_work: bool, is_sound: bool, owes_check: bool, owes_digest: bool
+    ) -> None:
+        self.is_member = is_member
+        self.is_present = is_present
+        self.gets_work = gets_work
+        self.is_sound = is_sound
+        self.owes_check = owes_check
+        self.owes_digest = owes_digest
 
 
 class RoundTrip(NamedTuple):
@@ -62,15 +85,17 @@ class Member:
         misses, failed_kind: Number of its errors since it last ran a pass, or an item of the kind that failed last.
         draining: Whether it was asked to leave.
         proven: Whether its digest has agreed with another replica's since it joined.
-        width: Number of its processes. In a *round*, each of them runs one item.
+        width: Number of its processes that run items of their own, one each in a *round*. It is 1 for a pipeline.
+        stages: Number of processes through which each item goes: the shards of a pipeline, and otherwise 1.
         timeout: Seconds before which its current assignment is not late, however fast other replicas are.
         pass_seconds: Duration of its last pass, or 0 before the first.
         rounds: Number of rounds in its current assignment.
         times: Durations of its recent rounds, for each kind of item.
         sent: Step up to which it has been sent the commits.
-        worked: Step of its last result, or the step at which it joined. Catching up does not count.
-        is_stuck: Whether it makes no progress with its assignment.
-        waiting: Further assignments, which it runs in this order after `items`. Only a run with a delay has any.
+        worked: Step of its last pass, or the step at which it joined.
+        is_stuck, is_silent: Whether its assignment makes no progress, and whether one of its machines is silent.
+        joined: Step in progress when it joined.
+        waiting: Further assignments, which it runs in this order after `items`.
         has_waited: Whether the current assignment came from `waiting`. It is then timed from the previous reply.
         swept: For each kind of item that it runs in sweeps, the number of rounds in its last sweep. Its next
             timeout allows for that many, because a shorter sweep transfers the same weights.
@@ -96,6 +121,24 @@ class Member:
     has_waited: bool = False
     swept: Mapping[int, int] = field(default_factory=dict)
     failed_kind: Kind | None = None
+    stages: int = 1
+    is_silent: bool = False
+    joined: int = 0
+
+    @property
+    def status(self) -> Status:
+        """Return its status. Of several conditions the gravest counts, and the others again once that has passed."""
+        if self.is_silent:
+            return Status.SUSPECT
+        if self.is_stuck:
+            return Status.STUCK
+        if self.draining:
+            return Status.LEAVING
+        return Status.FAILING if self.misses else Status.WORKING
+
+    @property
+    def processes(self) -> int:
+        return self.width * self.stages
 
     @property
     def kind(self) -> Kind | None:
@@ -112,15 +155,22 @@ class Member:
         return self.kind is kind or any(items[0].kind is kind for items in self.waiting)
 
     def rounds_of(self, items: tuple[Item, ...]) -> int:
-        """Return the number of rounds that it needs for these items: 3 for 5 items at a width of 2."""
-        return math.ceil(len(items) / self.width)
+        """Return the number of rounds that it needs for a request."""
+        return self.rounds_for(items[0].kind, len(items))
+
+    def rounds_for(self, kind: Kind, count: int) -> int:
+        """Return the number of rounds for this many items: 3 for 5 items at a width of 2.
+
+        In the sweep of a pipeline, a round is one stage's work on an item. So 5 items take 6 rounds on 2 stages.
+        """
+        return math.ceil(count / self.width) + (self.stages - 1 if kind in self.swept else 0)
 
     @property
     def is_sound(self) -> bool:
-        """Return whether a result can be expected of it: it is not stuck, and has no `misses`."""
-        return not (self.misses or self.is_stuck)
+        """Return whether a result can be expected of it."""
+        return self.status.is_sound
 
     def round_time(self, kind: Kind) -> float | None:
-        """Return a cautious estimate of a round's seconds: the second longest recent time, or None if it has none."""
+        """Return the median seconds of its recent rounds, or None if it has run none."""
         times = self.times.get(kind)
-        return sorted(times)[-2:][0] if times else None
+        return median_low(times) if times else None

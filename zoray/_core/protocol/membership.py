@@ -14,10 +14,13 @@ Guests start their replicas themselves. These are only listed here, and do not c
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import product
+from typing import NamedTuple
 
 from zoray._core.protocol.machine_record import FailingMachine as FailingMachine
 from zoray._core.protocol.messages import Avoid, replica_guest, replica_name, replica_owner
@@ -111,9 +114,10 @@ class NodesSeen:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaJoined:
-    """A replica is ready to work."""
+    """A replica is ready to work, and so are the `others`."""
 
     name: str
+    others: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,6 +323,10 @@ class Membership:
         """Return this coordinator's replicas, and then the guests'."""
         return self.replicas | self.guests
 
+    def place_of(self, name: str) -> Placement:
+        """Return where a replica is, be it this coordinator's or a guest's."""
+        return self.replicas.get(name) or self.guests[name]
+
     def next_name(self, owner: str, guest: str = "") -> str:
         """Return the name of the next replica."""
         return replica_name(self.launched, owner, guest)
@@ -364,16 +372,16 @@ class Membership:
 
     def hosts_of(self, name: str) -> str:
         """Return the names of a replica's machines, for the user."""
-        return ", ".join(dict.fromkeys(map(self.host, self.everyone[name].nodes)))
+        return ", ".join(dict.fromkeys(map(self.host, self.place_of(name).nodes)))
 
     def silent_nodes_of(self, name: str) -> list[str]:
         """Return the silent ones among a replica's machines."""
-        return [node for node in dict.fromkeys(self.everyone[name].nodes) if node in self.silent]
+        return [node for node in dict.fromkeys(self.place_of(name).nodes) if node in self.silent]
 
     def describe_loss(self, name: str, nodes: Sequence[str]) -> str:
         """Say that some of a replica's machines are gone, as the reason for its end."""
         hosts = ", ".join(map(self.host, nodes))
-        has_others = any(node not in nodes for node in self.everyone[name].nodes)
+        has_others = any(node not in nodes for node in self.place_of(name).nodes)
         return f"it lost its shard on {hosts}" if has_others else f"it lost its machine {hosts}"
 
     def staying(self) -> dict[str, Placement]:
@@ -434,8 +442,8 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             state.guests[name] = Placement(node, ReplicaPhase.STARTING, now, now, (node,) * (width - 1))
             state.hosts = state.hosts | {node: node}
             state.launched += 1
-        case ReplicaJoined(name):
-            for places in (state.replicas, state.guests):
+        case ReplicaJoined(first, others):
+            for name, places in product((first, *others), (state.replicas, state.guests)):
                 if name in places and places[name].phase is ReplicaPhase.STARTING:
                     places[name] = replace(places[name], phase=ReplicaPhase.ACTIVE, since=now)
         case ReplicaGone(name, _, fault):
@@ -479,7 +487,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
 
 def has_room(state: Membership, now: float) -> bool:
     """Return whether all wanted replicas have a machine, and each owner has room for one more."""
-    return not state.unfilled() and all(_choose_machines(state, owner, now) for owner in state.owners)
+    return not state.unfilled() and all(_Room.of(state, owner, now).take() for owner in state.owners)
 
 
 def _age_records(state: Membership, now: float) -> None:
@@ -548,7 +556,7 @@ def _abandon_hindrances(state: Membership, now: float, actions: list[MembershipA
         broken = [name for name, place in own.items() if gone.intersection(place.nodes)]
         others = sum(place.is_reachable and place.phase is not ReplicaPhase.LEAVING for place in own.values())
         survivors = Counter(name for name in broken for node in own[name].nodes if node not in state.silent)
-        free = len(_free_slots(state, owner, now, state.unusable))
+        free = _Room(state, owner, now, state.unusable).free
         are_needed = others < state.target and free < state.shards <= free + survivors.total()
         is_start = all(place.phase is ReplicaPhase.STARTING for place in own.values())
         for name in broken:
@@ -605,9 +613,11 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
         _end(state, name, now, actions)
     # A stuck replacement gets none itself: the work may be the cause, and would take up all machines.
     stuck = sum(place.is_reachable and not place.can_work for place in own.values())
-    for _ in range(min(state.target, 2 * state.target - stuck) - len(staying)):
-        nodes = _choose_machines(state, owner, now)
-        if not nodes:
+    room = None
+    for number in range(min(state.target, 2 * state.target - stuck) - len(staying)):
+        if room is None or number == 1:  # only the first may have had to take a bad machine
+            room = _Room.of(state, owner, now)
+        if not (nodes := room.take()):
             return
         name = state.next_name(owner)
         state.launched += 1
@@ -615,20 +625,67 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
         actions.append(Launch(name, nodes[0], nodes[1:]))
 
 
-def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ...]:
-    """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all."""
-    slots = _free_slots(state, owner, now, state.unusable)
-    if len(slots) < state.shards and owner not in map(replica_owner, state.staying()):  # a bad machine beats none
-        slots = _free_slots(state, owner, now, state.forbidden)
-    return tuple(slots[: state.shards]) if len(slots) >= state.shards else ()
+class _Room:
+    """The free places for the processes of an owner's new replicas, without those on some machines.
 
+    The best machine takes the most of a replica's shards. Ties go to the fewest failures, then the most room, then the
+    fewest processes of this run.
 
-def _free_slots(state: Membership, owner: str, now: float, without: frozenset[str]) -> list[str]:
-    """Return the free places for a new replica's processes, as machine ids, the best machine first.
-
-    For example, ["a", "a", "b"] means that two processes fit on a, and one on b. The best machine takes the most of the
-    replica's shards. Ties go to the fewest failures, then the most room, then the fewest processes of this run.
+    Attributes:
+        free: Number of places, of which a machine counts with at most one replica's.
     """
+
+    def __init__(self, state: Membership, owner: str, now: float, without: frozenset[str]) -> None:
+        self._shards = state.shards
+        self._ranks = _ranked_machines(state, owner, now, without)
+        self.free = sum(-rank.minus_shards for rank in self._ranks)
+        heapq.heapify(self._ranks)
+
+    @classmethod
+    def of(cls, state: Membership, owner: str, now: float) -> _Room:
+        """Return the room on usable machines. For an owner without any replica, a bad machine beats none."""
+        room = cls(state, owner, now, state.unusable)
+        if room.free < state.shards and owner not in map(replica_owner, state.staying()):
+            return cls(state, owner, now, state.forbidden)
+        return room
+
+    def take(self) -> tuple[str, ...]:
+        """Return a machine for each process of a new replica, as few as possible, or none if not all have room."""
+        if self.free < self._shards:
+            return ()
+        nodes: list[str] = []
+        changed = []
+        while len(nodes) < self._shards:
+            rank = heapq.heappop(self._ranks)
+            count = min(-rank.minus_shards, self._shards - len(nodes))
+            nodes += [rank.node] * count
+            self.free += rank.minus_shards
+            if (room := -rank.minus_room - count) and rank.failures <= 1:  # a failing one gets one replica at a time
+                changed.append(
+                    rank._replace(minus_shards=-min(room, self._shards), minus_room=-room, ours=rank.ours + count)
+                )
+        for rank in changed:
+            heapq.heappush(self._ranks, rank)
+            self.free -= rank.minus_shards
+        return tuple(nodes)
+
+
+class _Rank(NamedTuple):
+    """A machine with room. The best one sorts first."""
+
+    minus_shards: int
+    failures: int
+    faults: int
+    minus_room: int
+    ours: int
+    node: str
+
+
+def _ranked_machines(state: Membership, owner: str, now: float, without: frozenset[str]) -> list[_Rank]:
+    """Return the machines that can take a process of a new replica now."""
+    views = [view for view in state.nodes if view.room > 0 and not view.draining and view.serves(owner)]
+    if not views:
+        return []
     places = state.replicas.values()
     ours = Counter(node for place in places for node in place.nodes)
     unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
@@ -636,17 +693,15 @@ def _free_slots(state: Membership, owner: str, now: float, without: frozenset[st
     cut_off = {place.node for place in places if not place.is_reachable and state.silent.keys().isdisjoint(place.nodes)}
     stuck = {node for place in places if place.stuck_in for node in place.nodes}
     unusable = {*without, *state.silent, *cut_off, *stuck}
-    ranks: dict[str, tuple[int, int, int, int, str]] = {}
-    rooms: dict[str, int] = {}
-    for view in (view for view in state.nodes if view.serves(owner)):
+    ranks = []
+    for view in views:
         machine = state.failing.get(view.node, FailingMachine(0, now))
         must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
         room = view.room - unseen[view.node]
-        if room > 0 and not view.draining and not must_wait and view.node not in unusable:
-            ranks[view.node] = machine.failures, machine.faults, -room, ours[view.node], view.node
-            rooms[view.node] = min(room, state.shards)
-    best = sorted(ranks, key=lambda node: (-rooms[node], ranks[node]))
-    return [node for node in best for _ in range(rooms[node])]
+        if room > 0 and not must_wait and view.node not in unusable:
+            shards = min(room, state.shards)
+            ranks.append(_Rank(-shards, machine.failures, machine.faults, -room, ours[view.node], view.node))
+    return ranks
 
 
 def _end(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:

@@ -85,7 +85,7 @@ class ReplicaReady:
     """A replica has passed the handshake, holds the weights at `step`, and is idle. No two replicas share a name.
 
     Attributes:
-        width: Number of its processes. Each runs one item at a time.
+        width, stages: As in `Member`. Their product is the number of its processes.
         nodes: Id of each process's machine.
         proven: Whether its digest has agreed with another replica's under an earlier coordinator.
         swept: The kinds of items that it can run in sweeps: several rounds with one transfer of the weights.
@@ -99,6 +99,7 @@ class ReplicaReady:
     proven: bool = False
     swept: tuple[int, ...] = ()
     platform: str = ""
+    stages: int = 1
 
 
 @dataclass(frozen=True, slots=True)

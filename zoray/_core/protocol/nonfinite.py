@@ -41,7 +41,7 @@ def _repeat(state: State, item: Item, needs_fresh: bool, actions: list[Action]) 
     name = state.results[item].replica
     if state.nonfinite.setdefault(item, name) != name:
         return
-    if witnesses(state, name, item) or name not in state.live:
+    if witnesses(state, name, item) or name not in state.members:
         del state.results[item]
         state.votes.pop(item, None)
         queue_again(state, [item])
@@ -50,7 +50,7 @@ def _repeat(state: State, item: Item, needs_fresh: bool, actions: list[Action]) 
 
 
 def _replace(state: State, name: str, reason: str, is_proven: bool, actions: list[Action]) -> None:
-    if name in state.live:
+    if name in state.members:
         state.count("failed")
         release(state, name, reason, actions, fault=True, is_proven=is_proven)
     discard_results(state, [name])

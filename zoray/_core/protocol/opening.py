@@ -9,19 +9,17 @@ from zoray._core.ledger.commits import Pace
 from zoray._core.lookup.old_names import old_signature
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
-from zoray._core.protocol.assign import deadline, is_late, timeout
+from zoray._core.protocol.assign import deadline, is_late
 from zoray._core.protocol.digests import disputing
-from zoray._core.protocol.growth import slow_processes
+from zoray._core.protocol.growth import passes_of
 from zoray._core.protocol.guests import awaited
+from zoray._core.protocol.member import Status
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import Phase, Settings, State
 from zoray._core.protocol.suspects import expected_back
 
 _DIGEST_SHARE = 0.002
 """Share of the time that may go into comparing the weights of all replicas. A step waits for the slowest of them."""
-
-_VERY_LATE = 2.0
-"""Multiple of its timeout after which a busy replica no longer counts as a worker."""
 
 _LEAST_REPLAY = 1.0
 """Without `save_steps`, a snapshot is written when it saves a new replica at least this many seconds of replay."""
@@ -92,12 +90,13 @@ def set_out_work(state: State, now: float) -> None:
     state.opened = now
     state.queue = tuple(items)
     state.work = frozenset(items)
-    state.left_out = frozenset()
+    state.plan = {}
     state.results = {}
     state.failures = {}
     state.fresh = frozenset()
     state.nonfinite = {}
     state.owing = frozenset()
+    state.cleared = frozenset()
     state.doubted = frozenset()
     state.digests = {}
     state.checked = False
@@ -109,46 +108,23 @@ def set_out_work(state: State, now: float) -> None:
     state.computing = None
     state.computed = None
     if settings.delay:
-        look_ahead(state)
+        look_ahead(state, now)
+    state.left_out = frozenset()
 
 
 def _size_step(state: State, now: float) -> None:
     """Decide the size of `state.step`, and fit the settings to it."""
     settings = state.run_settings
     if settings.pacing is not None:
-        state.fewest_workers = _fewest_workers(state, now)
         state.unsized_settings = settings
-    state.stride, state.settings = settings.sized(state.step, state.pace, state.fewest_workers, state.reached)
-
-
-def _fewest_workers(state: State, now: float) -> int:
-    """Return the number of workers to size the step for. With sites, the smallest that any present site has."""
-    absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
-    counts = [
-        count - _hindering(state, owner, now) for owner, count in state.workers.items() if count and owner not in absent
-    ]
-    return max(1, min(counts, default=1))
-
-
-def _hindering(state: State, owner: str, now: float) -> int:
-    """Return the number of an owner's processes that are very late or slow. The batch gets no passes for them."""
-    very_late = 0
-    others = []
-    for member in state.members.values():
-        if member.owner != owner or member.is_stuck:  # a stuck one is no worker anyway
-            continue
-        is_timed = member.kind in state.durations_of(owner)
-        if is_timed and now - member.since > _VERY_LATE * timeout(state, member):
-            very_late += member.width
-        else:
-            others.append(member)
-    return very_late + slow_processes(others, now)
+    passes = passes_of(state, state.step, now)
+    state.stride, state.settings = settings.sized(state.step, state.pace, passes, state.reached)
 
 
 def has_newcomers(state: State) -> bool:
     """Return whether there is a replica whose weights have not been compared with another's since it joined."""
-    unproven = (not member.proven and not member.owes(Kind.DIGEST) for member in state.members.values())
-    return len(state.members) > 1 and any(unproven)
+    members = state.present.values()
+    return len(members) > 1 and any(not member.proven and not member.owes(Kind.DIGEST) for member in members)
 
 
 def is_save_step(state: State) -> bool:
@@ -168,7 +144,7 @@ def awaits_snapshot(state: State, now: float) -> bool:
     intervals = (settings.save_steps, settings.eval_steps if settings.saves_results else None)
     if not any(interval and interval - state.progress % interval <= settings.delay for interval in intervals):
         return False
-    writers = (member for member in state.members.values() if member.owes(Kind.SNAPSHOT))
+    writers = (member for member in state.present.values() if member.owes(Kind.SNAPSHOT))
     return any(now - member.since <= deadline(state, Kind.PASS, member.owner) for member in writers)
 
 
@@ -181,7 +157,7 @@ def keeps_snapshot(state: State) -> bool:
 
 
 def _snapshot_is_due(state: State, now: float) -> bool:
-    members = [member for member in awaited(state.members).values() if not member.is_stuck]
+    members = [member for member in awaited(state.present).values() if member.status is not Status.STUCK]
     writers = sum(member.owes(Kind.SNAPSHOT) for member in members)
     if keeps_snapshot(state):  # a single writer that is still busy does not keep two others from the next one
         return state.is_complete or (not state.expected and writers <= (len(members) > 2))
@@ -198,6 +174,6 @@ def _snapshot_is_due(state: State, now: float) -> bool:
 
 def _comparison_is_due(state: State, now: float) -> bool:
     seconds = state.durations.get(Kind.DIGEST, ())
-    if len(state.members) < 2 or not seconds:
+    if len(state.present) < 2 or not seconds:
         return False
     return (now - state.compared) * _DIGEST_SHARE > median(seconds)

@@ -15,9 +15,9 @@ def settled_step(state: State, expects_more: bool = False) -> int:
     Args:
         expects_more: Whether further replicas are starting, which will check the present ones.
     """
-    if not state.takes_results or state.expected or not state.members:
+    if not state.takes_results or state.expected or not state.present:
         return state.floor
-    members = state.live
+    members = state.members
     steps = [state.step, *(member.held for member in members.values())]
     if expects_more or len(members) > 1:
         steps += (since for name, since in state.unproven.items() if name in members)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
@@ -14,6 +15,7 @@ from zoray._core.lookup.old_names import old_arguments, old_members, old_signatu
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.member import Member as Member
+from zoray._core.protocol.member import Status
 from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult, Step
@@ -164,10 +166,23 @@ class Result:
 
 
 class Guess(NamedTuple):
-    """A future step, in a run with a delay: the settings for its predicted size, and the extent that requests carry."""
+    """A future step, in a run with a delay.
+
+    Attributes:
+        settings, extent: The settings for its predicted size, and the extent that requests carry.
+        passes: What `growth` has chosen for it.
+    """
 
     settings: Settings
     extent: Extent | None
+    passes: int = 1
+
+
+class Sizing(NamedTuple):
+    """The number of passes that `grow: replicas` has last chosen for an owner, and what it has chosen them for."""
+
+    passes: int
+    fleet: tuple[int, ...]
 
 
 class Unchecked(NamedTuple):
@@ -190,15 +205,20 @@ class State:
         opened, decided: Time when the step began or its evaluation was done, and time when all results were in.
         update: Commit that is being written.
         work, results: All items of the step, and the results of those that are done.
-        queue: Items of `work` and of `ahead` that wait for a replica.
+        queue, plan: Items of `work` and of `ahead` that have not been sent, and each replica's share of them.
+        plan_holds_until: Time before which a tick would make the same plan, unless another event comes.
+        unreviewed: Number of events since the last review (`state_machine`).
         failures: For each item, the replicas on which it has raised an error.
-        members, idle: Replicas that get work, and an ordered set of those that have none now.
+        members, idle: Replicas that hold the run's weights, and an ordered set of those that wait for work.
         readers: With `keeps_batches`, the replica that has cached each batch, by the item's kind and part.
         durations, owner_durations: Recent durations of each kind of item, over all replicas and for each owner. One
             site may be much slower than the others.
+        scatter: Recent differences between the logarithms of two successive pass times of one replica.
+        contributions: For each recent step, the number of each replica's passes in its commit.
         comparing, comparing_all: Whether this step compares the digests of new replicas, and those of all replicas.
         digests: Digest of each replica that has sent one for this step.
         late_digests: The same for recent steps, so that a digest which arrives late can still be compared.
+        uncompared: Steps of `late_digests` that have got a digest since the last review.
         agreed: This step's digest, once two replicas agree on it or the only replica has sent it.
         unproven: For each replica, the first step that it contributed to since its digest last agreed with another's.
             If its weights turn out to be wrong, the run rewinds to that step.
@@ -215,6 +235,7 @@ class State:
         due: Replicas that must be checked in this step, and have no partner for that yet.
         votes, asked: For each pass that is being checked, its results so far, and the replicas asked to repeat it.
         repeating: Pass that each replica is repeating for a check.
+        cleared: Replicas that this step's check has found right so far. That counts once all its votes are settled.
         convictions: Number of times in a row that wrong slopes came from a machine that the run cannot avoid.
         away, said: For each absent site, the time since which it is away, and the last warning about it.
         left_out: Items that are left out of the step, because their sites are away.
@@ -230,12 +251,11 @@ class State:
         reached: After a resume or a rewind, the largest size among the ledger's last steps, and otherwise 0. See
             `Pacing.stride`.
         floor: Step up to which the ledger is compacted. No rewind goes below it.
-        fewest_workers: Number of processes that the step was sized for. With sites, that of the smallest site.
+        sizings, losses: What `growth` has chosen for each owner, and the times of the last passes that were lost.
         guesses, ahead, early: With a delay: the predicted sizes of the next steps, their passes that may run already,
             and the results of those passes.
         lingering: Replicas that have left `members`, but stay alive because summers may still fetch their gradients.
         silent_machines: Machines that do not answer, each with the time at which that was noticed.
-        suspects: Replicas on silent machines. They are not in `members` meanwhile.
         has_lost_pass: Whether a replica has become a suspect while it ran a pass of this step.
         fresh: Replicas that have joined since an item of this step has failed.
         cannot_save: Replicas whose last snapshot has failed.
@@ -304,13 +324,13 @@ class State:
     commit_size: int = 1
     reached: int = 0
     floor: int = 0
-    fewest_workers: int = 1
+    sizings: dict[str, Sizing] = field(default_factory=dict)
+    losses: tuple[float, ...] = ()
     guesses: dict[int, Guess] = field(default_factory=dict)
     ahead: frozenset[Item] = frozenset()
     early: dict[Item, Result] = field(default_factory=dict)
     lingering: frozenset[str] = frozenset()
     silent_machines: Mapping[str, float] = field(default_factory=dict)
-    suspects: dict[str, Member] = field(default_factory=dict)
     has_lost_pass: bool = False
     spare_checks: float = 0.0
     fresh: frozenset[str] = frozenset()
@@ -322,11 +342,25 @@ class State:
     bits_differed_at: int | None = None
     owing: frozenset[str] = frozenset()
     missed_check: frozenset[str] = frozenset()
+    cleared: frozenset[str] = frozenset()
+    uncompared: frozenset[int] = frozenset()
+    plan: dict[str, tuple[Item, ...]] = field(default_factory=dict)
+    plan_holds_until: float = -math.inf
+    unreviewed: int = 0
+    scatter: tuple[float, ...] = ()
+    contributions: tuple[Mapping[str, int], ...] = ()
+
+    def status(self, name: str) -> Status:
+        """Return a replica's status."""
+        member = self.members.get(name)
+        return Status.GONE if member is None else member.status
 
     @property
-    def live(self) -> Mapping[str, Member]:
-        """Return the replicas that hold the run's weights: the members and the suspects."""
-        return self.members | self.suspects if self.suspects else self.members
+    def present(self) -> Mapping[str, Member]:
+        """Return the members whose status `is_present`. Ask once, and not in a loop."""
+        if not self.silent_machines:
+            return self.members
+        return {name: member for name, member in self.members.items() if not member.is_silent}
 
     @property
     def run_settings(self) -> Settings:

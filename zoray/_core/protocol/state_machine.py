@@ -5,6 +5,10 @@ delays and lost messages ends in the same ledger. `tests/simulation` checks that
 
 There are two exceptions, and the ledger records both: a step goes on without a site that stays away for too long
 (`attendance`), and a batch may follow the number of replicas (`growth`).
+
+A *review* looks at all replicas: it decides whether the step can end, and makes a new plan. Its cost grows with the
+replicas and the queue, so in a large run not every reply or join gets one. Between two reviews, a replica only follows
+the last plan. Each tick has a review, and so does the reply that completes a step.
 """
 
 from __future__ import annotations
@@ -14,24 +18,25 @@ from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.floor import first_kept
-from zoray._core.protocol import assign, messages
+from zoray._core.protocol import assign, messages, planner, speeds
 from zoray._core.protocol.checks import check_while_idle, take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.failures import handle_failure
+from zoray._core.protocol.growth import note_loss
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of
-from zoray._core.protocol.member import Member
+from zoray._core.protocol.member import Member, Status
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
 from zoray._core.protocol.state import Phase, Result, State
-from zoray._core.protocol.suspects import follow_silence, stranded_slices, take_back
+from zoray._core.protocol.suspects import follow_silence, stranded_slices
 from zoray._core.records import PassesLost, PassResult
 
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
 
-_RECENT = 5
-"""Number of recent durations from which a replica's speed is estimated."""
+_REVIEWS = 16
+"""A review is due when the events since the last one are 1 in this many of the replicas and queued items."""
 
 
 def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
@@ -43,22 +48,40 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
         return state, ()
     state = state.copy()
     actions: list[Action] = []
+    awaited = _awaited(state)
     _handle(state, event, now, actions)
     while state.postponed and not state.is_writing and state.phase is not Phase.FINISHED:
-        event = state.postponed[0]
+        postponed = state.postponed[0]
         state.postponed = state.postponed[1:]
-        _handle(state, event, now, actions)
-    if state.silent_machines or state.suspects:
-        follow_silence(state, now)
-    _proceed(state, now, actions)
+        _handle(state, postponed, now, actions)
+    state.unreviewed += 1
+    if not isinstance(event, messages.Tick) or not state.missing:
+        state.plan_holds_until = -math.inf
+    if not isinstance(event, messages.Reply | messages.ReplicaReady) or _is_review_due(state, event, awaited):
+        state.unreviewed = 0
+        _review(state, isinstance(event, messages.Tick), now, actions)
+    elif state.takes_results:
+        planner.follow_plan(state, event.replica, now, actions)
     if state.lingering and state.phase is not Phase.FINISHED:
         assign.release_lingering(state, actions)
     return state, tuple(actions)
 
 
+def _is_review_due(state: State, event: messages.Reply | messages.ReplicaReady, awaited_before: int) -> bool:
+    """Return whether a reply or a join gets a review. A long queue postpones it only for a replica that has work."""
+    if awaited_before and not _awaited(state):
+        return True
+    is_routine = isinstance(event, messages.Reply) and event.item.kind is not Kind.DIGEST
+    queued = len(state.queue) if is_routine and state.plan.get(event.replica) else 0
+    return state.unreviewed * _REVIEWS >= len(state.members) + queued
+
+
+def _awaited(state: State) -> int:
+    """Return the number of results and of votes that the step waits for."""
+    return state.missing + len(state.repeating)
+
+
 def _handle(state: State, event: Event, now: float, actions: list[Action]) -> None:
-    if isinstance(event, messages.Reply | messages.Failed | messages.RemoveReplica) and event.replica in state.suspects:
-        take_back(state, event.replica)  # only for this event: `follow_silence` makes it a suspect again
     match event:
         case messages.StopRequested() | messages.Failed() if state.is_writing:
             # If the run ended during the write, it would report the wrong last step, and lose this step's record.
@@ -73,17 +96,22 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
         case messages.CommitDurable():
             committed(state, event.step, now, actions)
         case messages.ReplicaReady():
-            _ready(state, event, actions)
+            _ready(state, event, now, actions)
         case messages.ReplicaLost():
             state.expected -= {event.replica}
             state.lingering -= {event.replica}
+            if state.status(event.replica).is_present and state.members[event.replica].owes(Kind.PASS):
+                note_loss(state, now)
             if assign.remove(state, event.replica):
                 state.count("lost")
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
         case messages.MachinesSilent(since):
             state.silent_machines = since
-        case messages.ReplicaStuck(name, is_stuck) if name in state.live:
-            _note_stuck(state, name, is_stuck)
+            follow_silence(state, state.members, now)
+        case messages.ReplicaStuck(name, is_stuck) if name in state.members:
+            state.members[name] = replace(state.members[name], is_stuck=is_stuck)
+            if is_stuck:
+                state.count("overdue")
         case messages.Failed():
             handle_failure(state, event, now, actions)
         case messages.StopRequested():
@@ -103,13 +131,19 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             state.computed = event
 
 
-def _proceed(state: State, now: float, actions: list[Action]) -> None:
-    """Commit the step if all its results are in, or end the run. Then give idle replicas work."""
+def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> None:
+    """Commit the step if all its results are in, or end the run. Then give replicas work."""
+    while state.uncompared and state.takes_results:
+        step = min(state.uncompared)
+        state.uncompared -= {step}
+        if step in state.late_digests:
+            compare_late_digests(state, step, actions)
     if not state.takes_results:
         return
     if state.silent_machines and (stranded := stranded_slices(state)):
         drop_lost(state, PassesLost(stranded, []), actions)
-    assign.catch_up(state, now, actions)
+    for name in tuple(state.idle):
+        assign.catch_up(state, name, now, actions)
     state.settings.attend(state, now, actions)
     if state.skipped >= MAX_SKIPPED_STEPS:
         give_up(state, actions)
@@ -120,7 +154,7 @@ def _proceed(state: State, now: float, actions: list[Action]) -> None:
     else:
         add_early(state, now, actions)
     if state.takes_results:
-        assign.assign_work(state, now, actions)
+        (planner.assign_late_items if is_tick else planner.assign_work)(state, now, actions)
         if state.has_lost_pass:
             check_while_idle(state, now, actions)
 
@@ -140,11 +174,7 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
     if not assign.is_catch_up(item):
         _accept(state, event, now)
         assign.note_reader(state, name, item)
-        if item.kind is Kind.DIGEST and item.step in state.late_digests and state.takes_results:
-            compare_late_digests(state, item.step, actions)
-            if name not in state.members:
-                return
-        _note_work(state, name, item, now)
+        _note_work(state, event, now)
     member = state.members[name]
     held = max(member.held, item.needed_step(state.settings.delay))
     state.members[name] = replace(member, held=held)
@@ -152,22 +182,31 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
         assign.end_item(state, name, item, now, actions)
 
 
-def _note_work(state: State, name: str, item: messages.Item, now: float) -> None:
+def _note_work(state: State, reply: messages.Reply, now: float) -> None:
     """Note that a replica has given a result, and how long that took."""
-    member = state.members[name]
+    item = reply.item
+    member = state.members[reply.replica]
+    pass_seconds = member.pass_seconds
     # A queued digest often arrives in one message with the previous reply, and would seem to take no time.
-    last = member.items == (item,) and not (member.has_waited and item.kind is Kind.DIGEST)
-    seconds = (now - member.since) / member.rounds
-    pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
-    times = member.times
-    if last:
-        times = {**times, item.kind: (*times.get(item.kind, ()), seconds)[-_RECENT:]}
+    if member.items == (item,) and not (member.has_waited and item.kind is Kind.DIGEST):
+        seconds = (now - member.since) / member.rounds
         assign.note_duration(state, item.kind, seconds, member.owner)
+        if item.kind is Kind.PASS:
+            pass_seconds = seconds
+        member = speeds.with_time(state, member, item.kind, seconds - _catching_up(state, member, reply, seconds))
     if item.kind is Kind.SNAPSHOT:
-        state.cannot_save -= {name}
-    worked = max(member.worked, item.step)
+        state.cannot_save -= {reply.replica}
+    worked = max(member.worked, item.step) if item.kind is Kind.PASS else member.worked
     misses = 0 if item.kind in (Kind.PASS, member.failed_kind) else member.misses  # a digest says little of passes
-    state.members[name] = replace(member, worked=worked, misses=misses, pass_seconds=pass_seconds, times=times)
+    state.members[reply.replica] = replace(member, worked=worked, misses=misses, pass_seconds=pass_seconds)
+
+
+def _catching_up(state: State, member: Member, reply: messages.Reply, seconds: float) -> float:
+    """Return the part of a round's seconds that went into more commits than one. An idle replica would seem slow."""
+    commits = reply.item.needed_step(state.settings.delay) - member.held
+    if commits < 2 or not isinstance(reply.payload, PassResult):
+        return 0.0
+    return min(seconds, reply.payload.apply_seconds) * (1 - 1 / commits)
 
 
 def _defect(state: State, reply: messages.Reply) -> str | None:
@@ -209,12 +248,13 @@ def _accept(state: State, event: messages.Reply, now: float) -> None:
     payload = event.payload
     if item.step in state.late_digests and isinstance(payload, DigestValue) and item.kind is Kind.DIGEST:
         state.late_digests[item.step] = {**state.late_digests[item.step], name: payload.digest}
+        state.uncompared |= {item.step}
     elif not _is_of_a_present_step(state, event) or not (state.takes_results or item in state.ahead):
         if item.kind is not Kind.SNAPSHOT:  # no step waits for it
             state.count("stale")
     elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
         state.digests[name] = payload.digest
-    elif state.doubted and has_stand_in(state.members, name, state.settings_of(item).owner(item)):
+    elif state.doubted and has_stand_in(state.present, name, state.settings_of(item).owner(item)):
         state.count("stale")
     elif not assign.is_open(state, item):
         if not take_vote(state, event):
@@ -227,7 +267,7 @@ def _accept(state: State, event: messages.Reply, now: float) -> None:
             state.opened = now
 
 
-def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) -> None:
+def _ready(state: State, event: messages.ReplicaReady, now: float, actions: list[Action]) -> None:
     name = event.replica
     state.expected -= {name}
     if state.phase is Phase.REWINDING:
@@ -244,6 +284,8 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
         round_trip=round_trip_of(name),
         worked=event.step,
         swept=dict.fromkeys(event.swept, 1),
+        stages=event.stages,
+        joined=state.step,
     )
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
@@ -251,28 +293,18 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
     if state.failures:
         state.fresh |= {name}
     state.idle[name] = None
+    follow_silence(state, [name], now)
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
-def _note_stuck(state: State, name: str, is_stuck: bool) -> None:
-    members = state.members if name in state.members else state.suspects
-    members[name] = replace(members[name], is_stuck=is_stuck)
-    if is_stuck:
-        state.count("overdue")
-
-
 def _tick(state: State, now: float, actions: list[Action]) -> None:
-    """Let idle replicas cover for stragglers. A run that is stopped waits for no stuck replica and no slow snapshot."""
-    for name, member in tuple(state.members.items()) if state.stopping else ():
+    """Keep a run that is stopped from waiting for a stuck replica or a slow snapshot."""
+    for name, member in tuple(state.present.items()) if state.stopping else ():
         is_slow_writer = member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT
-        if is_slow_writer or (member.is_stuck and member.items):
+        if is_slow_writer or (member.status is Status.STUCK and member.items):
             text = f"the run stops without the {member.items[0]}, which {name} has not finished"
             actions.append(Warn(f"{text}; the weights of {name} are not compared with the others"))
             assign.release(state, name, "the run stops", actions)
-    if state.takes_results:
-        assign.catch_up(state, now, actions)
-        assign.assign_work(state, now, actions)
-        assign.assign_late_items(state, now, actions)
 
 
 def _stop(state: State, now: float, actions: list[Action]) -> None:
@@ -295,6 +327,8 @@ def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.replay_seconds = 0.0
     state.late_digests = {}
     state.early = {}
+    state.guesses = {}
+    state.contributions = ()
     state.unproven = {name: since for name, since in state.unproven.items() if name in state.expected}
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}
     open_step(state, now)

@@ -1,37 +1,45 @@
 """Suspects: replicas with a process on a silent machine, one that does not answer health checks.
 
-A suspect is moved from `State.members` to `State.suspects`. So it gets no work, others run its items, and no step waits
-for its digest or its check. It keeps its weights, and its earlier steps are still rewound if it turns out to be faulty.
-Its replies still count, and it is a member again as soon as its machines answer.
+A suspect gets no work, others run its items, and no step waits for its digest or its check. It keeps its weights, and
+its earlier steps are still rewound if it turns out to be faulty. Its replies still count, and it gets work again as
+soon as its machines answer.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import chain
 
 from zoray._core.protocol.assign import queue_again
+from zoray._core.protocol.growth import note_loss
+from zoray._core.protocol.member import Status
 from zoray._core.protocol.membership import LONG_SILENCE
-from zoray._core.protocol.messages import Kind
+from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import State
 from zoray._core.records import EncodedGradient, PassResult, SplitSketches
 
 
-def follow_silence(state: State, now: float) -> None:
-    """Set aside the replicas on silent machines, and take back those whose machines answer again."""
-    for name in [name for name in state.suspects if not _is_silent(state, name)]:
-        state.suspects[name] = replace(state.suspects[name], since=now)  # the silence does not make its items late
-        take_back(state, name)
-    for name in [name for name in state.members if _is_silent(state, name)]:
-        state.suspects[name] = state.members.pop(name)
+def follow_silence(state: State, names: Iterable[str], now: float) -> None:
+    """Suspect those of the replicas whose machines are silent, and take back those whose machines answer again."""
+    dropped: list[Item] = []
+    for name in [name for name in names if state.members[name].is_silent != _is_silent(state, name)]:
+        member = state.members[name]
+        if member.is_silent:
+            _take_back(state, name, now)
+            continue
+        state.members[name] = replace(member, is_silent=True)
         state.idle.pop(name, None)
-        queue_again(state, state.suspects[name].assigned)
-        state.has_lost_pass |= state.suspects[name].owes(Kind.PASS)
+        dropped += member.assigned
+        if member.owes(Kind.PASS):
+            state.has_lost_pass = True
+            note_loss(state, now)
+    queue_again(state, list(dict.fromkeys(dropped)))
 
 
-def take_back(state: State, name: str) -> None:
-    """Make a suspect a member again. It is busy until it has replied to the items that it had."""
-    member = state.members[name] = state.suspects.pop(name)
+def _take_back(state: State, name: str, now: float) -> None:
+    """End a suspicion. The replica is busy until it has replied to its items, which the silence does not make late."""
+    member = state.members[name] = replace(state.members[name], is_silent=False, since=now)
     state.queue = tuple(item for item in state.queue if item not in member.assigned)
     if not member.assigned:
         state.idle[name] = None
@@ -41,8 +49,9 @@ def expected_back(state: State, now: float) -> set[str]:
     """Return the suspects whose silence is so short that it may be a hiccup of the network."""
     return {
         name
-        for name in state.suspects
-        if all(now - state.silent_machines.get(node, now) < LONG_SILENCE for node in state.machines[name])
+        for name, member in (state.members.items() if state.silent_machines else ())
+        if member.status is Status.SUSPECT
+        and all(now - state.silent_machines.get(node, now) < LONG_SILENCE for node in state.machines[name])
     }
 
 

@@ -14,7 +14,7 @@ from actors._internal.reporting.metrics import METRICS
 from actors._internal.reporting.overview import flatten, overview
 from actors._internal.reporting.public import public_status, public_text
 from actors._internal.reporting.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
-from actors._internal.reporting.status import RunStatus, after_row, position
+from actors._internal.reporting.status import ReplicaStatus, RunStatus, after_row, position
 from zoray._core.evaluation import Metric
 from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.system.files import shown
@@ -41,6 +41,7 @@ def run_data(
     progress = public_status(status).progress
     samples = zip(_RANKS, progress.answers, strict=False)
     data = summary(status) | {
+        "replicas": [_replica(replica) for replica in status.replicas],
         "private": private,
         "commands": [_text(command) for command in commands],
         "warnings": [_text(warning) for warning in progress.warnings[-SHOWN_WARNINGS:]],
@@ -55,10 +56,19 @@ def run_data(
         for evaluation in dict.fromkeys((progress.first, progress.last))
         if evaluation is not None
     ]
-    return data | {
-        "evaluations": _columns(evaluations, _OF_EVALUATIONS, progress.metric),
-        "replicas": [(replica.name, replica.state, replica.host, len(replica.nodes)) for replica in status.replicas],
-    }
+    return data | {"evaluations": _columns(evaluations, _OF_EVALUATIONS, progress.metric)}
+
+
+def _replica(replica: ReplicaStatus) -> tuple[object, ...]:
+    """Return a row of the table of replicas."""
+    share = "" if replica.pass_share is None else f"{replica.pass_share:.1%}"
+    return (
+        replica.name,
+        replica.state,
+        replica.host,
+        len(replica.nodes),
+        "adds nothing" if replica.adds_nothing else share,
+    )
 
 
 def summary(status: RunStatus) -> Row:
@@ -85,6 +95,7 @@ def summary(status: RunStatus) -> Row:
             f"{one.name} on {', '.join(one.hosts)}, in {one.stuck_in}" for one in status.replicas if one.stuck_in
         ],
         "silent": [f"{replica.name} on {', '.join(replica.hosts)}" for replica in status.replicas if replica.is_silent],
+        "adding_nothing": status.adding_nothing,
         "starting": status.count("starting"),
         "speed": progress.step_examples * progress.steps_per_second,
         "batch": progress.step_examples,

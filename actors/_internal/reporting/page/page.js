@@ -63,6 +63,8 @@ function tiles(run) {
   }
   if (run.live && run.stuck?.length) add("Replicas stuck", run.stuck.length, run.stuck.slice(0, 3).join("; "));
   if (run.live && run.silent?.length) add("Replicas silent", run.silent.length, run.silent.slice(0, 3).join("; "));
+  const idle = run.live ? (run.adding_nothing ?? []) : [];
+  if (idle.length) add("Replicas that add nothing", idle.length, idle.slice(0, 3).join("; "));
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
   if (run.forwards) add("Forwards in a step", run.forwards.toLocaleString("en-US"), "each of one example");
   if (known(run.goodput)) add("Goodput", percent(run.goodput), "after the first start");
@@ -156,7 +158,7 @@ function draw() {
   fill("runs", shown.listing ? listing(shown.listing) : runTable(run ? [] : runs, colored));
   fill("differences", table(["key", ...names], differences), "Keys that differ");
   fill("classes", classCards(run?.classes));
-  fill("replicas", table(["replica", "state", "host", "shards"], run?.replicas ?? []), "Replicas");
+  fill("replicas", table(["replica", "state", "host", "shards", "share of passes"], run?.replicas ?? []), "Replicas");
   fill("warnings", (run?.warnings ?? []).map((text) => element("p", text)).reverse(), "Latest warnings");
   fill("completions", (run?.completions ?? []).map(completion), "Latest completions");
   fill("machines", machineTime(run?.machine_seconds));
