@@ -5,8 +5,8 @@
 - `e2e`: `adamw` on E2E, 300 steps of 4 rows. DATA is the folder of data sets.
 - `reward`: the job of `make quickstart-reward` on one replica, with three seeds.
   Run configs/quickstart/prepare.py first.
-- `sst2`, `trec`: SPSA with `trainable: calibrated` at its defaults, with three seeds. SST-2 has 120 steps, which read
-  its rows about once. TREC has 30 steps. The page has them with `--dtype bfloat16`.
+- `sst2`, `trec`: SPSA with `trainable: calibrated` at its defaults, on DistilGPT2 with label words, and with three
+  seeds. SST-2 has 120 steps, which read its rows about once. TREC has 30 steps.
 
 Runs with and without a delay read the same examples with the same keys, and are evaluated once, at their end. Each
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the
@@ -43,6 +43,7 @@ from zoray._core.schema import RunConfig
 STEPS = {"e2e": 300, "reward": 36, "sst2": 120, "trec": 30}
 SEEDS = {"e2e": [0], "reward": [0, 1, 2], "sst2": [0, 1, 2], "trec": [0, 1, 2]}
 CALIBRATED = ("sst2", "trec")
+_SMALL_MODEL = "distilbert/distilgpt2"
 
 
 class Run(NamedTuple):
@@ -62,7 +63,8 @@ class Run(NamedTuple):
         if self.part in CALIBRATED:
             files = (data / self.part).resolve()
             keys += [f"task.train={files / 'train.jsonl'}", f"task.eval={files / 'validation.jsonl'}"]
-            return RunFile(None, [f"model={MODEL}", *TASKS[self.part].keys, "trainable=calibrated", *keys]).complete()
+            keys += [f"model={_SMALL_MODEL}", "trainable=calibrated"]
+            return RunFile(None, [*TASKS[self.part].keys, *keys]).complete()
         keys.append("per_pass_batch_size=4")
         if self.part == "e2e":
             return learning_tasks.configure(data, "e2e", ["optimizer=adamw", "batch_size=4", *keys])
