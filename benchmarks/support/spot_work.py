@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import time
 from collections.abc import Iterator
@@ -28,8 +29,11 @@ _ROWS = 40_000
 
 @contextmanager
 def as_long_as_a_pass() -> Iterator[None]:
-    """Sleep after the block until `PASS_SECONDS` are over. So it does not matter that all machines share two cores."""
-    end = time.monotonic() + PASS_SECONDS
+    """Sleep after the block until the time of a pass is over. So it does not matter that all machines share two cores.
+
+    That time is `PASS_SECONDS`, unless the machine's name ends with its own, as `m4@6.6` does.
+    """
+    end = time.monotonic() + float(os.environ.get("SPOT_MACHINE", "").partition("@")[2] or PASS_SECONDS)
     yield
     time.sleep(max(0.0, end - time.monotonic()))
 
