@@ -274,7 +274,8 @@ class RunKeys(TypedDict, total=False):
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
     fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples.
-    Default without a recipe: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or more.
+    Default without a recipe: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; [with
+    rewards](gpus.md#sampling), 8 or more.
     """
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of
@@ -283,8 +284,8 @@ class RunKeys(TypedDict, total=False):
     """
     per_pass_batch_size: int
     """For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards 2, and [on
-    GPUs](gpus.md#sampling) a replica's share of a step.
+    fewer passes than there are replicas. Default: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 4 on
+    CPUs; with rewards 2, and [on GPUs](gpus.md#sampling) a replica's share of a step.
     """
     grow: Literal["replicas", "noise"] | None
     """Let `batch_size` or `directions` grow. `replicas` (or `true`): so that all replicas at work have equally many

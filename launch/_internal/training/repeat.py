@@ -19,14 +19,16 @@ from launch._internal.training.changes import keeping_advice
 from launch._internal.training.guest_lead import other_job
 from launch._internal.training.train import Stopped, continue_run, is_being_prepared, train
 from zoray._core.config.load import RunFile
+from zoray._core.config.recognize import fill_in_pass_size
 from zoray._core.config.uploads import INPUTS, UPLOAD
 from zoray._core.ledger.floor import FOLDER
+from zoray._core.lookup.versions import Rule
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.kept_inputs import COPY_NAME
 from zoray._core.run.own_files import RUN, Listing
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, with_rules_of
-from zoray._core.schema.pass_size import PASS_SIZE_KEYS
+from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths
 from zoray._core.system.files import resolved
 from zoray.errors import ConfigError, RunError, ZorayError
 
@@ -177,18 +179,24 @@ def _release_of(folder: RunFolder) -> str:
 
 
 def _begun_pass_size(begun: RunConfig, config: RunConfig) -> dict[str, int]:
-    """Return the run's size of a pass, if the file has the default of sampling on GPUs, which follows `replicas`.
+    """Return the run's size of a pass, if the file has a default on GPUs that may differ from the run's.
 
-    The value tells that, and not the lack of the key: `zoray render` and `zoray submit` write all defaults out.
+    That of sampling follows `replicas`, and that of long rows is newer than some runs. The value tells a default,
+    and not the lack of the key: `zoray render` and `zoray submit` write all defaults out.
     """
     key = PASS_SIZE_KEYS.get(config.estimator)
     samples_on_gpus = config.task.generates and (begun.gpus_per_replica or config.gpus_per_replica)
-    if key is None or not samples_on_gpus or begun.estimator != config.estimator:
+    is_newer = follows_lengths(config) and not Rule.PASS_BY_TOKENS.holds_in(begun)
+    if key is None or not (samples_on_gpus or is_newer) or begun.estimator != config.estimator:
         return {}
     old = getattr(begun, key)
     new = getattr(config, key)
+    if old == new or (is_newer and old < new):
+        return {}
+    unwritten = {**config.model_dump(), key: None}
+    fill_in_pass_size(unwritten)
     with suppress(ValidationError):  # the default does not fit the file's other keys
-        if old != new == getattr(RunConfig.model_validate({**config.model_dump(), key: None}), key):
+        if new == getattr(RunConfig.model_validate(unwritten), key):
             plain_console(stderr=True).print(f"note: the run keeps its {key} of {old}; a new run would have {new}")
             return {key: old}
     return {}

@@ -1,4 +1,4 @@
-"""Counts the examples of the training data before a run tokenizes them. `max_steps` follows from that."""
+"""Counts the examples of the training data and their tokens, for the defaults of `max_steps` and of a pass."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import multiprocessing
 import os
 import random
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zoray._core.data.chat.messages import is_chat
-from zoray._core.data.encoders import make_encoder
+from zoray._core.data.encoders import is_built_in, make_encoder
+from zoray._core.data.encoders.supervised import tokenize_texts
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.held_out import needs_other_columns, rows_of_side
 from zoray._core.data.parallel import row_chunks
@@ -22,10 +24,15 @@ from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
-from zoray._core.schema.tasks.supervised import CausalLMTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask
 from zoray._core.system.files import File
 from zoray._core.system.progress import printing_progress, with_progress
 from zoray.errors import ModelError
+
+if TYPE_CHECKING:
+    from zoray._core.data.encoders.base import Encoder
+
+_T = TypeVar("_T")
 
 _CHARACTERS_PER_TOKEN = 4
 """Typical of English text, and used where only the cluster has the tokenizer."""
@@ -33,10 +40,11 @@ _CHARACTERS_PER_TOKEN = 4
 _MAX_CHARACTERS_PER_TOKEN = 8
 
 _COUNTING = "counting the examples for max_steps"
+_MEASURING = "measuring the examples for the size of a pass"
 
 _SAMPLE_ROWS = 1024
 _SAMPLE_CHARACTERS = 2_000_000
-"""Most chats, and most characters of documents, that are tokenized. Larger data are sampled at random."""
+"""Most rows, and most characters of documents, that are tokenized. Larger data are sampled at random."""
 
 
 def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool]:
@@ -48,6 +56,23 @@ def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple
             for form, of_form in files_by_form(config.task, files, config.data_rules)
         ]
     return sum(count for count, _ in counts), any(is_estimate for _, is_estimate in counts)
+
+
+def mean_tokens(config: RunConfig, files: list[File], enough: float) -> float | None:
+    """Return the mean tokens of about the first `enough` examples, or None if they need the user's code or are none.
+
+    Raises:
+        DataError, ModelError: The data or the tokenizer cannot be read.
+    """
+    if not is_built_in(config.task):
+        return None
+    with printing_progress(config.hides_data):
+        sums = [
+            _with_tokenizer(_sum_tokens, config.model_copy(update={"task": form}), of_form, enough)
+            for form, of_form in files_by_form(config.task, files, config.data_rules)
+        ]
+    examples, tokens = map(sum, zip(*sums, strict=True))
+    return tokens / examples if examples else None
 
 
 def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) -> tuple[float, bool]:
@@ -79,15 +104,22 @@ def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[flo
     )
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None
-    can_fork = sys.platform != "darwin"  # macOS aborts a fork that looks for a proxy, as a download does
     try:
-        if not can_fork or config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
-            return _encode_sample(config, files, enough)
-        # The command stays as long as its run, and should not hold the memory of `transformers`.
-        with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), initializer=_hide_torch) as process:
-            return process.submit(_encode_sample, config, files, enough).result()
+        return _with_tokenizer(_encode_sample, config, files, enough)
     except ModelError:
         return None  # the run reports it, or checks the count
+
+
+def _with_tokenizer(
+    count: Callable[[RunConfig, list[File], float], _T], config: RunConfig, files: list[File], enough: float
+) -> _T:
+    """Call a function that loads the tokenizer, in a process of its own where that is possible."""
+    can_fork = sys.platform != "darwin"  # macOS aborts a fork that looks for a proxy, as a download does
+    if not can_fork or config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
+        return count(config, files, enough)
+    # The command stays as long as its run, and should not hold the memory of `transformers`.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), initializer=_hide_torch) as process:
+        return process.submit(count, config, files, enough).result()
 
 
 def _hide_torch() -> None:
@@ -97,13 +129,28 @@ def _hide_torch() -> None:
 
 
 def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool]:
-    """Scale the examples of a sample: by characters for documents, and by rows for chats."""
-    task = config.task
+    """Return the examples of the data as a sample tells them, and whether that is an estimate."""
     encoder = make_encoder(config, load_tokenizer(config.model_keys))
+    rows, sampled, total = _sample(encoder, files, enough, _COUNTING)
+    return sum(1 for _ in _lengths(encoder, rows)) * total / max(1, sampled), sampled < total
+
+
+def _sum_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[float, float]:
+    """Return the examples of the data and their tokens, as a sample tells them."""
+    encoder = make_encoder(config, load_tokenizer(config.model_keys))
+    rows, sampled, total = _sample(encoder, files, enough, _MEASURING)
+    lengths = list(_lengths(encoder, rows))
+    scale = total / max(1, sampled)
+    return len(lengths) * scale, sum(lengths) * scale
+
+
+def _sample(encoder: Encoder, files: list[File], enough: float, purpose: str) -> tuple[list[Row], int, int]:
+    """Return random rows in their order, their size, and that of all that were read: in characters for documents."""
+    task = encoder.task
     draw = random.Random(0).random
     sample: list[tuple[float, int, int, Row]] = []  # a heap by a random rank, with each row's position and size
     total = sampled = 0
-    for row in with_progress(encoder.read(files, lambda warning: None), _COUNTING):
+    for row in with_progress(encoder.read(files, lambda warning: None), purpose):
         is_document = _is_document(task, row[0])
         size = len(_text(task, row[0])) + 1 if is_document else 1
         heapq.heappush(sample, (draw(), total, size, row))
@@ -113,11 +160,20 @@ def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple
             sampled -= heapq.heappop(sample)[2]
         if total > enough * (_MAX_CHARACTERS_PER_TOKEN * task.max_length if is_document else 1):
             break
-    if not sample:  # all rows of this form are held out
-        return 0, False
-    chunks = row_chunks(row for *_, row in sorted(sample, key=lambda entry: entry[1]))
-    examples = encoder.finish(example for chunk in chunks for example in encoder.encode(iter(chunk)))
-    return sum(1 for _ in examples) * total / sampled, sampled < total
+    return [row for *_, row in sorted(sample, key=lambda entry: entry[1])], sampled, total
+
+
+def _lengths(encoder: Encoder, rows: list[Row]) -> Iterator[int]:
+    """Return the number of tokens of each example of some rows."""
+    task = encoder.task
+    if not rows:
+        return iter(())
+    if isinstance(task, ClassificationTask):  # its encoder only reads rows
+        texts = [cells[task.text_column] for cells, _ in rows]
+        pairs = [cells[task.text_pair_column] for cells, _ in rows] if task.text_pair_column else None
+        return map(len, tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length, encoder.rules)["input_ids"])
+    examples = encoder.finish(example for chunk in row_chunks(iter(rows)) for example in encoder.encode(iter(chunk)))
+    return (len(example["tokens"]) for example in examples)
 
 
 def _text(task: TaskSection, cells: Cells) -> Any:

@@ -38,6 +38,7 @@ class Rule(Enum):
     TODAYS_PROBE = "data_rules", 6, "A linear probe combines with everything that the manual lists."
     PROMPTS_TOGETHER = "data_rules", 7, "`task.eval_share` puts the rows with one prompt on one side."
     ONE_CLASS_ORDER = "data_rules", 7, "Classes are sorted whatever their letter case and Unicode form."
+    PASS_BY_TOKENS = "data_rules", 7, "On GPUs, a default pass of long examples has fewer of them."
     NAMED_HEAD = "model_rules", 2, "`trainable: head` is a linear probe, and no pattern of names."
     REPLACED_HEAD = "model_rules", 2, "A checkpoint's head for other classes is replaced."
     QUANTIZED_IN_DTYPE = "model_rules", 4, "Quantized layers compute in the run's `dtype`."

@@ -289,7 +289,8 @@ class TopLevelKeys(Section):
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
         "fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples. "
-        "Default without a recipe: 8 with GPUs, 2 on CPUs; [with rewards](gpus.md#sampling), 8 or more.",
+        "Default without a recipe: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; "
+        "[with rewards](gpus.md#sampling), 8 or more.",
         fixed=True,
         ge=1,
     )
@@ -304,8 +305,8 @@ class TopLevelKeys(Section):
     per_pass_batch_size: int = key(
         None,
         "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards 2, and "
-        "[on GPUs](gpus.md#sampling) a replica's share of a step.",
+        "fewer passes than there are replicas. Default: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 4 "
+        "on CPUs; with rewards 2, and [on GPUs](gpus.md#sampling) a replica's share of a step.",
         fixed=True,
         ge=1,
     )
