@@ -41,10 +41,14 @@ from actors._internal.reporting.trackers import Trackers, require
 from actors._internal.storage.handover import HandoverFile, remove_handover
 from actors._internal.storage.keeper import Keeper
 from actors._internal.storage.scaling import (
+    bad_devices,
     check_machines,
     excluded_machines,
+    record_bad_devices,
     record_exclusions,
     record_scaling,
+    recorded_bad_devices,
+    remember,
     was_scaled,
     with_growth,
 )
@@ -60,6 +64,7 @@ from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import MachinesChosen, check_target
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.opening import initial_state
+from zoray._core.protocol.roster import gpu_of
 from zoray._core.protocol.settled import settled_step
 from zoray._core.protocol.state import State
 from zoray._core.protocol.state_machine import transition
@@ -123,6 +128,8 @@ class Coordinator:
         self.fleet.stalls.is_believed = lambda name: (
             self.state is None or is_believed(self.state, name, time.monotonic())
         )
+        self.fleet.on_change = self._note_change
+        self._bad_devices: dict[str, int | None] = {}
         self._is_local = transport.is_local
         self.ledger: Ledger | None = None
         self.state: State | None = None
@@ -212,7 +219,7 @@ class Coordinator:
             case messages.Warn(text):
                 self.journal.warn(text)
             case Finish():
-                self.finish = action
+                self.finish = replace(action, text=self.fleet.failed_passes.explained(action.text))
 
     async def _compact(self, floor: int, now: float) -> None:
         """Delete the commits before the snapshot of step `floor`, unless a rewind or a replica may still need them."""
@@ -306,8 +313,7 @@ class Coordinator:
                 self._keeper.claim(self.ledger.next_step)
                 self.fleet.expect(self.ledger.header)
                 self._was_scaled |= await self._in_store(was_scaled, self.folder)
-                if not self._is_local:
-                    self.fleet.members.excluded = await self._in_store(excluded_machines, self.folder)
+                await self._remember_devices(is_takeover=handover is not None)
             self._frontend.start_relay()
             self._reception.open(self.config, self.term)
             first = await self.fleet.start(self.term, handover)
@@ -365,16 +371,16 @@ class Coordinator:
         return before
 
     def choose_machines(self, exclude: Sequence[str] = (), admit: Sequence[str] = ()) -> None:
-        """Keep replicas off some machines, also after a resume, and admit others again, whatever their faults.
+        """Keep replicas off some machines or GPUs, also after a resume, and admit others again, whatever their faults.
 
         Raises:
-            ConfigError: The run has no machine of such a name, or has no other.
+            ConfigError: The run has no machine or GPU of such a name, or has no other.
         """
         status = self.status()
-        check_machines(exclude, admit, status.machines)
+        check_machines(exclude, admit, status.machines | status.gpus)
         for change, names in (("excluded", exclude), ("admitted", admit)):
             for name in names:
-                self.journal.say(f"machine {name} is {change} by `zoray scale`")
+                self.journal.say(f"{self.fleet.members.describe(name)} is {change} by `zoray scale`")
         self.fleet.choose_machines(MachinesChosen(frozenset(exclude), frozenset(admit)))
         record_exclusions(self.folder, status.progress.step, self.fleet.members.excluded)
 
@@ -448,7 +454,6 @@ class Coordinator:
         if not self.term.supervised:
             return None
         self._handover_file = HandoverFile(self.term, self.config.replicas)
-        self.fleet.on_change = self._hand_over
         handover = self._handover_file.read()
         if handover is None:
             return None
@@ -459,6 +464,23 @@ class Coordinator:
         self.fleet.inherit(handover, self.config if memory is None else with_memory(self.config, memory))
         self.exporter.count_faults(handover.counters)  # before the first scrape, or they would seem to happen again
         return handover
+
+    async def _remember_devices(self, is_takeover: bool) -> None:
+        """Keep off what earlier jobs have kept off. A run on the user's own machine keeps off GPUs only."""
+        excluded = await self._in_store(excluded_machines, self.folder)
+        recorded = await self._in_store(recorded_bad_devices, self.folder)
+        self.fleet.members.excluded = frozenset(name for name in excluded if gpu_of(name) or not self._is_local)
+        self._bad_devices = {name: faults for name, faults in recorded.items() if gpu_of(name) or not self._is_local}
+        if not is_takeover:
+            remember(self.fleet.members, self._bad_devices, time.monotonic())
+
+    def _note_change(self) -> None:
+        """Write down what a successor and a resume must know of the replicas and their devices."""
+        self._hand_over()
+        if self.ledger is not None and (devices := bad_devices(self.fleet.members)) != self._bad_devices:
+            self.term.check()
+            self._bad_devices = devices
+            record_bad_devices(self.folder, self.ledger.next_step, devices)
 
     def _hand_over(self, stopping: bool = False) -> None:
         if self._handover_file is not None and self.finish is None:

@@ -113,6 +113,12 @@ class ReplicaActor:
 
         return [str(gpu) for gpu in ray.get_gpu_ids()]
 
+    def gpu_names(self) -> list[str]:
+        """Return names of those GPUs that outlive this process."""
+        from actors._internal.worker.gpu_names import own_gpu_names
+
+        return own_gpu_names()
+
     def share_gpus(self, gpus: list[str]) -> None:
         """Make the GPUs of the replica's other shards visible too. Call it before CUDA is used.
 
@@ -468,6 +474,19 @@ class ReplicaActor:
                 with self._redaction.errors():
                     raise
             return encode_reply(Failed.of(self.name, item, self._redaction.error(error)))
+
+    def examples_of(self, step: int, part: int, extent: Extent | None) -> list[int]:
+        """Return the numbers of a pass's training examples, from 1. Hidden data have none, nor has a linear probe."""
+        from zoray._core.forward.batch import Divisible
+
+        if self.config.hides_data or self.config.trainable_rule.is_linear_probe:
+            return []
+        try:
+            batches = self.worker.recipe.plan.at(extent).batches(self.task, step, part)
+        except Exception:  # the pass itself reports it
+            return []
+        ids = (batch.ids.reshape(len(batch.ids), -1)[:, 0] for batch in batches if isinstance(batch, Divisible))
+        return sorted({int(index) + 1 for own in ids for index in own})
 
     def report(self) -> ProcessReport:
         """Return the memory in use, and what is new since the last call: transfers, completions and warnings."""

@@ -402,12 +402,14 @@ def fault_panels() -> list[Panel]:
             "Stuck replicas, and machines left out",
             ("{{replica}} on {{host}} is stuck", latest("replica_stuck", "replica, host")),
             ("{{host}} is left out", latest("machine_left_out", "host")),
+            ("{{machine}} {{gpu}} is faulty", latest("device_faulty", "machine, gpu")),
         ).span(6),
         graph("Replica lag", ("{{replica}}", latest("replica_lag_steps", "replica"))).span(6),
         stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),
         stairs(
             "Checks so far",
             ("passes repeated", latest("checks_total")),
+            ("steps done again", latest("steps_redone_total")),
             ("{{kind}}", latest("faults_total", "kind", ',kind=~"wrong_slopes|undecided|diverged"')),
         ),
         stairs(

@@ -101,8 +101,17 @@ groups:
         annotations:
           summary: Replicas of the run {{ $labels.run }} disagreed on a pass.
           description: >-
-            Two replicas ran the same pass and sent different slopes. If a third could tell which was wrong, that machine
-            is avoided and its steps are computed again. The run's log says which it was.
+            Two replicas ran the same pass and sent different slopes. If a third could tell which was wrong, that GPU or
+            machine is avoided and its steps are computed again. The run's log says which it was.
+      - alert: ZorayFaultyDevice
+        expr: zoray_device_faulty > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The run {{ $labels.run }} has left out a faulty device on {{ $labels.machine }}.
+          description: >-
+            It starts no replica on {{ $labels.machine }} {{ $labels.gpu }}, and its log says why. On Kubernetes, new
+            pods may get the same device until you run kubectl cordon {{ $labels.machine }}.
       - alert: ZorayReplicaStuck
         # The series ends with its replica, which may be after a single scrape.
         expr: max_over_time(zoray_replica_stuck[5m]) > 0

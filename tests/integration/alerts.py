@@ -129,6 +129,8 @@ CASES = (
     Case("ZorayWrongSlopes", True, 10, {'zoray_faults_total{kind="wrong_slopes"}': "0+0x5 1+0x30"}),
     Case("ZorayWrongSlopes", True, 10, {'zoray_faults_total{kind="undecided"}': "0+0x5 1+0x30"}),
     Case("ZorayWrongSlopes", False, 10, {'zoray_faults_total{kind="late"}': "0+1x30"}),
+    Case("ZorayFaultyDevice", True, 1, {'zoray_device_faulty{machine="node-7",gpu="GPU-8f3a1c2e"}': "1 1"}),
+    Case("ZorayFaultyDevice", False, 3, {'zoray_device_faulty{machine="node-7",gpu="GPU-8f3a1c2e"}': "1 1 stale"}),
     Case("ZorayReplicaStuck", True, 3, {'zoray_replica_stuck{replica="r1",host="w2",phase="a pass"}': "1 1 stale"}),
     Case("ZorayReplicaStuck", False, 9, {'zoray_replica_stuck{replica="r1",host="w2",phase="a pass"}': "1 1 stale"}),
     Case("ZorayOutlierPasses", True, 15, {"zoray_outlier_passes_total": "0+1x30"}),

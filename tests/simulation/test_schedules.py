@@ -37,8 +37,9 @@ def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
 
 
 @pytest.mark.slow
-def test_a_liar_whose_weights_flip_may_end_before_its_first_check():
-    assert short_run(947091771).run().happened["undetectable wrong results"]
+@pytest.mark.parametrize("seed", [947091771, 70541195])
+def test_schedules_with_a_replica_that_is_wrong_in_two_ways(seed):
+    assert short_run(seed).run().ends
 
 
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():

@@ -8,7 +8,7 @@ from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import PEERS
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.guests import SimulatedGuestLink
-from tests.support.simulation.scenarios import after_step, steady
+from tests.support.simulation.scenarios import after_step, said, steady
 from tests.support.simulation.trace import healthy_and_sick
 from zoray._core.protocol.messages import Kind
 
@@ -17,12 +17,6 @@ pytestmark = pytest.mark.slow
 
 def step_seconds(world):
     return [end - start for start, end in pairwise(world.times)]
-
-
-def said(world, *words):
-    """Return the times of the lines in the log that have all these words."""
-    lines = ((at, text) for at, text in world.story if text.startswith(("log", "WARNING")))
-    return [at for at, text in lines if all(word in text for word in words)]
 
 
 def starts_on(world, machine):

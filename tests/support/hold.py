@@ -21,17 +21,22 @@ def environment(file: Path) -> dict[str, str]:
 
 def install() -> None:
     """Prepare a worker of Ray. Most never import the state machine, and are spared the time of that."""
+    after_import(_STATE_MACHINE, _hold)
+
+
+def after_import(name, change) -> None:
+    """Call a function with a module, as soon as that has been imported."""
     exec_module = SourceFileLoader.exec_module
 
-    def exec_and_hold(loader, module):
+    def exec_and_change(loader, module):
         exec_module(loader, module)
-        if module.__name__ == _STATE_MACHINE:
-            _hold(module)
+        if module.__name__ == name:
+            change(module)
 
-    if _STATE_MACHINE in sys.modules:
-        _hold(sys.modules[_STATE_MACHINE])
+    if name in sys.modules:
+        change(sys.modules[name])
     else:
-        SourceFileLoader.exec_module = exec_and_hold
+        SourceFileLoader.exec_module = exec_and_change
 
 
 def _hold(state_machine) -> None:

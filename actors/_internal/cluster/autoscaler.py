@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import ray
 
 from actors._internal.cluster.machines import ACCELERATOR_SHARE, free_resources, sites_of
 from actors._internal.cluster.ray_private import draining_nodes
-from actors._internal.reporting.device_count import ACCELERATOR
+from actors._internal.reporting.device_count import ACCELERATOR, room_for
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ConfigError, reason
 
@@ -22,6 +23,30 @@ def most_replicas() -> int | None:
     """Return for how many replicas the autoscaler may add machines, if `zoray render` has told."""
     limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
     return int(limit) if limit.isdecimal() else None
+
+
+def most_processes(shards: int) -> int | None:
+    """Return how many processes fit on the most machines that the autoscaler may have, with those for replacements."""
+    replicas = most_replicas()
+    spare = os.environ.get("ZORAY_SPARE_REPLICAS", "")
+    return None if replicas is None else (replicas + (int(spare) if spare.isdecimal() else 0)) * shards
+
+
+def places_taken(needs: Mapping[str, float], avoided: Collection[str]) -> Counter[str]:
+    """Return for each site how many processes with these needs the cluster's work and its avoided machines displace."""
+    taken: Counter[str] = Counter()
+    for node, unused in _staying_machines(avoided):
+        taken["".join(sites_of(node))] += room_for(needs, node["Resources"]) - room_for(needs, unused)
+    return taken
+
+
+def _staying_machines(avoided: Collection[str]) -> Iterator[tuple[dict[str, Any], dict[str, float]]]:
+    """Yield each entry of `ray.nodes()` that is not about to go, and what is free on it."""
+    free = free_resources()
+    draining = draining_nodes()
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"] and node["NodeID"] not in draining:
+            yield node, {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
 
 
 def seconds_to_wait(default: float) -> float:
@@ -72,17 +97,13 @@ def _in_use(avoided: Collection[str], types: Collection[str]) -> list[tuple[dict
     Args:
         types: The resources of the GPU types that the request names.
     """
-    free = free_resources()
-    draining = draining_nodes()
     bundles = []
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"] and node["NodeID"] not in draining:
-            unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
-            used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
-            if used["GPU"] > 0:  # or the autoscaler would count this work against idle GPUs of another type
-                used |= {kind: ACCELERATOR_SHARE for kind in types if kind in node["Resources"]}
-            selector = _selector(*sites_of(node))
-            bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
+    for node, unused in _staying_machines(avoided):
+        used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
+        if used["GPU"] > 0:  # or the autoscaler would count this work against idle GPUs of another type
+            used |= {kind: ACCELERATOR_SHARE for kind in types if kind in node["Resources"]}
+        selector = _selector(*sites_of(node))
+        bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
     return bundles
 
 

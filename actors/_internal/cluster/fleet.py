@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
+from actors._internal.cluster.failed_passes import FailedPasses
 from actors._internal.cluster.handshake import Handshake
 from actors._internal.cluster.stalls import Stalls
 from actors._internal.cluster.tasks import Tasks
@@ -27,13 +28,14 @@ from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.guests import left_to_guests
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.roster import gpu_of
 from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Link, ProcessFailed, RoomTaken, Stage, Transport, explained
 from zoray._core.transport.comparison import Comparison
-from zoray._core.transport.records import GATHERED, HandshakeReply, MalformedRecord, UnexpectedError
+from zoray._core.transport.records import GATHERED, HandshakeReply, MalformedRecord, NameGpus, UnexpectedError
 from zoray._core.transport.split_sum import SplitSum
 from zoray._core.transport.summer_shares import summing_machines
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
@@ -80,6 +82,7 @@ class Fleet:
         workforce: The processes that a growing batch follows.
         stalls: What finds the replicas that are stuck.
         handshake: What brings replicas in, and keeps what they have agreed on.
+        failed_passes: What knows the examples of the passes that have failed.
         summers: Those that share the sum, if it can be split.
         on_change: Function that is called when `members` has changed, before anything is done about it.
     """
@@ -96,6 +99,7 @@ class Fleet:
         self.handshake = Handshake(snapshots, journal, self.stalls)
         self.handshake.dtype = config.dtype
         self.handshake.comparison = Comparison(sites)
+        self.failed_passes = FailedPasses()
         self.on_change: Callable[[], None] = lambda: None
         self.summers: SplitSum | None = None
         self._summed_for: tuple[object, int] = (None, -1)
@@ -107,6 +111,7 @@ class Fleet:
         self._replicas: dict[str, Link] = {}
         self._tasks = Tasks()
         self._last_work: dict[str, asyncio.Task[None]] = {}
+        self._under_way: dict[str, list[tuple[tuple[Item, ...], Extent | None]]] = {}
         self._ready: list[messages.ReplicaReady] = []
         self._lost_races = 0  # replicas whose room other work has taken
 
@@ -235,10 +240,11 @@ class Fleet:
 
     def step_committed(self) -> None:
         """Note that the run makes progress: its replicas can work."""
+        self.failed_passes.clear()
         self._rebalance(membership.StepCommitted())
 
     def avoid(self, machines: messages.Avoid) -> None:
-        """Start no more replicas on some machines."""
+        """Start no more replicas on some devices."""
         self._rebalance(machines)
 
     def choose_machines(self, choice: membership.MachinesChosen) -> None:
@@ -268,7 +274,7 @@ class Fleet:
     def end(self, name: str, reason: str, *, fault: bool, nodes: Sequence[str] = (), is_proven: bool = False) -> None:
         """End a replica, if it has not ended.
 
-        A fault counts against its machines, as `ReplicaGone` describes. It is not logged here: the state machine warns
+        A fault counts against its devices, as `ReplicaGone` describes. It is not logged here: the state machine warns
         of the replicas that it releases or loses, and the caller of those that have not joined.
         """
         if name in self._replicas:
@@ -277,11 +283,13 @@ class Fleet:
             replica.end(healthy=not fault)
             self.handshake.replies.pop(name, None)
             self._last_work.pop(name, None)
+            if (under_way := self._under_way.pop(name, None)) and fault:
+                self.failed_passes.note(*under_way[0])
             self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
             self._journal.replica_changed(name, "lost" if fault else "left", reason=reason)
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
-            self._rebalance(membership.ReplicaGone(name, reason, fault, tuple(nodes), is_proven))
+            self._rebalance(membership.ReplicaGone(name, reason, fault, tuple(nodes), is_proven, replica.failed_ranks))
             if fault:
                 self._run(self._look_for_room())
 
@@ -362,10 +370,13 @@ class Fleet:
             await asyncio.sleep(_EXTRA_LOOK_INTERVAL)
             if not self.members.unfilled():
                 return
-            config = self._config
-            seen = await self._transport.look(config)
-            if seen is not None and config is self._config and seen.at >= self.members.seen:
-                self._rebalance(seen)
+            await self._look_again()
+
+    async def _look_again(self) -> None:
+        config = self._config
+        seen = await self._transport.look(config)
+        if seen is not None and config is self._config and seen.at >= self.members.seen:
+            self._rebalance(seen)
 
     async def _join(self, replica: Link, handover: Handover | None = None) -> None:
         """Bring a new or an adopted replica to the run's step. The run goes on meanwhile."""
@@ -377,7 +388,15 @@ class Fleet:
             else:
                 with self.stalls.awaiting(replica, "adoption", "a request of the last coordinator"):
                     await replica.reach(Stage.LOADING, replica.claim())
+            if replica.config.gpus_per_replica and name in self.members.replicas:
+                gpus = await replica.reach(Stage.STARTING, replica.ask(NameGpus()))
+                self._rebalance(membership.GpusTold(name, tuple(map(tuple, gpus))))
+                if replica.has_ended:
+                    return
             step = await self.handshake.bring_in(replica)
+            if name in self.members.replicas:
+                with self.stalls.awaiting(replica, "examples", "listing the examples of a pass"):
+                    await self.failed_passes.ask(replica)
         except RoomTaken:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
@@ -418,7 +437,8 @@ class Fleet:
         stages = len(replica.nodes) if reply.runs_jointly else 1
         width = len(replica.nodes) // stages
         ready = messages.ReplicaReady(name, step, width, replica.nodes, proven, reply.swept, reply.platform, stages)
-        self._ready.append(ready)
+        devices = self.members.devices_of(self.members.place_of(name))
+        self._ready.append(replace(ready, devices=devices, is_on_trial=self.members.has_hung(name)))
         if len(self._ready) * _JOIN_BATCHES >= sum(one.joining is not None for one in self._replicas.values()):
             self._admit_ready()
 
@@ -471,6 +491,8 @@ class Fleet:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
         kind = items[0].kind
+        under_way = self._under_way.setdefault(name, []) if name in self._replicas else []
+        under_way.append((items, extent))
         try:
             with self.stalls.awaiting(replica, kind.name, f"the {items[0]}"):
                 outcomes = await self._run_items(replica, items, commits, extent)
@@ -479,13 +501,17 @@ class Fleet:
                 return
             if isinstance(error, ProcessFailed):
                 self._events.put_nowait(self._located(error.outcome))
-                self.end(name, str(error), fault=True, nodes=error.nodes)
+                self.end(name, f"in the {error.outcome.item}, {error}", fault=True, nodes=error.nodes)
             else:
                 nodes = replica.lost_nodes or self.members.silent_nodes_of(name)
-                self.end(name, self._why_lost(replica, nodes, error), fault=True, nodes=nodes)
+                why = self._why_lost(replica, nodes, error).rstrip(".")
+                running = shorten([f"the {item}" for item in under_way[0][0]])
+                self.end(name, f"{why}. It was running {running}", fault=True, nodes=nodes)
             return
         if name not in self._replicas:
             return
+        under_way.remove((items, extent))
+        self.failed_passes.note((outcome.item for outcome in outcomes if isinstance(outcome, Failed)), extent)
         for outcome in outcomes:
             event = replace(outcome, extent=extent) if isinstance(outcome, Reply) else self._located(outcome)
             self._events.put_nowait(event)
@@ -515,7 +541,7 @@ class Fleet:
         """Add to an item's error where it has happened, and whether there is another place."""
         name = failure.replica
         hosts = "" if self._transport.is_local else self.members.hosts_of(name)
-        elsewhere = self.members.has_other_machine(name, self._replicas[name].nodes)
+        elsewhere = self.members.has_other_machine(name, self.members.devices_of(self.members.place_of(name)))
         return replace(failure, hosts=hosts, has_other_machine=elsewhere)
 
     async def _collect_report(self, replica: Link) -> None:
@@ -538,8 +564,10 @@ class Fleet:
                     self._launch(name, (node, *others))
                 case membership.Leave(name):
                     self._events.put_nowait(messages.RemoveReplica(name))
-                case membership.Cancel(name):
-                    self.end(name, "it is not needed any more", fault=False)
+                case membership.Cancel(name, reason):
+                    self.end(name, reason, fault=False)
+                case membership.Hold():
+                    self._run(self._hold(action))
                 case membership.Abandon(name, reason):
                     if name in self._replicas and self._replicas[name].joining is not None:
                         self._journal.warn(f"replica {name} cannot join: {reason}")
@@ -552,6 +580,12 @@ class Fleet:
                     self._give_up(text)
         if self.members.silent != silent:  # after the end of a dead machine's replicas, or they would seem to be back
             self._events.put_nowait(messages.MachinesSilent(self.members.silent))
+
+    async def _hold(self, hold: membership.Hold) -> None:
+        """Let placeholders take the bad GPUs of a machine, and look at the room that they leave."""
+        await self._transport.hold(hold.node, [gpu_of(device) for device in hold.gpus])
+        await self._look_again()
+        self._rebalance(membership.GpusHeld(hold.node))
 
     def _count_processes(self) -> None:
         replaced = self.members.replaced()
@@ -571,6 +605,7 @@ class Fleet:
         self._journal.replica_changed(name, "started", hosts=self._hosts(name))
 
     def _give_up(self, text: str) -> None:
+        text = self.failed_passes.explained(text)
         if self.handshake.first.done():
             advice = "see the log; if memory is short, set memory.max_tokens. Then resume: nothing is lost"
             self._fail(ResourceError(text, where=self._journal.folder.store.log_place, advice=advice))

@@ -11,7 +11,7 @@ from ray.util.placement_group import placement_group_table
 
 from actors._internal.cluster.ray_private import draining_nodes, free_by_machine
 from actors._internal.reporting.device_count import ACCELERATOR, room_for
-from zoray._core.protocol.membership import NodeView
+from zoray._core.protocol.roster import NODE_LABEL, ZONE_LABEL, NodeView
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
 
@@ -30,12 +30,19 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     """
     free = free_resources()
     draining = draining_nodes()
+    nodes = [node for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+    hosts = Counter(node["NodeManagerHostname"] for node in nodes)
     views = []
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"]:
-            name = node["NodeID"]
-            room = room_for(needs, free.get(name, {}))
-            views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
+    for node in nodes:
+        name = node["NodeID"]
+        host = node["NodeManagerHostname"]
+        labels = node.get("Labels", {})
+        machine = labels.get(NODE_LABEL) or (host if hosts[host] == 1 else "")
+        room = room_for(needs, free.get(name, {}))
+        gpus = int(node["Resources"].get("GPU", 0))
+        views.append(
+            NodeView(name, room, name in draining, host, sites_of(node), machine, gpus, labels.get(ZONE_LABEL))
+        )
     return tuple(views)
 
 

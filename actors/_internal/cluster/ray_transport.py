@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 import ray
 
-from actors._internal.cluster.autoscaler import most_replicas, request_machines, seconds_to_wait
+from actors._internal.cluster.autoscaler import most_processes, places_taken, request_machines, seconds_to_wait
 from actors._internal.cluster.failures import as_zoray_error
 from actors._internal.cluster.heartbeats import Heartbeats
 from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room, raylet_addresses
 from actors._internal.cluster.objects import SharedCommits
+from actors._internal.cluster.placeholders import Placeholders
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.cluster.summers import RaySummers
 from actors._internal.reporting.status import Log, describe_replicas
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
+from zoray._core.protocol.room import missing_processes
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import SITE_LABEL, guest_sites
 from zoray._core.store.lock import Term
@@ -46,6 +48,11 @@ _REPORT_AFTER = 10.0
 _REPORT_INTERVAL = 300.0
 """Seconds after which the log says again that the same replicas are missing."""
 
+_UNKNOWN_ZONES = (
+    "Kubernetes tells the pods no zone, as before version 1.35, so a replica's shards may be in different zones. If "
+    "the nodes span zones, render the run with --node-selector topology.kubernetes.io/zone=ZONE"
+)
+
 
 class RayTransport(Transport):
     """Starts the replicas of one run from a pool, on the machines of the Ray cluster.
@@ -60,6 +67,7 @@ class RayTransport(Transport):
         self.is_local = pool.embedded
         self._pool = pool
         self._commits = SharedCommits()
+        self._placeholders = Placeholders()
         self._journal = journal
         self._heartbeats = Heartbeats(lambda text: journal.warn(text))
         self._began = time.monotonic()
@@ -86,8 +94,13 @@ class RayTransport(Transport):
         """Ask the autoscaler for the missing machines, say in the log that replicas wait, and prepare spare ones."""
         self.request(config, members)
         self.report_missing(config, members)
+        if members.shards > 1 and any(view.zone == "" for view in members.nodes):
+            self._journal.warn(_UNKNOWN_ZONES)
         for node in _spare_machines(members):
             self._pool.fork_servers.start(node)
+
+    async def hold(self, node: str, gpus: Collection[str]) -> None:
+        await self._placeholders.hold(node, gpus)
 
     def take_over(self) -> dict[str, str]:
         """Take over the last coordinator's request to the autoscaler. Return the host name of each machine."""
@@ -139,16 +152,19 @@ class RayTransport(Transport):
             return
         self._next_request = now + _REQUEST_INTERVAL
         missing, useless = members.lacking()
-        # Ray's autoscaler adds all machines or none, so a request must stay within the cluster's limit.
-        if (limit := most_replicas()) is not None:
-            excess = max(0, members.target + len(useless) - limit)
-            counts = {site: count - excess for site, count in missing.items()}
-        else:  # the request is halved again and again, and then begins in full
-            intervals = int((now - self._began) / _HALVING_INTERVAL)
+        # Ray's autoscaler drops a request beyond the cluster's limit whole, and then removes all idle machines.
+        limit = most_processes(members.shards)
+        intervals = int((now - self._began) / _HALVING_INTERVAL)
+        if limit is None:  # the request is halved again and again, and then begins in full
             halvings = intervals % max(missing.values(), default=1).bit_length()
-            counts = {site: count // 2**halvings for site, count in missing.items()}
-        sites = [site for site, count in counts.items() for _ in range(max(1, count))]
-        self._ask(config, sites, useless)
+            missing = {site: max(1, count // 2**halvings) for site, count in missing.items()}
+        counts = {site: missing_processes(members, site, count, now) for site, count in missing.items()}
+        if limit is not None and counts:
+            taken = places_taken(self._pool.needs_of_process(config), useless)
+            # The user may have raised the limit for a larger target. A request for one replica finds that out.
+            least = members.shards if members.target * members.shards > limit else 0
+            counts = {site: max(least, min(count, limit - taken[site])) for site, count in counts.items()}
+        self._ask(config, [site for site, count in counts.items() for _ in range(count)], useless)
 
     def report_missing(self, config: RunConfig, members: Membership) -> None:
         """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
@@ -170,17 +186,20 @@ class RayTransport(Transport):
         needs = describe_needs(self._pool.needs(config))
         room = f" with {needs} free" if needs and not refused else ""
         sites = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
-        self._journal.say(missing + room + sites)
+        barred = shorten(sorted(members.barred))
+        admit = f". Left out: {barred}; `zoray scale RUN --admit NAME` uses one again" if barred else ""
+        self._journal.say(missing + room + sites + admit)
         self._has_reported = True
 
     def withdraw(self, config: RunConfig) -> None:
-        """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""
+        """Ask for no more machines, and free the bad GPUs. Otherwise their machines would stay."""
+        self._placeholders.close()
         self._ask(config, [], frozenset())
 
     def _ask(self, config: RunConfig, missing: list[str], avoided: frozenset[str]) -> None:
         if self._pool.embedded or not (missing or self.requested):
             return
-        warning = request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
+        warning = request_machines(self._pool.needs_of_process(config), missing, avoided)
         if warning is not None:
             self._journal.warn(warning)
         self.requested = bool(missing)

@@ -13,12 +13,13 @@ from zoray._core.models.bucket import listing_once
 from zoray._core.transport.records import Claim, is_record, read_request, write_error, write_reply
 from zoray.errors import RunError
 
-_BEFORE_LOADING = frozenset({"missing_files", "keep_code", "gpus", "share_gpus", "choose_dtype", "open_rendezvous"})
+_OF_GPUS = frozenset({"gpus", "gpu_names", "share_gpus", "choose_dtype"})
+_BEFORE_LOADING = _OF_GPUS | {"missing_files", "keep_code", "open_rendezvous"}
 
 _DONE_ONCE = _BEFORE_LOADING | {"load", "make_trainable_file", "handshake", "join"}
 """The calls of the handshake, whose results are kept."""
 
-_WITHOUT_COLLECTIVES = _BEFORE_LOADING | {"report", "position"}
+_WITHOUT_COLLECTIVES = _BEFORE_LOADING | {"report", "position", "examples_of"}
 """Calls that the processes of a sharded replica need not make together."""
 
 _UNDER_WAY = 3

@@ -15,6 +15,7 @@ from zoray._core.protocol.attendance import awaited_sites
 from zoray._core.protocol.decide import COUNTED_STEPS
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind, replica_guest
+from zoray._core.protocol.roster import gpu_of
 from zoray._core.protocol.state import Phase, State
 from zoray._core.system.progress import share_line
 from zoray._core.transport.base import EVALUATING
@@ -37,6 +38,7 @@ def describe(
     """Return the status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
     faults = asdict(state.counters) if state else {}
     checks = faults.pop("checks", 0)
+    steps_redone = faults.pop("steps_redone", 0)
     phase = "starting" if state is None else "stopping" if state.stopping else "running"
     shares = _pass_shares(state) if state and not progress.hides_times else {}
     return RunStatus(
@@ -54,6 +56,9 @@ def describe(
         lead=lead,
         capacity=capacity_of(members),
         machines=_machines(members),
+        gpus=_gpus(members),
+        cordon=members.nodes_to_cordon(),
+        steps_redone=steps_redone,
     )
 
 
@@ -68,8 +73,24 @@ def _pass_shares(state: State) -> dict[str, float]:
 
 def _machines(members: Membership) -> dict[str, str]:
     machines = {members.host(view.node): "usable" for view in members.nodes}
+    machines |= dict.fromkeys(members.machines.values(), "usable")
     machines |= {members.host(node): "faulty" for node in sorted(members.unusable.intersection(members.hosts))}
-    return machines | dict.fromkeys(sorted(members.excluded), "excluded")
+    machines |= {name: "faulty" for name in sorted(members.faulty - members.hosts.keys()) if not gpu_of(name)}
+    excluded = members.excluded.union(members.host(node) for node in members.hosts if _is_excluded(members, node))
+    return machines | {name: "excluded" for name in sorted(excluded) if not gpu_of(name)}
+
+
+def _is_excluded(members: Membership, node: str) -> bool:
+    """Return whether the user has excluded a pod by its node, or a machine by all its GPUs."""
+    gpus = members.gpus.get(node)
+    has_no_gpu = gpus is not None and gpus <= members.excluded and node in members.forbidden
+    return has_no_gpu or members.machine(node) in members.excluded
+
+
+def _gpus(members: Membership) -> dict[str, str]:
+    gpus = {name: "usable" for own in members.gpus.values() for name in sorted(own)}
+    gpus |= dict.fromkeys(sorted(filter(gpu_of, members.faulty)), "faulty")
+    return gpus | dict.fromkeys(sorted(filter(gpu_of, members.excluded)), "excluded")
 
 
 def describe_progress(

@@ -19,6 +19,7 @@ from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.protocol.membership import Membership, ReplicaPhase
 from zoray._core.protocol.messages import Counters, StepRecord, replica_guest
+from zoray._core.protocol.roster import gpu_of, machine_of
 from zoray._core.protocol.state import State
 from zoray._core.rollouts.statistics import by_function
 
@@ -42,6 +43,9 @@ _KINDS: dict[str, Callable[..., Any]] = {
     "counter": Counter,
     "histogram": partial(Histogram, buckets=_BUCKETS),
 }
+
+_NO_FAULTS = ("checks", "steps_redone")
+"""The `Counters` that have a metric of their own."""
 
 
 @old_members(answered="count_completions")
@@ -74,7 +78,7 @@ class Exporter:
         for name, values in (
             ("replica_events_total", ("started", "joined", "left", "lost")),
             ("exchanged_bytes_total", ("sent", "received")),
-            ("faults_total", [kind for kind in Counters.__slots__ if kind != "checks"]),
+            ("faults_total", [kind for kind in Counters.__slots__ if kind not in _NO_FAULTS]),
         ):
             for value in values:
                 self._series(name, value)
@@ -116,12 +120,15 @@ class Exporter:
             self._series("guest_replicas", replica_guest(name), place.phase.value).inc()
 
     def count_sick(self, members: Membership) -> None:
-        """Record which replicas are stuck, and which machines get no replica."""
+        """Record which replicas are stuck, and which machines and GPUs get no replica."""
         self._clear("replica_stuck")
         for name, place in members.everyone.items():
             if place.stuck_in:
                 self._series("replica_stuck", name, members.hosts_of(name), place.stuck_in).set(1)
-        self._clear("machine_left_out")
+        self._clear("machine_left_out", "device_faulty")
+        for device in members.faulty:
+            machine = machine_of(device)
+            self._series("device_faulty", members.hosts.get(machine, machine), gpu_of(device)).set(1)
         for node in members.unusable.intersection(members.hosts):
             self._series("machine_left_out", members.host(node)).set(1)
 
@@ -145,7 +152,7 @@ class Exporter:
         if counters is self._faults:
             return
         for kind, value in asdict(counters).items():
-            counter = self._series("checks_total") if kind == "checks" else self._series("faults_total", kind)
+            counter = self._series(f"{kind}_total") if kind in _NO_FAULTS else self._series("faults_total", kind)
             counter.inc(value - getattr(self._faults, kind))
         self._faults = counters
 

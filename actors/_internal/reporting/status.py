@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -202,6 +203,10 @@ class RunStatus:
         capacity: Number of replicas' processes that fit on the run's own cluster, with those that it has, or None if no
             limit is known.
         machines: For each host name in its cluster: "usable", "faulty" while it is left out, or "excluded" by the user.
+            On Kubernetes, it has the pods and their nodes.
+        gpus: The same for each GPU that a replica has had, by a name such as `gpu-7/GPU-8f3a1c2e`.
+        cordon: The Kubernetes nodes that are faulty, or have a faulty GPU. New pods may get those again.
+        steps_redone: Number of committed steps that were removed, because a faulty replica took part in them.
     """
 
     run: str
@@ -216,6 +221,19 @@ class RunStatus:
     lead: str = ""
     capacity: int | None = None
     machines: dict[str, str] = field(default_factory=dict)
+    gpus: dict[str, str] = field(default_factory=dict)
+    cordon: tuple[str, ...] = ()
+    steps_redone: int = 0
+
+    @property
+    def left_out(self) -> list[str]:
+        """Return the machines and GPUs that get no replica, each as in "gpu-7/gpu3 (faulty)"."""
+        return [f"{name} ({why})" for name, why in (self.machines | self.gpus).items() if why != "usable"]
+
+    @property
+    def cordon_command(self) -> str:
+        """Return the command that keeps new pods off the faulty nodes, or "" if there are none."""
+        return shlex.join(["kubectl", "cordon", *self.cordon]) if self.cordon else ""
 
     @property
     def guests(self) -> dict[str, int]:

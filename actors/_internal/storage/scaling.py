@@ -1,4 +1,4 @@
-"""The table `scaling` of a run: what `zoray scale` has asked for, so that later jobs go on at that size.
+"""The table `scaling` of a run: what `zoray scale` has asked for, and the bad devices. Later jobs go on from there.
 
 A row has a `step` and the keys that it changes. Null returns a key to the configuration's value. Unlike a file, a table
 never makes the coordinator wait for a bucket.
@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from zoray._core.config.load import validate_keys, with_memory
 from zoray._core.config.yaml12 import Document
 from zoray._core.pacing.pace import Pacing, advice_for_more_passes
+from zoray._core.protocol.machine_record import FailingMachine
+from zoray._core.protocol.membership import Membership, guest_machine
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, shorten
@@ -59,7 +61,7 @@ def check_machines(exclude: Collection[str], admit: Collection[str], known: Coll
             advice = (
                 f"Name one of {shorten(sorted(known))}. `zoray status --json` lists all." if known else "Try again."
             )
-            raise ConfigError(f"The run knows no machine {unknown[0]!r}.", where=flag, advice=advice)
+            raise ConfigError(f"The run knows no machine or GPU {unknown[0]!r}.", where=flag, advice=advice)
     if both := sorted(set(exclude).intersection(admit)):
         raise ConfigError(f"{both[0]} is both excluded and admitted.", where="--admit", advice="Name it only once.")
     if exclude and len(known) == 1:
@@ -75,6 +77,31 @@ def excluded_machines(folder: RunFolder) -> frozenset[str]:
     """Return the host names of the machines that `zoray scale` has excluded."""
     lists = [row["excluded"] for row in folder.scan("scaling") if "excluded" in row]
     return frozenset(lists[-1] if lists else ())
+
+
+def bad_devices(members: Membership) -> dict[str, int | None]:
+    """Return the faults of the devices that are left out, and None for those that have sent wrong slopes."""
+    devices = sorted(device for device in members.faulty if not device.startswith(guest_machine("")))
+    return {device: None if device in members.avoided else members.failing[device].faults for device in devices}
+
+
+def record_bad_devices(folder: RunFolder, step: int, devices: Mapping[str, int | None]) -> None:
+    """Record all `bad_devices` that there are now."""
+    folder.append("scaling", {"step": step, "bad_devices": dict(devices)})
+
+
+def recorded_bad_devices(folder: RunFolder) -> dict[str, int | None]:
+    """Return the `bad_devices` that were last recorded."""
+    recorded = [row["bad_devices"] for row in folder.scan("scaling") if "bad_devices" in row]
+    return dict(recorded[-1] if recorded else {})
+
+
+def remember(members: Membership, devices: Mapping[str, int | None], now: float) -> None:
+    """Give a new job the `bad_devices` of the last. Each ban begins anew."""
+    members.avoided |= {device for device, faults in devices.items() if faults is None}
+    for device, faults in devices.items():
+        if faults is not None:
+            members.failing.setdefault(device, FailingMachine(0, now, faults, left_out_until=now).restarted(now))
 
 
 def was_scaled(folder: RunFolder) -> bool:

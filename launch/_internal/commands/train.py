@@ -144,11 +144,13 @@ def scale(
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST", help="A machine that gets no more replicas, also after a resume."),
+        typer.Option(metavar="NAME", help="A machine or a GPU that gets no more replicas, also after a resume."),
     ] = None,
     admit: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST", help="A machine to use again, if it was excluded, or left out as faulty."),
+        typer.Option(
+            metavar="NAME", help="A machine or a GPU to use again, if it was excluded, or left out as faulty."
+        ),
     ] = None,
 ) -> None:
     """Change the number of replicas while a run goes on. Its result stays the same, unless its batch grows."""

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
 from actors._internal.reporting.machine_time import time_facts
-from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
+from actors._internal.reporting.status import Progress, RunStatus, counted, describe_replicas, position
 from actors._internal.reporting.transfers import transfer_facts
 from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
@@ -66,8 +66,11 @@ def view(status: RunStatus, width: int) -> RenderableType:
     grid.add_row(Text("cluster", "dim"), Text(replicas + describe_growth(status.grow)))
     if status.lead:
         grid.add_row(Text("lead", "dim"), Text(f"the guest {status.lead}"))
-    if unused := [f"{host} ({why})" for host, why in status.machines.items() if why != "usable"]:
-        grid.add_row(Text("left out", "dim"), Text(", ".join(unused), overflow="fold", no_wrap=False))
+    if status.left_out:
+        advice = f". Keep new pods off: {status.cordon_command}" if status.cordon else ""
+        grid.add_row(Text("left out", "dim"), Text(", ".join(status.left_out) + advice, overflow="fold", no_wrap=False))
+    if status.steps_redone:
+        grid.add_row(Text("done again", "dim"), Text(f"{counted(status.steps_redone, 'step')}, after wrong results"))
     if idle := status.adding_nothing:
         text = f"{shorten(idle)}: no pass in the last steps. Others are faster, or a step has too few (docs/scaling.md)"
         grid.add_row(Text("adds nothing", "dim"), Text(text, overflow="fold", no_wrap=False))

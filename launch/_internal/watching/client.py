@@ -64,7 +64,7 @@ class RunClient:
             what = f"{self.folder.name} is in progress under an earlier release of Zoray, which excludes no machines."
             advice = "stop the run, resume it with this release, and try again"
             raise RunError(what, where=self.folder.address, advice=advice)
-        check_machines(exclude, admit, status["machines"])
+        check_machines(exclude, admit, status["machines"] | status.get("gpus", {}))
         self._ask("/machines", exclude=",".join(exclude), admit=",".join(admit))
 
     def stop(self) -> None:

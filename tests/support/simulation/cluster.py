@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from tests.support.simulation.clock import NEVER
+from zoray._core.protocol.roster import NODE_LABEL, ZONE_LABEL
 from zoray._core.schema.sites import SITE_LABEL
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ class Machine:
         defect: One of `replica.DEFECTS` if every replica fails on it.
         slowness, slow_until: Factor on the time of its work, and the end of that.
         full_until: Time until which its disk has no room for a snapshot.
+        gpu_defects: The defects of single GPUs, by their numbers.
+        node, zone: Its Kubernetes node and the zone of that, if it is a pod.
     """
 
     name: str
@@ -56,6 +59,13 @@ class Machine:
     slowness: float = 1.0
     slow_until: float = 0.0
     full_until: float = 0.0
+    gpu_defects: dict[int, str] = field(default_factory=dict)
+    node: str = ""
+    zone: str = ""
+
+    def device(self, gpu: int | None) -> str:
+        """Return the name of one of its GPUs, or its own."""
+        return self.name if gpu is None else f"{self.node or self.name}/gpu{gpu}"
 
 
 class Cluster:
@@ -132,7 +142,19 @@ class Cluster:
                     replica.reset_connections(machine)
             machine.silent_since = None
 
-    # What Zoray asks of Ray. A process takes one CPU.
+    def free_gpus(self, machine: Machine) -> list[int]:
+        """Return the GPUs that no replica and no placeholder has. Ray gives a process the first of them."""
+        shards = (shard for replica in self.world.replicas_on(machine) for shard in replica.shards)
+        taken = {shard.gpu for shard in shards if shard.machine is machine} | self._held().get(machine.name, set())
+        return [gpu for gpu in range(machine.slots) if gpu not in taken]
+
+    def _held(self) -> dict[str, set[int]]:
+        return self.world.coordinator.held if self.world.coordinator else {}
+
+    # What Zoray asks of Ray. A process takes one CPU, and one GPU if there are any.
+
+    def _resources(self, slots: int) -> dict[str, float]:
+        return {"CPU": slots, "GPU": slots} if self.world.faults.gpus else {"CPU": slots}
 
     def nodes(self) -> list[dict]:
         return [
@@ -142,15 +164,16 @@ class Cluster:
                 "NodeManagerHostname": name,
                 "NodeManagerAddress": name,
                 "NodeManagerPort": 0,
-                "Resources": {"CPU": machine.slots},
-                "Labels": {SITE_LABEL: machine.site},
+                "Resources": self._resources(machine.slots),
+                "Labels": {SITE_LABEL: machine.site, NODE_LABEL: machine.node, ZONE_LABEL: machine.zone or None},
             }
             for name, machine in self.machines.items()
         ]
 
     def free_by_machine(self) -> dict[str, dict[str, float]]:
         used = Counter(node for replica in self.world.replicas.values() for node in replica.nodes)
-        return {name: {"CPU": machine.slots - used[name]} for name, machine in self.machines.items()}
+        used.update({name: len(gpus) for name, gpus in self._held().items()})
+        return {name: self._resources(machine.slots - used[name]) for name, machine in self.machines.items()}
 
     def draining_nodes(self) -> set[str]:
         return {name for name, machine in self.machines.items() if machine.is_draining}

@@ -33,6 +33,8 @@ class Faults:
     speeds: tuple[float, ...] = (1.0, 1.0, 1.3, 5.0)  # each replica draws a factor on its times
     memory: str = "zero3"  # of a replica with several shards, or "pipeline"
     backprops: bool = False  # so that no passes share a sweep
+    gpus: int = 0  # of a process. With 1, each slot is a GPU, and some defects are those of one GPU
+    small: str = ""  # the machines that lack the memory for a long pass
 
     # The most seconds that something takes.
     delay: float = 0.01  # a message
@@ -44,6 +46,7 @@ class Faults:
     # Probabilities.
     connection_reset: float = 0.0  # for a message
     item_fails: float = 0.0
+    long_pass: float = 0.0
     reply_malformed: float = 0.0
     hangs: float = 0.0  # for a replica, in a random phase
     disk_fault: float = 0.0  # for a coordinator
@@ -159,13 +162,22 @@ def plan(world: Simulation) -> None:
         world.fault("full disks", machine.name, 200.0)
 
     def break_down(machine: Machine) -> None:
-        machine.defect = rng.choice(DEFECTS)
-        world.fault("defects", f"every replica on {machine.name} {machine.defect}")
+        defect = rng.choice(DEFECTS)
+        gpu = pick_gpu(machine)
+        if gpu is None:
+            machine.defect = defect
+        else:
+            machine.gpu_defects[gpu] = defect
+        world.fault("defects", f"every replica on {machine.device(gpu)} {defect}")
+
+    def pick_gpu(machine: Machine) -> int | None:
+        return rng.choice([None, rng.randrange(machine.slots), 0]) if faults.gpus else None
 
     def lie(machine: Machine) -> None:
         if not world.liars:  # two machines with the same error outvote a third
-            world.liars[machine.name] = 0
-            world.fault("liars", machine.name)
+            device = machine.device(pick_gpu(machine))
+            world.liars[device] = 0
+            world.fault("liars", device)
 
     of_replicas = [
         (faults.crash_every, lambda replica: replica.crash(rng.uniform(0, rng.choice([1.0, 1.0, 30.0])))),

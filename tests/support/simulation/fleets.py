@@ -18,7 +18,7 @@ from itertools import pairwise
 from unittest.mock import patch
 
 from actors import coordinator
-from tests.support.simulation.clock import NEVER
+from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.trace import TraceSimulation
 from zoray._core.protocol.messages import Item, Kind
@@ -31,12 +31,13 @@ SPOT_HOUR = ((1, 1), (6, -1), (6, -1), (10, -1), (22, 1), (33, 1), (33, 1), (45,
 
 
 class FleetSimulation(TraceSimulation):
-    """An endless run on machines with one process each. They are named m0, m1, ...
+    """An endless run on machines that are named m0, m1, ...
 
     Args:
         factors: The factor on the times of each machine.
         seconds, start: Time of a pass at factor 1, and of a replica's start.
         spare: Number of further replicas that the run asks for, and that get the machines which are added.
+        slots: Number of processes on each machine.
         tick: `Simulation.tick`, in times of a pass.
         faults: Further keys of `Faults`.
     """
@@ -52,13 +53,14 @@ class FleetSimulation(TraceSimulation):
         delay: int = 0,
         round_trip: float = 0.0,
         tick: float = 0.1,
+        slots: int = 1,
         **faults: object,
     ) -> None:
         super().__init__([], 0.0, passes, delay=delay, join_seconds=start, tick=tick * seconds)
-        self.faults = replace(self.faults, delay=0.001, slots=1, **faults)
-        self.faults = replace(self.faults, replicas=len(factors) // self.faults.shards + spare)
+        self.faults = replace(self.faults, delay=0.001, slots=slots, **faults)
+        self.faults = replace(self.faults, replicas=len(factors) * slots // self.faults.shards + spare)
         for number, factor in enumerate(factors):
-            self.cluster.machines[f"m{number}"] = Machine(f"m{number}", 1, slowness=factor, slow_until=NEVER)
+            self.cluster.machines[f"m{number}"] = Machine(f"m{number}", slots, slowness=factor, slow_until=NEVER)
         self.spread = 0.02
         self.pass_seconds = seconds
         self.latency = round_trip / 2
@@ -131,6 +133,20 @@ def spot_hour(passes: int, delay: int) -> float:
     return world.kept_seconds(30.0) / (60 * (5 * 60 + sum((60 - minute) * change for minute, change in SPOT_HOUR)))
 
 
+def one_bad_gpu(machines: int, defect: str = "", seconds: float = 7200.0) -> tuple[float, FleetSimulation]:
+    """Return the share of the healthy GPUs' time that stays in the ledger, on machines of 8 GPUs.
+
+    The bad GPU negates its slopes, or has another defect.
+    """
+    world = FleetSimulation([1.0] * machines, slots=8, gpus=1, tick=0.2)
+    if defect:
+        world.cluster.machines["m0"].gpu_defects[3] = defect
+    else:
+        world.liars["m0/gpu3"] = 0
+    world.run(until=seconds)
+    return world.kept_seconds(0.0) / seconds / (8 * machines - 1), world
+
+
 def uneven_passes(passes: int | None = 8) -> tuple[float, FleetSimulation]:
     """Return the time of steps on 8 equal machines over that of their longest passes, which are log-normal."""
 
@@ -180,3 +196,27 @@ def cost_of_a_join(replicas: int = 256, clock=time.process_time) -> tuple[float,
     with patch.object(coordinator, "transition", timed):
         world.run(until=70)
     return max(spent[step] for step in spent if step > 1), spent[1]
+
+
+def coordinators_cost(replicas: int) -> dict[str, float]:
+    """Return the CPU seconds of the coordinator's whole loop: for a start, a plain step, one with a join, a status."""
+    world = FleetSimulation([1.0] * replicas, replicas, start=12.0, spare=1)
+    world.add_at(46.0, "late")
+    spent = Counter()
+    run_ready = VirtualLoop._run_ready
+
+    def timed(loop):
+        began = time.process_time()
+        step = world.acknowledged
+        run_ready(loop)
+        spent[step] += time.process_time() - began
+
+    def ask_for_status():
+        began = time.process_time()
+        world.coordinator.coordinator.status()
+        spent["status"] = time.process_time() - began
+
+    world.at(40.0, ask_for_status)
+    with patch.object(VirtualLoop, "_run_ready", timed):
+        world.run(until=75)
+    return {"start": spent[0], "step": spent[2], "join": max(spent[3], spent[4], spent[5]), "status": spent["status"]}

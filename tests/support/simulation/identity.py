@@ -24,10 +24,10 @@ HEADER = {
 
 
 @cache
-def run_config(replicas: int, shards: int, sites: tuple[str, ...], kind: str = "zero3") -> RunConfig:
+def run_config(replicas: int, shards: int, sites: tuple[str, ...], kind: str = "zero3", gpus: int = 0) -> RunConfig:
     """Return the keys that the fleet reads. The arithmetic is that of a `Problem`."""
     keys = {"model": "m", "dtype": "float32", "method": "mezo", "learning_rate": 0.1, "directions": 256}
-    keys |= {"max_steps": 1000, "replicas": replicas, "threads_per_replica": 1, "gpus_per_replica": 0}
+    keys |= {"max_steps": 1000, "replicas": replicas, "threads_per_replica": 1, "gpus_per_replica": gpus}
     if shards > 1:
         keys |= {"memory": {"kind": kind, "shards": shards}} | ({"trainable": "lora"} if kind == "pipeline" else {})
     if sites:

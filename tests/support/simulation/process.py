@@ -28,6 +28,7 @@ class Process(VirtualLoop):
 
     Attributes:
         computation: The latest sum or comparison that was given to a thread.
+        held: The numbers of the GPUs that its placeholders have on each machine.
     """
 
     coordinator: WatchedCoordinator
@@ -39,6 +40,7 @@ class Process(VirtualLoop):
         self.store = MemoryStore(self)
         self.term = MemoryTerm(self.store, world.claim, f"job{world.job}", world.epoch, supervised=True)
         self.computation: asyncio.Future | None = None
+        self.held: dict[str, set[int]] = {}
         self.create_task(self._main())
 
     @property
@@ -116,7 +118,8 @@ class Process(VirtualLoop):
     async def _coordinate(self) -> m.Finish:
         world = self.world
         faults = world.faults
-        config = run_config(faults.replicas or 1, faults.shards, world.problem.settings.sites, faults.memory)
+        sites = world.problem.settings.sites
+        config = run_config(faults.replicas or 1, faults.shards, sites, faults.memory, faults.gpus)
         self.coordinator = WatchedCoordinator(config, str(FOLDER))
         try:
             await self.coordinator.prepare(self.store.has(self.store.ledger_file), term=self.term)

@@ -70,11 +70,13 @@ class Shard(ReplicaServer):
 
     Attributes:
         under_way: The replies for which coordinators wait.
+        gpu: Number of its GPU, if it has one.
     """
 
     def __init__(self, group: Replica, machine: Machine) -> None:
         self.group = group
         self.machine = machine
+        self.gpu: int | None = None
         self.queue: deque[Call] = deque()
         self.under_way: list[asyncio.Future] = []
         self._served: set[tuple[int, int]] = set()
@@ -102,6 +104,21 @@ class Shard(ReplicaServer):
         self.under_way = []
         self.group.world.after(seconds, lambda: [call.set_exception(error) for call in failing if not call.done()])
 
+    @property
+    def defects(self) -> tuple[str, str]:
+        return self.machine.defect, self.machine.gpu_defects.get(self.gpu, "")
+
+    def gpu_names(self):
+        return [f"gpu{self.gpu}"]
+
+    gpus = gpu_names
+
+    def share_gpus(self, gpus):
+        pass
+
+    def examples_of(self, step, part, extent):
+        return [100 * step + part]
+
     def missing_files(self, paths):
         return []
 
@@ -110,7 +127,7 @@ class Shard(ReplicaServer):
 
     def load(self, name, config, *_):
         self.config = config
-        if self.group.shows_defect("raises in load"):
+        if "raises in load" in self.defects and self.group.shows_defect("raises in load"):
             raise ResourceError("no GPU is usable")
 
     def make_trainable_file(self):
@@ -118,7 +135,8 @@ class Shard(ReplicaServer):
 
     def handshake(self, *_):
         reply = handshake_reply(self.config, self.machine.name, self.group.swept)
-        return replace(reply, platform=self.group.world.platform, runs_jointly=self.group.stages > 1)
+        platform = self.group.world.platform + " small" * self.group.is_small
+        return replace(reply, platform=platform, runs_jointly=self.group.stages > 1)
 
     def join(self, header, genesis, agreed, floor):
         self._genesis = genesis
@@ -162,6 +180,11 @@ class Replica:
         self.guest = m.replica_guest(name)
         self.nodes = tuple(machine.name for machine in machines)
         self.shards = [Shard(self, machine) for machine in machines]
+        for machine in set(machines) if world.faults.gpus and not self.guest else ():
+            own = (shard for shard in self.shards if shard.machine is machine)
+            for shard, gpu in zip(own, world.cluster.free_gpus(machine), strict=False):
+                shard.gpu = gpu
+        self.is_small = not set(self.nodes).isdisjoint(world.faults.small)
         self.speed = world.speeds.get(self.guest or name) or world.rng.choice(world.faults.speeds)
         self.stages = len(machines) if world.faults.memory == "pipeline" and not self.guest else 1
         sweeps = (len(machines) == 2 or self.stages > 1) and not world.faults.backprops
@@ -183,7 +206,8 @@ class Replica:
 
     @property
     def lies_from(self) -> float:
-        return min(self.world.liars.get(who, NEVER) for who in (self.name, *self.nodes))
+        devices = (shard.machine.device(shard.gpu) for shard in self.shards)
+        return min(self.world.liars.get(who, NEVER) for who in (self.name, *self.nodes, *devices))
 
     def freeze(self, seconds: float) -> None:
         self.world.fault("freezes", self.name, seconds)
@@ -226,7 +250,9 @@ class Replica:
         self.world.once(self._is_awake, self._serve)
 
     def shows_defect(self, defect: str) -> bool:
-        if not any(shard.machine.defect == defect for shard in self.shards):
+        queued = (item for shard in self.shards if shard.queue for item in shard.queue[0].items)
+        has_bad_row = any(self.world.bad_rows.get(item) == defect for item in queued)
+        if not (has_bad_row or any(defect in shard.defects for shard in self.shards)):
             return False
         self.world.failed_on.add(self.nodes)
         self.world.symptom(f"defect: {defect}")
@@ -334,8 +360,11 @@ class Replica:
 
     def _run_pass(self, weight: float, item: m.Item, extent: Extent | None) -> m.Reply | m.Failed:
         world = self.world
-        if self.shows_defect("raises in pass"):
+        if self.shows_defect("raises in pass") or world.bad_rows.get(item) == "raises in pass":
             return m.Failed(self.name, item, "RuntimeError: CUBLAS_STATUS_EXECUTION_FAILED")
+        if self.is_small and world.is_long(item):
+            world.symptom("passes that do not fit")
+            return m.Failed(self.name, item, "an example does not fit into memory", lacks_resources=True)
         self.gives_nan |= self.shows_defect("gives NaN")
         result = world.problem.run(math.nan if self.gives_nan else weight, item, extent)
         if world.problem.settings.is_repeatable and NO_SLOPE in result.slopes:

@@ -13,6 +13,7 @@ from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.roster import machine_of
 from zoray._core.protocol.state import State
 from zoray._core.transport.base import Link
 
@@ -160,11 +161,12 @@ class Progress:
     def remove_bad_machines(self) -> bool:
         """Do what a user must do if work has failed on several machines, or on all. Return whether it has."""
         world = self.world
-        usable = [one for one in world.cluster.workers if not one.is_draining and one.name not in world.liars]
-        bad = [one for one in world.cluster.workers if one.defect]
+        lying = set(map(machine_of, world.liars))
+        usable = [one for one in world.cluster.workers if not one.is_draining and one.name not in lying]
+        bad = [one for one in world.cluster.workers if one.defect or one.gpu_defects]
         room = Counter()
         for one in usable:
-            room[one.site] += one.slots * (not one.defect)
+            room[one.site] += (one.slots - len(one.gpu_defects)) * (not one.defect)
         has_room = all(room[one.site] >= world.faults.shards for one in bad)
         if len(world.failed_on) < 2 and has_room:
             return False

@@ -61,6 +61,12 @@ def after_step(world, step, seconds, fault):
     world.before_action = watch
 
 
+def said(world, *words):
+    """Return the times of the lines in the log that have all these words."""
+    lines = ((at, text) for at, text in world.story if text.startswith(("log", "WARNING")))
+    return [at for at, text in lines if all(word in text for word in words)]
+
+
 def with_delay(world, delay):
     problem = world.problem
     world.problem = replace(problem, settings=replace(problem.settings, delay=delay, keeps_batches=False))
@@ -107,6 +113,8 @@ def any_schedule(seed):
     speeds = pick([world.faults.speeds] * 2 + [UNLIKE_SPEEDS])
     memory = pick(["zero3", "zero3", "pipeline"])
     world.faults = replace(world.faults, speeds=speeds, memory=memory, backprops=pick([False, False, True]))
+    small = pick(["", "", "", "a", "ab"])
+    world.faults = replace(world.faults, gpus=pick([0, 1]), small=small, long_pass=0.1 * bool(small))
     world.reviews_rarely = pick([False, False, True])
     world.pass_seconds = pick([world.pass_seconds] * 3 + [0.5])  # so that requests are sent early
     check_share = pick([world.problem.settings.check_share] * 4 + [DEFAULT_CHECK_SHARE])

@@ -64,7 +64,7 @@ class Simulation(Clock):
     Args:
         problem, faults: Drawn from the seed by default.
         corrupt: Replicas whose weights change by themselves, and at which step.
-        liars: Replicas, or machines, that negate their slopes from a step on.
+        liars: Replicas, machines or GPUs that negate their slopes from a step on.
         disk_fault: The system call of the first coordinator that fails, and how (see `Disk`).
         power_cut: The action of the coordinators before which the power fails.
 
@@ -74,6 +74,8 @@ class Simulation(Clock):
         ends: How each job ended.
         speeds: Factor on the times of some replicas. The others draw theirs.
         hangs: The phase in which each of some replicas will hang.
+        bad_rows: The defect that each of some passes brings out on every replica.
+        splits_passes: Whether the user has set `memory.max_tokens`, so that long passes fit everywhere.
         tick: Seconds by which the coordinator's timers may be late (see `VirtualLoop`). With 0, they are exact.
         reviews_rarely: Whether the state machine reviews as rarely as with 16 times the replicas.
         latency: Seconds that each message in the cluster takes at least.
@@ -114,6 +116,8 @@ class Simulation(Clock):
         self.power_cut_at = power_cut
         self.speeds: dict[str, float] = {}
         self.hangs: dict[str, str] = {}
+        self.bad_rows: dict[m.Item, str] = {}
+        self.splits_passes = False
         self.tick = 10.0
         self.spread = 0.5 if faults else self.rng.choice([0.02, 0.5])
         self.pass_seconds = PASS_SECONDS
@@ -197,6 +201,10 @@ class Simulation(Clock):
 
     def item_seconds(self, item: m.Item) -> float:
         return self.pass_seconds * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
+
+    def is_long(self, item: m.Item) -> bool:
+        """Return whether a pass fits only on large machines."""
+        return not self.splits_passes and random.Random(f"{self.seed}/{item}").random() < self.faults.long_pass
 
     # What there is.
 
@@ -323,6 +331,8 @@ class Simulation(Clock):
         if finish.reason == self.expected.reason and is_complete:
             self.result.check(finish)
             self.finished = True
+        elif self._of_job["passes that do not fit"] and finish.reason == "failed":
+            self.splits_passes = True
         elif not self._has_cause(finish):
             what = f"the run ends as {finish.reason} without a cause: {finish.text}"
             if finish.reason != "failed" or not self.progress.remove_bad_machines():

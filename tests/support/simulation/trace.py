@@ -40,6 +40,7 @@ class TraceSimulation(Simulation):
 
     Attributes:
         sizes: The number of passes in each committed step.
+        spoiled: The committed steps that a replica with wrong numbers has changed.
     """
 
     problem: GrowingProblem
@@ -71,7 +72,8 @@ class TraceSimulation(Simulation):
         self.tick = tick
         self.shortest_start = join_seconds
         self._end = end
-        self._last: Commit | None = None
+        self.spoiled: set[int] = set()
+        self._commits: list[Commit] = []
         for at, is_added, name in trace:
             self.at(at, partial(self.cluster.add, Machine(name, 1)) if is_added else partial(self.silence, name))
 
@@ -89,15 +91,22 @@ class TraceSimulation(Simulation):
 
     def before_append(self, commit: Commit) -> None:
         size = commit.pace.size if commit.pace else self.problem.pacing.first.size
+        for kept in (self._commits, self.sizes):  # the run may have gone back
+            del kept[commit.step :]
+        for kept in (self.expected.weights, self.expected.ends):
+            del kept[commit.step + 1 :]
+        self.spoiled = {step for step in self.spoiled if step < commit.step}
         if commit.hash != self._scheduled(commit.step, size).hash:
-            self.fail(f"step {commit.step} differs from that of the run with its sizes as a schedule")
-        self._last = commit
+            if not self.wrong:
+                self.fail(f"step {commit.step} differs from that of the run with its sizes as a schedule")
+            self.spoiled.add(commit.step)
+        self._commits.append(commit)
         self.sizes.append(size)
         self.expected.weights.append(apply(self.expected.weights[-1], commit))
         self.expected.ends.append(self.expected.ends[-1] + commit.record_size)
 
     def _scheduled(self, step: int, size: int) -> Commit:
-        last = self._last
+        last = self._commits[-1] if self._commits else None
         settings = self.problem.paced(grow=None, later_sizes=((step, size),)).settings
         stride, fitted = settings.sized(step, last.pace if last else None, workers=1)
         weight = self.expected.weights[max(0, step - settings.delay)]

@@ -16,6 +16,7 @@ from zoray._core.transport.base import Link, RoomTaken
 from zoray.errors import ZorayError
 
 _LATENCY = 1e-4
+_PLACEHOLDER_START = 2.0
 
 
 class SimulatedTransport(RayTransport):
@@ -23,6 +24,15 @@ class SimulatedTransport(RayTransport):
 
     def link(self, name, nodes, config, term):
         return SimulatedLink(name, nodes, config, term)
+
+    async def hold(self, node, gpus):
+        process = asyncio.get_running_loop()
+        await asyncio.sleep(_PLACEHOLDER_START)
+        machine = process.world.cluster.machines.get(node)
+        at_hand = {*process.held.pop(node, ()), *process.world.cluster.free_gpus(machine)} if machine else ()
+        if held := {gpu for gpu in at_hand if f"gpu{gpu}" in gpus}:
+            process.held[node] = held
+            process.world.happened["GPUs held"] += 1
 
     def summer_hosts(self, config):
         return None

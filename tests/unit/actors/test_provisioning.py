@@ -38,8 +38,10 @@ def test_a_request_is_halved_only_if_the_clusters_limit_is_unknown(limit, sizes,
     monkeypatch.setattr("actors._internal.cluster.ray_transport.time", Mock(monotonic=iter([0, 0, 30, 60]).__next__))
     transport = RayTransport(ReplicaPool(), Mock())
     monkeypatch.setattr(transport, "_ask", ask := Mock())
+    monkeypatch.setattr("actors._internal.cluster.ray_transport.places_taken", lambda *_: {"": 2})
+    replicas = {name: Placement("a", ReplicaPhase.ACTIVE, 0.0, 0.0) for name in ("r0", "r1")}
     for _ in sizes:
-        transport.request(Mock(), Mock(target=10, lacking=lambda: ({"": 8}, frozenset())))
+        transport.request(CONFIG, Membership(10, replicas))
     assert [len(call.args[1]) for call in ask.call_args_list] == sizes
 
 

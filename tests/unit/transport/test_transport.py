@@ -43,6 +43,8 @@ IDENTITY = Identity("1", "code", "config", "base", "layout", "data", {"by_row": 
 EXCHANGES = [
     (r.Claim("tenant", 2), 7),
     (r.ListGpus(), ["0"]),
+    (r.NameGpus(), ["GPU-8f3a1c2e"]),
+    (r.ListExamples(3, 1, None), [4, 17]),
     (r.ShareGpus(["0", "1"]), None),
     (r.ChooseDtype(CONFIG), "float32"),
     (r.FindMissingFiles([ODD_TEXT]), [ODD_TEXT]),

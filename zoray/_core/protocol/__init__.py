@@ -18,13 +18,14 @@ The example leaves out the checksums that new replicas are asked for.
 
 Each replica has one `member.Status`, and the rest of the package asks that what the replica may do:
 
-    status   the replica            is_member  is_present  gets_work  is_sound  owes_check  owes_digest
-    WORKING  is none of the below   yes        yes         yes        yes       yes         yes
-    FAILING  has just had an error  yes        yes         yes        no        no          yes
-    LEAVING  was asked to leave     yes        yes         no         yes       yes         no
-    STUCK    makes no progress      yes        yes         no         no        yes         yes
-    SUSPECT  has a silent machine   yes        no          no         no        no          no
-    GONE     has ended              no         no          no         no        no          no
+    status    the replica              is_member  is_present  gets_work  is_sound  owes_check  owes_digest
+    WORKING   is none of the below     yes        yes         yes        yes       yes         yes
+    FAILING   has just had an error    yes        yes         yes        no        no          yes
+    LEAVING   was asked to leave       yes        yes         no         yes       yes         no
+    STUCK     makes no progress        yes        yes         no         no        yes         yes
+    ON_TRIAL  has a device that hung   yes        yes         no         no        no          no
+    SUSPECT   has a silent machine     yes        no          no         no        no          no
+    GONE      has ended                no         no          no         no        no          no
 
 - `is_member`: Its replies count, and its steps are rewound if it turns out to be faulty.
 - `is_present`: The items that it has stay its own, and it counts where the run needs a second replica.
@@ -34,6 +35,7 @@ Each replica has one `member.Status`, and the rest of the package asks that what
 - `owes_digest`: A comparison of all weights waits for it.
 
 Of several conditions, the lowest in the table counts. Speed is no status: a slow replica works, and gets a small share.
+A replica on trial repeats a pass of another until it has delivered one, unless no other device works.
 
 Read in this order:
 
@@ -43,8 +45,8 @@ Read in this order:
    books, and `decide` makes the commit.
 4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `nonfinite` NaN.
    `failures` handles errors, and `suspects` the replicas on silent machines.
-5. `membership`: starting, replacing and ending replicas, by each `machine_record`. `handover`: what the next
-   coordinator needs.
+5. `membership`: starting, replacing and ending replicas, by the `roster`, each `machine_record`, and the free
+   `room`. `handover`: what the next coordinator needs.
 6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas), `guests`, `attendance`
    (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 

@@ -13,7 +13,7 @@ from zoray._core.ledger.log import READ_CHUNK
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.guests import awaited, trusted
 from zoray._core.protocol.member import FIRST_DEADLINE, Member, Status
-from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
+from zoray._core.protocol.messages import Action, Assign, Finish, Item, Kind, Release, Rewind, Warn
 from zoray._core.protocol.state import Phase, State
 from zoray._core.records import PassResult, SplitSketches
 
@@ -40,6 +40,9 @@ _EARLIEST_DEADLINE = 1.0
 
 _ATTEMPTS = 3
 """Errors of an item on one machine after which that machine is no witness for it."""
+
+_MAX_SETBACKS = 3
+"""Number of rewinds to before its furthest step that a run survives."""
 
 
 def catch_up(state: State, name: str, now: float, actions: list[Action]) -> None:
@@ -79,6 +82,19 @@ def witnesses(state: State, author: str, item: Item) -> list[str]:
     able = [name for name in able if failures[state.machines.get(name, ())] < _ATTEMPTS]
     nodes = set(state.machines.get(author, ()))
     return [name for name in able if nodes.isdisjoint(state.machines.get(name, ()))] or able
+
+
+def kind_of(state: State, name: str) -> str:
+    """Return what a replica shares with those that have as much memory: its platform, if it has one."""
+    return state.platforms.get(name) or name
+
+
+def larger(state: State, item: Item) -> list[str]:
+    """Return the replicas that may have the memory for an item, for which replicas of other kinds have lacked it."""
+    tried = state.too_small.get(item, ())
+    members = ((name, state.members[name]) for name in trusted(state.members)) if tried else ()
+    able = (name for name, member in members if member.status.gets_work and state.settings.may_run(member, item))
+    return [name for name in able if kind_of(state, name) not in tried]
 
 
 def can_save(state: State) -> bool:
@@ -190,6 +206,8 @@ def release(
 ) -> None:
     """Remove a replica from the run, and have its processes ended. With `fault`, warn the user."""
     remove(state, name)
+    if is_proven:
+        state.distrusted |= set(state.machines.get(name, ()))
     actions.append(Release(name, reason, fault, is_proven))
     if fault:
         actions.append(Warn(f"replica {name} is released: {reason}"))
@@ -210,14 +228,30 @@ def request_rewind(state: State, first: int, fault: str, actions: list[Action]) 
         first = state.floor
     if first < state.step:
         state.count("rewinds")
+        state.count("steps_redone", state.step - first)
+        if first >= state.furthest:
+            state.furthest = state.step
+            state.setbacks = 0
+        state.setbacks += 1
         text = f"steps {first} to {state.step - 1} are computed again: a replica with {fault} took part in them"
         actions += [Warn(text), Rewind(first)]
 
 
 def await_rewind(state: State, first: int, actions: list[Action]) -> None:
-    """Release all replicas if `request_rewind` removes commits. Healthy ones may join again, from a snapshot."""
+    """Release all replicas if `request_rewind` removes commits. Healthy ones may join again, from a snapshot.
+
+    A run that keeps going back ends instead.
+    """
     first = max(first, state.floor)
-    if first < state.step and state.phase is not Phase.FINISHED:
+    if first >= state.step or state.phase is Phase.FINISHED:
+        return
+    if state.setbacks > _MAX_SETBACKS:
+        text = (
+            f"the run cannot get beyond step {state.furthest}: wrong results have sent it back {state.setbacks} times"
+        )
+        advice = "a machine computes wrongly, and the log names its replicas: resume on another"
+        state.end(Finish("numerics", first, text, advice), actions)
+    else:
         state.phase = Phase.REWINDING
         for name, member in tuple(state.members.items()):
             is_at_hand = member.status is Status.WORKING and member.round_trip.is_short

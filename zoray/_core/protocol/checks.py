@@ -7,8 +7,9 @@ their results were sent. Without a delay, a replica cannot tell a repeated pass 
 Votes from one platform must have the same bits, and others must agree within a `tolerance`.
 
 If two votes differ, more replicas repeat the pass until two machines agree. A replica that differs from those two is
-*convicted*: it is released, its machines are avoided, and the steps that it contributed to since its last good check
-are computed again.
+*convicted*: it is released, its devices are avoided, and the steps that it contributed to since its last good check
+are computed again. Each replica that then joins on its machine is on *probation*: it is checked in its first step, and
+again after 4, 16, ... steps, until the usual checks are as frequent.
 
 A check costs the time of one pass however many replicas take part, so all of them are checked at once. While one
 replica repeats the pass of a silent replica, the others are idle anyway, so the next check is made then. Later checks
@@ -37,6 +38,9 @@ from zoray._core.records import PassResult
 
 _MAX_CONVICTIONS = 3
 """Number of convictions in a row that a run survives on a machine that it cannot avoid, such as its only one."""
+
+_PROBATION_FACTOR = 4
+"""Factor by which the steps between the checks of a replica on probation grow."""
 
 _SLOWDOWN = 2.0
 """Multiple of a replica's last pass time after which a pass that it repeats is late."""
@@ -111,10 +115,26 @@ def check_while_idle(state: State, now: float, actions: list[Action]) -> None:
 def _begin_check(state: State) -> None:
     state.due = frozenset(_authors(state) | state.unchecked.keys())
     state.owing = state.due.intersection(state.machines)
+    for name in _due_on_probation(state):
+        checks = (state.members[name].probation or 0) + 1
+        is_over = _PROBATION_FACTOR**checks * _share(state) >= 1
+        state.members[name] = replace(state.members[name], probation=None if is_over else checks)
     if state.has_lost_pass or state.spare_checks:
         spare = state.spare_checks + 1 - (state.rounds_unchecked + 1) * _share(state)
         state.spare_checks = min(max(0.0, spare), _MOST_SPARE_CHECKS)
     state.rounds_unchecked = 0
+
+
+def _due_on_probation(state: State) -> list[str]:
+    """Return the step's authors that are on probation, and have gone unchecked for as long as that allows."""
+    members = ((name, state.members.get(name)) for name in _authors(state)) if state.distrusted else ()
+    return [
+        name
+        for name, member in members
+        if member is not None
+        and member.probation is not None
+        and state.step - state.unchecked.get(name, (state.step,))[0] >= _PROBATION_FACTOR**member.probation - 1
+    ]
 
 
 def _check_remaining(state: State, now: float, actions: list[Action]) -> None:
@@ -158,12 +178,13 @@ def note_unchecked(state: State) -> None:
     state.missed_check = state.owing if state.owing and (was_blind or _lacked_replicas(state)) else frozenset()
     if state.settings.check_share:
         for name in _authors(state):
-            state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
+            state.unchecked.setdefault(name, Unchecked(state.step, state.devices_of(name)))
     departed = [name for name in state.unchecked if name not in state.members]
     for name in departed[:-_KEPT_DEPARTED]:
         del state.unchecked[name]
     known = state.members.keys() | {result.replica for result in state.early.values()}
     state.machines = {name: nodes for name, nodes in state.machines.items() if name in known}
+    state.devices = {name: devices for name, devices in state.devices.items() if name in known}
     state.platforms = {name: platform for name, platform in state.platforms.items() if name in known}
     state.rounds_unchecked += _rounds(state)
 
@@ -209,7 +230,7 @@ def _is_due(state: State) -> bool:
     # The n-th root of a uniform number has the mean n / (n + 1). Any gap may come up, so no step is safe for a liar.
     draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
     gap = 1.5 * draw ** (1 / (2 + 2 * state.spare_checks)) / share
-    return share == 1 or state.rounds_unchecked + 1 >= gap or state.may_be_last
+    return share == 1 or state.rounds_unchecked + 1 >= gap or state.may_be_last or bool(_due_on_probation(state))
 
 
 def _pair_up(state: State, now: float, actions: list[Action]) -> None:
@@ -420,59 +441,64 @@ def _result(vote: Result) -> PassResult:
 def _independence(state: State) -> Callable[[str, str], bool]:
     """Return a function that tells whether two replicas can check each other: same owner, and no shared machine.
 
-    If one machine has a process of each of an owner's replicas, any two of those replicas can.
+    If one machine has a process of each of an owner's replicas, they need only other GPUs. If they all share a device
+    too, any two of them can.
     """
-    shared: dict[str, set[str]] = {}
+    machines: dict[str, set[str]] = {}
+    devices: dict[str, set[str]] = {}
     for name, member in state.members.items():
-        shared.setdefault(member.owner, set(state.machines[name])).intersection_update(state.machines[name])
+        for shared, own in ((machines, state.machines[name]), (devices, state.devices_of(name))):
+            shared.setdefault(member.owner, set(own)).intersection_update(own)
 
     def independent(one: str, other: str) -> bool:
         if one == other or replica_owner(one) != replica_owner(other):
             return False
-        has_one_machine = bool(shared.get(replica_owner(one)))
-        return has_one_machine or set(state.machines.get(one, ())).isdisjoint(state.machines.get(other, ()))
+        if machines.get(replica_owner(one)):
+            return bool(devices[replica_owner(one)]) or set(state.devices_of(one)).isdisjoint(state.devices_of(other))
+        return set(state.machines.get(one, ())).isdisjoint(state.machines.get(other, ()))
 
     return independent
 
 
 def _clear(state: State) -> None:
-    """Mark the work of the `cleared` replicas as checked, and likewise that of ended ones which ran on their machines.
+    """Mark the work of the `cleared` replicas as checked, and likewise that of ended ones which ran on their devices.
 
     All votes must be settled first. With a delay, a replica may be right in a pass that it ran long ago, and wrong in
     the one that it has just repeated. One that has ended in this step is not marked, as a later vote may convict it.
     """
-    by_node = defaultdict[str, list[set[str]]](list)
-    for nodes in (set(state.machines.get(name, ())) for name in state.cleared):
-        for node in nodes:
-            by_node[node].append(nodes)
+    by_device = defaultdict[str, list[set[str]]](list)
+    for devices in (set(state.devices_of(name)) for name in state.cleared):
+        for device in devices:
+            by_device[device].append(devices)
 
-    def is_cleared(name: str, nodes: tuple[str, ...]) -> bool:
+    def is_cleared(name: str, devices: tuple[str, ...]) -> bool:
         if name in state.machines:
             return name in state.cleared
-        return not nodes or any(own.issuperset(nodes) for own in by_node[nodes[0]])
+        return not devices or any(own.issuperset(devices) for own in by_device[devices[0]])
 
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if not is_cleared(name, entry.nodes)}
     state.cleared = frozenset()
 
 
 def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ...], actions: list[Action]) -> None:
-    """Release the replicas with wrong slopes and all others on their machines, and rewind their unchecked steps."""
-    trusted = {node for vote in right for node in state.machines.get(vote.replica, ())}
-    nodes = {node for name in wrong for node in state.machines.get(name, ())}
-    # On the only machine, or on one where another replica is right, only the replica is at fault.
-    avoided = nodes - trusted
-    culprits = {*wrong, *(name for name, own in state.machines.items() if avoided.intersection(own))}
+    """Release the replicas with wrong slopes and all others on their devices, and rewind their unchecked steps."""
+    trusted = {device for vote in right for device in state.devices_of(vote.replica)}
+    # On a device where another replica is right, as on a run's only CPUs, only the replica is at fault.
+    avoided = {device for name in wrong for device in state.devices_of(name)} - trusted
+    culprits = {*wrong, *(name for name in state.machines if avoided.intersection(state.devices_of(name)))}
+    state.distrusted |= {node for name in wrong for node in state.machines.get(name, ())}
     culprits |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
     first = min((state.unchecked.pop(name).since for name in culprits & state.unchecked.keys()), default=state.step)
     request_rewind(state, first, "wrong slopes", actions)
     if avoided:
         actions.append(Avoid(tuple(sorted(avoided))))
+        state.setbacks = 0
     witnesses = " and ".join(_voters(right))
     for name in wrong:
         state.count("wrong_slopes")
         release(state, name, f"its {item} differs from that of {witnesses}", actions, fault=True)
     for name in sorted(culprits & state.members.keys()):
-        release(state, name, "its machine has sent wrong slopes", actions)
+        release(state, name, "its machine or its GPU has sent wrong slopes", actions)
     discard_results(state, culprits)
     state.owing -= culprits
     state.cleared -= culprits

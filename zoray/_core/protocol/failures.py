@@ -1,6 +1,7 @@
 """What follows from an item's error: the item runs again, its replica is replaced, or the run ends.
 
-The run blames the work, and ends, only after a fresh process has failed too, on another machine if there is one.
+The run blames the work, and ends, only after a fresh process has failed too, on another device if there is one. An
+item for which a replica lacks the memory first goes to each other kind of replica, and that is nobody's fault.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _MAX_MISSES = 5
 """Errors in a row after which a replica is released."""
 
 _MAX_FAILURES = 3
-"""Errors of an item after which a fresh process gets it, if they come from that many machines, or all replicas."""
+"""Errors of an item after which a fresh process gets it, if they come from that many devices, or all replicas."""
 
 
 def handle_failure(state: State, event: messages.Failed, now: float, actions: list[Action]) -> None:
@@ -54,8 +55,13 @@ def handle_failure(state: State, event: messages.Failed, now: float, actions: li
         if assign.is_open(state, item) and not assign.can_save(state):  # no step is lost without it
             state.results[item] = Result(name, None)
     elif item.step == state.step and _is_wanted(state, item) and may_end_run(name):
+        if event.lacks_resources:
+            state.too_small[item] = state.too_small.get(item, frozenset()) | {assign.kind_of(state, name)}
+            if assign.larger(state, item):
+                assign.end_item(state, name, item, now, actions)
+                return
         failed = state.failures[item] = (*state.failures.get(item, ()), name)
-        places = {frozenset(state.machines.get(other, ())) for other in failed}
+        places = {frozenset(state.devices_of(other)) for other in failed}
         able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
         if len(failed) >= _MAX_FAILURES and (len(places) >= _MAX_FAILURES or able <= set(failed)):
             if name in state.fresh and (len(places) > 1 or not event.has_other_machine):

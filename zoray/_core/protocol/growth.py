@@ -167,7 +167,9 @@ def _workers(state: State, owner: str, seconds: Mapping[str, float], now: float)
     workers = [_Worker(member, seconds[name] or 1.0) for name, member in members.items()]
     workers.sort(key=lambda worker: worker.seconds)
     typical = workers[len(workers) // 2] if workers else _Worker(Member(0), 1.0)
-    starting = (state.workers[owner] - sum(member.processes for member in members.values())) // typical.member.processes
+    on_trial = (one for one in state.members.values() if one.owner == owner and one.is_on_trial and not one.is_stuck)
+    joined = sum(member.processes for member in (*members.values(), *on_trial))
+    starting = (state.workers[owner] - joined) // typical.member.processes
     factor = _VERY_LATE * math.exp(3 * noise(state))
     workers = [worker for worker in workers if not _is_later_than(factor, state, worker.member, now)]
     workers += [_Worker(replace(typical.member, times={}), typical.seconds)] * starting

@@ -16,11 +16,13 @@ class Handover:
     The next coordinator *adopts* these replicas: they keep their processes and their weights.
 
     Attributes:
-        target, launched, avoided, failing: Copies from `Membership`.
+        target, launched, avoided, failing, machines: Copies from `Membership`.
         replicas: For each replica, the machine of each of its processes.
+        devices: Those of each replica that has joined.
         joining, leaving: Replicas that have not worked yet, and those that were asked to end or were replaced.
         proven: Replicas whose digest has agreed with another's.
         unproven, unchecked, rounds_unchecked, counters, step, stopping: Copies from `State`.
+        distrusted, furthest, setbacks: More of those.
         disputed: The replicas' digests at `step` if they differ, and otherwise empty.
     """
 
@@ -39,6 +41,11 @@ class Handover:
     disputed: dict[str, int] = field(default_factory=dict)
     stopping: bool = False
     failing: dict[str, FailingMachine] = field(default_factory=dict)
+    machines: dict[str, str] = field(default_factory=dict)
+    devices: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    distrusted: tuple[str, ...] = ()
+    furthest: int = 0
+    setbacks: int = 0
 
     def with_members(self, members: Membership) -> Handover:
         """Return a copy with the current replicas. One that has worked and is being adopted is not `joining`."""
@@ -50,6 +57,7 @@ class Handover:
             launched=members.launched,
             avoided=tuple(sorted(members.avoided)),
             failing=members.failing,
+            machines=dict(members.machines),
             replicas={name: place.nodes for name, place in members.replicas.items()},
             joining=tuple(name for name in starting if name in self.joining or name not in self.replicas),
             leaving=(*leaving, *members.replaced()),
@@ -69,6 +77,10 @@ class Handover:
             unchecked=state.unchecked,
             rounds_unchecked=state.rounds_unchecked,
             counters=state.counters,
+            devices={name: self.devices[name] for name in self.replicas if name in self.devices} | state.devices,
+            distrusted=tuple(sorted(state.distrusted)),
+            furthest=state.furthest,
+            setbacks=state.setbacks,
         )
 
     def members(self, shards: int, now: float) -> Membership:
@@ -78,9 +90,14 @@ class Handover:
             for name, nodes in self.replicas.items()
             if name not in self.leaving
         }
-        failing = {node: record.restarted(now) for node, record in self.failing.items()}
         return Membership(
-            self.target, places, failing=failing, launched=self.launched, shards=shards, avoided=frozenset(self.avoided)
+            self.target,
+            places,
+            failing={device: record.restarted(now) for device, record in self.failing.items()},
+            launched=self.launched,
+            shards=shards,
+            avoided=frozenset(self.avoided),
+            machines=self.machines,
         )
 
     def continued(self, state: State) -> State:
@@ -95,8 +112,12 @@ class Handover:
             state.comparing_all = True
         state.expected = frozenset(self.replicas.keys() - {*self.joining, *self.leaving})
         if state.settings.check_share:
-            unchecked = {name: Unchecked(last, nodes) for name, nodes in self.replicas.items()} | self.unchecked
+            devices = {name: self.devices.get(name) or nodes for name, nodes in self.replicas.items()}
+            unchecked = {name: Unchecked(last, own) for name, own in devices.items()} | self.unchecked
             state.unchecked = {name: Unchecked(min(last, since), nodes) for name, (since, nodes) in unchecked.items()}
         state.rounds_unchecked = self.rounds_unchecked
+        state.distrusted = frozenset(self.distrusted)
+        state.furthest = self.furthest
+        state.setbacks = self.setbacks
         state.counters = replace(self.counters, takeovers=self.counters.takeovers + 1)
         return state

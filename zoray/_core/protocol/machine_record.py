@@ -1,9 +1,11 @@
-"""A machine's record of the replicas that have failed on it: by a crash, a stall, an error, NaN or wrong weights.
+"""A device's record of the replicas that have failed on it: by a crash, a stall, an error, NaN or wrong weights.
+
+A device is a GPU, or a machine for all else (`roster`).
 
 The record has a short memory and a long one:
 
 - *Failures* in a row slow the restarts down, whatever their cause. A replica that works for ten seconds clears them.
-- *Faults* leave the machine out. A failure is a fault only if the run has made a step since the machine's last fault,
+- *Faults* leave the device out. A failure is a fault only if the run has made a step since the device's last fault,
   so work that fails everywhere bans nobody. A replica that works for half an hour clears them.
 """
 
@@ -17,10 +19,10 @@ _LONGEST_DELAY = 60.0
 
 _FIRST_BAN = 300.0
 _LONGEST_BAN = 6 * 3600.0
-"""Seconds for which a machine is left out at first, and at most. Each further fault doubles them."""
+"""Seconds for which a device is left out at first, and at most. Each further fault doubles them."""
 
 _TOO_MANY = 3
-"""Number of faults that leave a machine out, and of failures in a row from which the run asks for another."""
+"""Number of faults that leave a device out, and of failures in a row from which the run asks for another."""
 
 _FAILURES_CLEARED_AFTER = 10.0
 _FAULTS_CLEARED_AFTER = 1800.0
@@ -28,12 +30,13 @@ _FAULTS_CLEARED_AFTER = 1800.0
 
 @dataclass(frozen=True, slots=True)
 class FailingMachine:
-    """The record of one machine.
+    """The record of one device.
 
     Attributes:
         retry_at: Time before which no replica is started there.
         left_out_until: End of the time in which it gets a replica only if the run has no other, or None.
         counted_at: Value of `Membership.steps` at its last fault.
+        has_hung: Whether its last failure was a stall.
     """
 
     failures: int
@@ -41,10 +44,16 @@ class FailingMachine:
     faults: int = 0
     left_out_until: float | None = None
     counted_at: int = -1
+    has_hung: bool = False
 
     @property
     def keeps_failing(self) -> bool:
         return self.failures >= _TOO_MANY
+
+    @property
+    def outlasts_its_node(self) -> bool:
+        """Return whether it is kept while Ray lacks the device. A single fault may be the preemption itself."""
+        return self.faults > 1
 
     @property
     def ban(self) -> float:
@@ -67,7 +76,8 @@ class FailingMachine:
 
     def restarted(self, now: float) -> FailingMachine:
         """Return the record for the next coordinator. That has another clock, so a ban begins anew."""
-        return FailingMachine(self.failures, now, self.faults, None if self.left_out_until is None else now + self.ban)
+        until = None if self.left_out_until is None else now + self.ban
+        return replace(self, retry_at=now, left_out_until=until, counted_at=-1)
 
 
 def _doubled(first: float, times: int, most: float) -> float:

@@ -27,6 +27,7 @@ class Status(Enum):
     FAILING = (True, True, True, False, False, True)
     LEAVING = (True, True, False, True, True, False)
     STUCK = (True, True, False, False, True, True)
+    ON_TRIAL = (True, True, False, False, False, False)
     SUSPECT = (True, False, False, False, False, False)
     GONE = (False, False, False, False, False, False)
 
@@ -95,6 +96,8 @@ class Member:
         worked: Step of its last pass, or the step at which it joined.
         is_stuck, is_silent: Whether its assignment makes no progress, and whether one of its machines is silent.
         joined: Step in progress when it joined.
+        is_on_trial: Whether the last replica on its device was stuck, and it has not delivered a pass yet.
+        probation: Number of early checks that it has had, if a wrong result has come from its machine. Otherwise None.
         waiting: Further assignments, which it runs in this order after `items`.
         has_waited: Whether the current assignment came from `waiting`. It is then timed from the previous reply.
         swept: For each kind of item that it runs in sweeps, the number of rounds in its last sweep. Its next
@@ -124,12 +127,16 @@ class Member:
     stages: int = 1
     is_silent: bool = False
     joined: int = 0
+    is_on_trial: bool = False
+    probation: int | None = None
 
     @property
     def status(self) -> Status:
         """Return its status. Of several conditions the gravest counts, and the others again once that has passed."""
         if self.is_silent:
             return Status.SUSPECT
+        if self.is_on_trial:
+            return Status.ON_TRIAL
         if self.is_stuck:
             return Status.STUCK
         if self.draining:

@@ -1,8 +1,11 @@
 """Which replicas there are, and on which machines: `rebalance(state, event, now) -> (state, actions)`, a pure function.
 
-A replica that fails is replaced at once. If replicas keep failing on one machine, it gets one new replica at a time,
-and then none for a while (`machine_record`). The run ends if its replicas die faster than they can work: its oldest
-replica has failed ten times, over three minutes or more, without a step in between.
+A replica that fails is replaced at once. If replicas keep failing on one device, its machine gets one new replica at a
+time, and then the device gets none for a while (`machine_record`). The run ends if its replicas die faster than they
+can work: its oldest replica has failed ten times, over three minutes or more, without a step in between.
+
+Ray chooses the GPUs of a process. So each new replica tells which it has got, and is ended if one is barred. The run
+then has a placeholder hold that GPU, and the machine's other GPUs train.
 
 Ray takes about a minute to report a silent machine as dead. So an unreachable replica gets its replacement before that,
 if another machine has room. If the replica replies again, the replacement is ended. The silent replica itself is kept
@@ -14,16 +17,20 @@ Guests start their replicas themselves. These are only listed here, and do not c
 
 from __future__ import annotations
 
-import heapq
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from enum import Enum
-from itertools import product
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import chain, product
 
 from zoray._core.protocol.machine_record import FailingMachine as FailingMachine
-from zoray._core.protocol.messages import Avoid, replica_guest, replica_name, replica_owner
+from zoray._core.protocol.messages import Avoid, replica_guest, replica_owner
+from zoray._core.protocol.room import Room
+from zoray._core.protocol.roster import Membership as Membership
+from zoray._core.protocol.roster import NodeView as NodeView
+from zoray._core.protocol.roster import Placement as Placement
+from zoray._core.protocol.roster import ReplicaPhase as ReplicaPhase
+from zoray._core.protocol.roster import gpu_of, machine_of
+from zoray._core.protocol.roster import guest_machine as guest_machine
 from zoray.errors import ConfigError
 
 _MAX_FAILURES = 10
@@ -32,70 +39,14 @@ _MAX_FAILURES = 10
 _MAX_TRYING = 180.0
 """Minimum seconds from the first of those failures to the end of the run."""
 
+_KEPT_RECORDS = 256
+"""Most records of devices that Ray no longer has."""
+
 SILENCE_TIMEOUT = 1.5
 """Seconds without an answer after which a machine is silent. A mistake costs only a repeated pass."""
 
 LONG_SILENCE = 10.0
 """Seconds of being silent, beyond `SILENCE_TIMEOUT`, after which a machine is no longer expected back."""
-
-
-class ReplicaPhase(Enum):
-    """Where a replica is in its life."""
-
-    STARTING = "starting"
-    ACTIVE = "active"
-    LEAVING = "leaving"
-
-
-@dataclass(frozen=True, slots=True)
-class Placement:
-    """Where a replica is, and in which phase.
-
-    Attributes:
-        node, others: Machine of its first process, and those of its other processes.
-        started, since: Time when its processes were started, and time when its phase began.
-        is_reachable: False while one of its machines is silent.
-        stuck_in: The phase in which it makes no progress, or empty.
-    """
-
-    node: str
-    phase: ReplicaPhase
-    started: float
-    since: float
-    others: tuple[str, ...] = ()
-    is_reachable: bool = True
-    stuck_in: str = ""
-
-    @property
-    def can_work(self) -> bool:
-        return self.is_reachable and not self.stuck_in
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """Return the machine of each process."""
-        return (self.node, *self.others)
-
-
-@dataclass(frozen=True, slots=True)
-class NodeView:
-    """A live machine.
-
-    Attributes:
-        room: Number of further replica processes that fit on it.
-        draining: Whether it is about to be taken away.
-        host: Host name, which on Kubernetes is the name of its pod.
-        sites: Sites whose data it has.
-    """
-
-    node: str
-    room: int
-    draining: bool = False
-    host: str = ""
-    sites: tuple[str, ...] = ()
-
-    def serves(self, owner: str) -> bool:
-        """Return whether an owner's replicas may run on this machine."""
-        return owner in ("", *self.sites)
 
 
 # Events
@@ -128,6 +79,7 @@ class ReplicaGone:
         fault: Whether it failed, and did not just leave as it was asked to.
         nodes: The machines at fault, if not all of its machines are.
         is_proven: Whether other replicas have shown its numbers to be wrong.
+        ranks: The processes at fault, if that is known. They count in place of `nodes`.
     """
 
     name: str
@@ -135,6 +87,22 @@ class ReplicaGone:
     fault: bool
     nodes: tuple[str, ...] = ()
     is_proven: bool = False
+    ranks: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class GpusTold:
+    """Each process of a new or adopted replica has told the names that its GPUs have on its machine."""
+
+    name: str
+    gpus: tuple[tuple[str, ...], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GpusHeld:
+    """A `Hold` is done, as far as its GPUs were free."""
+
+    node: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +122,7 @@ class Returning:
 
 @dataclass(frozen=True, slots=True)
 class MachinesChosen:
-    """The user wants no replicas on some machines, and admits others again. Each is given by its host name."""
+    """The user wants no replicas on some machines or GPUs, and admits others again, by host name or device."""
 
     excluded: frozenset[str] = frozenset()
     admitted: frozenset[str] = frozenset()
@@ -196,8 +164,9 @@ class GuestArrived:
     width: int
 
 
-ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact | Stalled | Returning
-MembershipEvent = NodesSeen | MachinesChecked | ReplicaChange | StepCommitted | ScaleRequested | Avoid | MachinesChosen
+ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact | Stalled | Returning | GpusTold
+MachineChange = NodesSeen | MachinesChecked | Avoid | MachinesChosen | GpusHeld
+MembershipEvent = MachineChange | ReplicaChange | StepCommitted | ScaleRequested
 
 
 # Actions
@@ -224,6 +193,15 @@ class Cancel:
     """End a replica that is still starting."""
 
     name: str
+    reason: str = "it is not needed any more"
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """Keep new processes off these GPUs of a node, and off no others. Then report `GpusHeld`."""
+
+    node: str
+    gpus: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,157 +227,7 @@ class GiveUp:
     text: str
 
 
-MembershipAction = Launch | Leave | Cancel | Abandon | Note | GiveUp
-
-
-@dataclass(slots=True)
-class Membership:
-    """What is known of the replicas and their machines. `rebalance` never changes the one it is given.
-
-    Attributes:
-        target: Number of replicas that each owner should have.
-        replicas: This coordinator's own replicas by name, in the order in which they were started.
-        nodes, seen: Live machines, and the time when they were seen.
-        failing: The record of each machine on which replicas have failed.
-        launched: Number of replicas started so far. They are named r0, r1, ..., and no name is used twice.
-        failures, trying_since: Number of failures of the oldest replica since the last step, and the time of the first.
-        over: Whether the run was given up.
-        shards: Number of processes of a new replica.
-        avoided: Machines that have sent wrong slopes, and get no replica.
-        hosts: Host names of the live machines, and of dead ones that still have a replica.
-        sites: The run's sites. It is empty in a run with one data set.
-        guests: The guests' replicas by name. All processes of a guest count as being on one machine.
-        left_to_guests: Owners whose replicas only guests start.
-        silent: Machines that Ray lists and that do not answer, each with the time at which that was noticed.
-        excluded: Names of the machines on which the user wants no replica.
-        steps: Number of steps that this coordinator has seen committed.
-    """
-
-    target: int
-    replicas: dict[str, Placement] = field(default_factory=dict)
-    nodes: tuple[NodeView, ...] = ()
-    seen: float = 0.0
-    failing: dict[str, FailingMachine] = field(default_factory=dict)
-    launched: int = 0
-    failures: int = 0
-    trying_since: float = 0.0
-    over: bool = False
-    shards: int = 1
-    avoided: frozenset[str] = frozenset()
-    hosts: dict[str, str] = field(default_factory=dict)
-    sites: tuple[str, ...] = ()
-    guests: dict[str, Placement] = field(default_factory=dict)
-    left_to_guests: frozenset[str] = frozenset()
-    silent: Mapping[str, float] = field(default_factory=dict)
-    excluded: frozenset[str] = frozenset()
-    steps: int = 0
-
-    @property
-    def forbidden(self) -> frozenset[str]:
-        """Return the machines that get no replica in any case."""
-        return self.avoided | self.nodes_named(self.excluded) if self.excluded else self.avoided
-
-    @property
-    def unusable(self) -> frozenset[str]:
-        """Return the `forbidden` machines, and those that are left out for their faults."""
-        return self.forbidden.union(node for node, record in self.failing.items() if record.left_out_until is not None)
-
-    def nodes_named(self, names: Collection[str]) -> frozenset[str]:
-        """Return the machines whose host name is among these."""
-        return frozenset(node for node, host in self.hosts.items() if host in names)
-
-    @property
-    def all_owners(self) -> tuple[str, ...]:
-        """Return the owners that need replicas."""
-        return self.sites or ("",)
-
-    @property
-    def owners(self) -> tuple[str, ...]:
-        """Return the owners for which this coordinator starts replicas."""
-        return tuple(owner for owner in self.all_owners if owner not in self.left_to_guests)
-
-    @property
-    def everyone(self) -> dict[str, Placement]:
-        """Return this coordinator's replicas, and then the guests'."""
-        return self.replicas | self.guests
-
-    def place_of(self, name: str) -> Placement:
-        """Return where a replica is, be it this coordinator's or a guest's."""
-        return self.replicas.get(name) or self.guests[name]
-
-    def next_name(self, owner: str, guest: str = "") -> str:
-        """Return the name of the next replica."""
-        return replica_name(self.launched, owner, guest)
-
-    @property
-    def wanted(self) -> int:
-        """Return the number of replicas that all owners together should have."""
-        return self.target * len(self.owners)
-
-    def unfilled(self) -> dict[str, int]:
-        """Return how many replicas each owner lacks to reach the target. Owners that lack none are left out."""
-        staying = Counter(map(replica_owner, self.staying()))
-        return {owner: self.target - staying[owner] for owner in self.owners if staying[owner] < self.target}
-
-    def lacking(self) -> tuple[dict[str, int], frozenset[str]]:
-        """Return how many replicas of each owner need a new machine, and the machines that are of no use for them."""
-        failing = {node: record.retry_at for node, record in self.failing.items() if record.keeps_failing}
-        lacking = Counter(self.unfilled())
-        for name, place in self.staying().items():
-            if any(place.started >= failing[node] for node in failing.keys() & place.nodes):  # just another attempt
-                lacking[replica_owner(name)] += 1
-        return lacking, self.unusable.union(failing)
-
-    def has_other_machine(self, name: str, nodes: Collection[str]) -> bool:
-        """Return whether a replica like this one runs, or could start, on usable machines other than these."""
-        owner = replica_owner(name)
-        unusable = self.unusable.union(nodes)
-        places = (place for other, place in self.staying().items() if replica_owner(other) == owner)
-        if any(unusable.isdisjoint(place.nodes) for place in places):
-            return True
-        views = (view for view in self.nodes if view.serves(owner) and not view.draining)
-        return sum(view.room for view in views if view.node not in unusable) >= self.shards
-
-    def replaced(self) -> list[str]:
-        """Return the unreachable or stuck replicas for which a replacement has been started."""
-        staying = self.staying()
-        unreachable = [name for name, place in staying.items() if not place.can_work]
-        return unreachable[: max(0, len(staying) - self.wanted)]
-
-    def host(self, node: str) -> str:
-        """Return the name of a machine for the user; the start of Ray's id if its host name is not known."""
-        return self.hosts.get(node) or node[:8]
-
-    def hosts_of(self, name: str) -> str:
-        """Return the names of a replica's machines, for the user."""
-        return ", ".join(dict.fromkeys(map(self.host, self.place_of(name).nodes)))
-
-    def silent_nodes_of(self, name: str) -> list[str]:
-        """Return the silent ones among a replica's machines."""
-        return [node for node in dict.fromkeys(self.place_of(name).nodes) if node in self.silent]
-
-    def describe_loss(self, name: str, nodes: Sequence[str]) -> str:
-        """Say that some of a replica's machines are gone, as the reason for its end."""
-        hosts = ", ".join(map(self.host, nodes))
-        has_others = any(node not in nodes for node in self.place_of(name).nodes)
-        return f"it lost its shard on {hosts}" if has_others else f"it lost its machine {hosts}"
-
-    def staying(self) -> dict[str, Placement]:
-        """Return the replicas that start or work, oldest first."""
-        return {name: place for name, place in self.replicas.items() if place.phase is not ReplicaPhase.LEAVING}
-
-    def may_work_elsewhere(self, name: str) -> bool:
-        """Return whether a failed replica is worth trying on another machine: there is one, and no other has failed."""
-        here = set(self.replicas[name].nodes)
-        owner = replica_owner(name)
-        used = {node for other, place in self.replicas.items() if replica_owner(other) == owner for node in place.nodes}
-        usable = used | {view.node for view in self.nodes if view.room > 0 and view.serves(owner)}
-        return bool(usable - here) and not self.failing.keys() - here
-
-
-def guest_machine(guest: str) -> str:
-    """Return the made-up machine id of all processes of a guest."""
-    return f"guest {guest}"
+MembershipAction = Launch | Leave | Cancel | Abandon | Hold | Note | GiveUp
 
 
 def check_target(target: int) -> None:
@@ -423,10 +251,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             if nodes:
                 gone = {view.node for view in state.nodes} - {view.node for view in nodes}
                 actions += [Note(f"machine {state.host(node)} has left Ray's cluster") for node in sorted(gone)]
-            state.nodes = nodes
-            state.seen = at
-            in_use = {node: state.host(node) for place in state.everyone.values() for node in place.nodes}
-            state.hosts = in_use | {view.node: view.host for view in nodes}
+            _note_nodes(state, nodes, at)
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
@@ -437,6 +262,10 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         case MachinesChecked(answering):
             for node, answers in answering.items():
                 _note_answer(state, node, answers, now, actions)
+        case GpusTold(name, gpus) if name in state.replicas:
+            _note_gpus(state, name, gpus, now, actions)
+        case GpusHeld(node):
+            state.holding -= {node}
         case GuestArrived(name, width):
             node = guest_machine(replica_guest(name))
             state.guests[name] = Placement(node, ReplicaPhase.STARTING, now, now, (node,) * (width - 1))
@@ -470,16 +299,17 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         case ScaleRequested(target, shards):
             state.target = target
             state.failures = 0
-            for node, record in state.failing.items():
-                state.failing[node] = replace(record, failures=0, retry_at=min(now, record.retry_at))
+            for device, record in state.failing.items():
+                state.failing[device] = replace(record, failures=0, retry_at=min(now, record.retry_at))
             state.shards = shards or state.shards
-        case Avoid(machines):
-            state.avoided |= frozenset(machines)
-            for node in machines:
-                text = f"machine {state.host(node)} has sent wrong slopes (projected gradients)"
-                actions.append(Note(f"{text}, and is avoided until the run is resumed"))
+        case Avoid(devices):
+            state.avoided |= frozenset(devices)
+            for device in devices:
+                text = f"{state.describe(device)} has sent wrong slopes (projected gradients), and is avoided"
+                actions.append(Note(text + _cordon_advice(state, device)))
             _clear_machines(state, now, actions)
     if not state.over:
+        _hold_barred_gpus(state, actions)
         for owner in state.owners:
             _approach_target(state, owner, now, actions)
     return state, tuple(actions)
@@ -487,32 +317,99 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
 
 def has_room(state: Membership, now: float) -> bool:
     """Return whether all wanted replicas have a machine, and each owner has room for one more."""
-    return not state.unfilled() and all(_Room.of(state, owner, now).take() for owner in state.owners)
+    return not state.unfilled() and all(Room.of(state, owner, now).take() for owner in state.owners)
+
+
+def _note_nodes(state: Membership, nodes: tuple[NodeView, ...], at: float) -> None:
+    """Take over a look at the nodes. What is known of one that is gone stays while it has a replica."""
+    state.nodes = nodes
+    state.seen = at
+    in_use = {node: state.host(node) for place in state.everyone.values() for node in place.nodes}
+    state.hosts = in_use | {view.node: view.host for view in nodes}
+    if nodes:
+        machines = {view.node: view.machine for view in nodes if view.machine} | dict(state.machines)
+        state.machines = {node: name for node, name in machines.items() if node in state.hosts}
+        state.gpus = {node: gpus for node, gpus in state.gpus.items() if node in state.hosts}
+        state.is_on_kubernetes |= any(view.machine not in ("", view.host) for view in nodes)
+
+
+def _note_gpus(
+    state: Membership, name: str, told: tuple[tuple[str, ...], ...], now: float, actions: list[MembershipAction]
+) -> None:
+    """Note the GPUs of a replica, and end it if one is barred. For a run without any other, a bad GPU beats none."""
+    place = state.replicas[name]
+    gpus = tuple(tuple(state.gpu_name(node, gpu) for gpu in own) for node, own in zip(place.nodes, told, strict=True))
+    state.replicas[name] = replace(place, gpus=gpus)
+    for node, own in zip(place.nodes, gpus, strict=True):
+        state.gpus = {**state.gpus, node: state.gpus.get(node, frozenset()).union(own)}
+    barred = state.barred.intersection(chain(*gpus))
+    is_forbidden = barred & (state.avoided | state.excluded)
+    if place.phase is ReplicaPhase.STARTING and barred and (is_forbidden or state.has_other_machine(name, barred)):
+        actions.append(Cancel(name, f"Ray has given it the {state.describe(min(barred))}, which is left out"))
+        state.replicas[name] = replace(state.replicas[name], phase=ReplicaPhase.LEAVING, since=now)
+        state.held = {node: held - barred if node in place.nodes else held for node, held in state.held.items()}
+
+
+def _hold_barred_gpus(state: Membership, actions: list[MembershipAction]) -> None:
+    """Hold the barred GPUs that no replica has any more. A node without others stays idle, and so can be removed."""
+    barred = state.barred
+    if not state.held and not any(map(gpu_of, barred)):
+        return
+    in_use = {gpu for place in state.replicas.values() for gpu in chain(*place.gpus)}
+    unusable = state.unusable
+    forbidden = state.forbidden
+    for node in sorted((state.gpus.keys() | state.held.keys()) - state.holding - state.silent.keys()):
+        gpus = state.gpus.get(node, frozenset()) & barred - in_use
+        if node in unusable:  # a run without any other may still take one that is only left out
+            gpus = frozenset() if node in forbidden else gpus & (state.avoided | state.excluded)
+        if gpus != state.held.get(node, frozenset()):
+            state.held = {other: held for other, held in {**state.held, node: gpus}.items() if held}
+            state.holding |= {node}
+            actions.append(Hold(node, gpus))
 
 
 def _age_records(state: Membership, now: float) -> None:
-    """Let the records of machines follow the time. That of a machine which is gone, as by a preemption, is dropped."""
-    records = {view.node: state.failing[view.node] for view in state.nodes if view.node in state.failing}
-    working = [place for place in state.replicas.values() if place.phase is ReplicaPhase.ACTIVE and place.can_work]
-    state.failing = {}
-    for node, record in records.items():
-        worked = (now - place.since for place in working if node in place.nodes and place.started >= record.retry_at)
-        if aged := record.aged(now, max(worked, default=0.0)):
-            state.failing[node] = aged
+    """Let the records of devices follow the time."""
+    if not state.failing:
+        return
+    present = {name for view in state.nodes for name in (state.machine(view.node), *state.gpus.get(view.node, ()))}
+    absent = [name for name, record in state.failing.items() if name not in present and record.outlasts_its_node]
+    present.update(absent[-_KEPT_RECORDS:])
+    records = {device: record for device, record in state.failing.items() if device in present}
+    worked = dict.fromkeys(records, 0.0)
+    for place in state.replicas.values():
+        if place.phase is ReplicaPhase.ACTIVE and place.can_work:
+            for device in records.keys() & {*map(state.machine, place.nodes), *chain(*place.gpus)}:
+                if place.started >= records[device].retry_at:
+                    worked[device] = max(worked[device], now - place.since)
+    state.failing = {device: aged for device, record in records.items() if (aged := record.aged(now, worked[device]))}
 
 
 def _choose(state: Membership, event: MachinesChosen) -> None:
-    state.excluded = (state.excluded - event.admitted) | event.excluded
-    admitted = state.nodes_named(event.admitted)
-    state.avoided -= admitted
-    state.failing = {node: record for node, record in state.failing.items() if node not in admitted}
+    """Exclude and admit what the user has named. To admit a machine is to admit its GPUs too."""
+    nodes = state.nodes_named(event.admitted)
+    admitted = event.admitted.union(map(state.machine, nodes), *(state.gpus.get(node, ()) for node in nodes))
+
+    def stays(device: str) -> bool:
+        return device not in admitted and machine_of(device) not in event.admitted
+
+    state.excluded = frozenset(filter(stays, state.excluded)) | event.excluded
+    state.avoided = frozenset(filter(stays, state.avoided))
+    state.failing = {device: record for device, record in state.failing.items() if stays(device)}
 
 
 def _clear_machines(state: Membership, now: float, actions: list[MembershipAction]) -> None:
-    """End the replicas on machines that must have none."""
+    """End the replicas on devices that must have none."""
+    forbidden = state.forbidden | state.excluded
     for name, place in state.staying().items():
-        if state.forbidden.intersection(place.nodes):
+        if not forbidden.isdisjoint(chain(place.nodes, *place.gpus)):
             _end(state, name, now, actions)
+
+
+def _cordon_advice(state: Membership, device: str) -> str:
+    """Return the end of a message about a faulty device: how to keep further pods off it."""
+    machine = machine_of(device)
+    return f". To keep new pods off it, run `kubectl cordon {machine}`" if machine in state.nodes_to_cordon() else ""
 
 
 def _leave(state: Membership, node: str, now: float, actions: list[MembershipAction]) -> None:
@@ -556,7 +453,7 @@ def _abandon_hindrances(state: Membership, now: float, actions: list[MembershipA
         broken = [name for name, place in own.items() if gone.intersection(place.nodes)]
         others = sum(place.is_reachable and place.phase is not ReplicaPhase.LEAVING for place in own.values())
         survivors = Counter(name for name in broken for node in own[name].nodes if node not in state.silent)
-        free = _Room(state, owner, now, state.unusable).free
+        free = Room(state, owner, now, state.unusable).free
         are_needed = others < state.target and free < state.shards <= free + survivors.total()
         is_start = all(place.phase is ReplicaPhase.STARTING for place in own.values())
         for name in broken:
@@ -570,29 +467,47 @@ def _abandon(state: Membership, name: str, now: float, actions: list[MembershipA
     state.replicas[name] = replace(state.replicas[name], phase=ReplicaPhase.LEAVING, since=now)
 
 
-def _blame(state: Membership, node: str, event: ReplicaGone, now: float, actions: list[MembershipAction]) -> None:
-    """Add a failure to a machine's record, and back off or leave the machine out."""
-    before = state.failing.get(node, FailingMachine(0, now))
-    record = before.with_failure(now, state.steps, event.is_proven)
-    host = state.host(node)
-    if record.faults > before.faults and record.ban and state.has_other_machine(event.name, [node]):
+def _blame(
+    state: Membership, device: str, place: Placement, event: ReplicaGone, now: float, actions: list[MembershipAction]
+) -> None:
+    """Add a failure to a device's record, and back off or leave the device out."""
+    before = state.failing.get(device, FailingMachine(0, now))
+    # Replicas that were started before the last failure may have had the same cause, and count as one.
+    if device in state.failing and place.started < before.retry_at and not event.is_proven:
+        return
+    record = replace(before.with_failure(now, state.steps, event.is_proven), has_hung=bool(place.stuck_in))
+    name = state.describe(device)
+    if record.faults > before.faults and record.ban and state.has_other_machine(event.name, [device]):
         record = replace(record, left_out_until=now + record.ban)
-        text = f"machine {host} is left out for {record.ban / 60:g} minutes, because replicas keep failing on it"
-        actions.append(Note(f"{text}, the last one with: {event.reason}", is_warning=True))
+        text = f"{name} is left out for {record.ban / 60:g} minutes, because replicas keep failing on it"
+        state.failing[device] = record
+        text += f", the last one with: {event.reason.rstrip('.')}{_cordon_advice(state, device)}"
+        actions.append(Note(text, is_warning=True))
     elif record.retry_at > now:
-        text = f"{record.failures} replicas in a row failed on machine {host}, the last one with: {event.reason}"
+        text = f"{record.failures} replicas in a row failed on {name}, the last one with: {event.reason}"
         actions.append(Note(f"{text}; the next one is started there in {record.retry_at - now:.0f} s"))
-    state.failing[node] = record
+    state.failing[device] = record
+
+
+def _devices_at_fault(state: Membership, place: Placement, event: ReplicaGone) -> list[str]:
+    """Return the devices that a failure counts against.
+
+    A GPU's machine is among them if another of its GPUs is left out already, and no replica works on it.
+    """
+    ranks = event.ranks or [rank for rank, node in enumerate(place.nodes) if node in event.nodes]
+    devices = state.devices_of(place, ranks)
+    working = (other for other in state.replicas.values() if other.phase is ReplicaPhase.ACTIVE)
+    sound = {machine_of(device) for other in working for device in chain(*other.gpus)}
+    doubted = {machine_of(device) for device in state.faulty.difference(devices) if gpu_of(device)} - sound
+    return [*devices, *sorted(doubted.intersection(map(machine_of, filter(gpu_of, devices))))]
 
 
 def _record_failure(
     state: Membership, place: Placement, event: ReplicaGone, now: float, actions: list[MembershipAction]
 ) -> None:
-    """Count a replica's failure against its machines and against the run."""
-    for node in dict.fromkeys(event.nodes or place.nodes):
-        # Replicas that were started before the last failure may have had the same cause, and count as one.
-        if node not in state.failing or place.started >= state.failing[node].retry_at or event.is_proven:
-            _blame(state, node, event, now, actions)
+    """Count a replica's failure against its devices and against the run."""
+    for device in _devices_at_fault(state, place, event):
+        _blame(state, device, place, event, now, actions)
     if all(other.started > place.started for other in state.staying().values()):
         if not state.failures:
             state.trying_since = now
@@ -616,92 +531,13 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
     room = None
     for number in range(min(state.target, 2 * state.target - stuck) - len(staying)):
         if room is None or number == 1:  # only the first may have had to take a bad machine
-            room = _Room.of(state, owner, now)
+            room = Room.of(state, owner, now)
         if not (nodes := room.take()):
             return
         name = state.next_name(owner)
         state.launched += 1
         state.replicas[name] = Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
         actions.append(Launch(name, nodes[0], nodes[1:]))
-
-
-class _Room:
-    """The free places for the processes of an owner's new replicas, without those on some machines.
-
-    The best machine takes the most of a replica's shards. Ties go to the fewest failures, then the most room, then the
-    fewest processes of this run.
-
-    Attributes:
-        free: Number of places, of which a machine counts with at most one replica's.
-    """
-
-    def __init__(self, state: Membership, owner: str, now: float, without: frozenset[str]) -> None:
-        self._shards = state.shards
-        self._ranks = _ranked_machines(state, owner, now, without)
-        self.free = sum(-rank.minus_shards for rank in self._ranks)
-        heapq.heapify(self._ranks)
-
-    @classmethod
-    def of(cls, state: Membership, owner: str, now: float) -> _Room:
-        """Return the room on usable machines. For an owner without any replica, a bad machine beats none."""
-        room = cls(state, owner, now, state.unusable)
-        if room.free < state.shards and owner not in map(replica_owner, state.staying()):
-            return cls(state, owner, now, state.forbidden)
-        return room
-
-    def take(self) -> tuple[str, ...]:
-        """Return a machine for each process of a new replica, as few as possible, or none if not all have room."""
-        if self.free < self._shards:
-            return ()
-        nodes: list[str] = []
-        changed = []
-        while len(nodes) < self._shards:
-            rank = heapq.heappop(self._ranks)
-            count = min(-rank.minus_shards, self._shards - len(nodes))
-            nodes += [rank.node] * count
-            self.free += rank.minus_shards
-            if (room := -rank.minus_room - count) and rank.failures <= 1:  # a failing one gets one replica at a time
-                changed.append(
-                    rank._replace(minus_shards=-min(room, self._shards), minus_room=-room, ours=rank.ours + count)
-                )
-        for rank in changed:
-            heapq.heappush(self._ranks, rank)
-            self.free -= rank.minus_shards
-        return tuple(nodes)
-
-
-class _Rank(NamedTuple):
-    """A machine with room. The best one sorts first."""
-
-    minus_shards: int
-    failures: int
-    faults: int
-    minus_room: int
-    ours: int
-    node: str
-
-
-def _ranked_machines(state: Membership, owner: str, now: float, without: frozenset[str]) -> list[_Rank]:
-    """Return the machines that can take a process of a new replica now."""
-    views = [view for view in state.nodes if view.room > 0 and not view.draining and view.serves(owner)]
-    if not views:
-        return []
-    places = state.replicas.values()
-    ours = Counter(node for place in places for node in place.nodes)
-    unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
-    starting = {node for place in places if place.phase is ReplicaPhase.STARTING for node in place.nodes}
-    cut_off = {place.node for place in places if not place.is_reachable and state.silent.keys().isdisjoint(place.nodes)}
-    stuck = {node for place in places if place.stuck_in for node in place.nodes}
-    unusable = {*without, *state.silent, *cut_off, *stuck}
-    ranks = []
-    for view in views:
-        machine = state.failing.get(view.node, FailingMachine(0, now))
-        must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
-        room = view.room - unseen[view.node]
-        if room > 0 and not must_wait and view.node not in unusable:
-            shards = min(room, state.shards)
-            ranks.append(_Rank(-shards, machine.failures, machine.faults, -room, ours[view.node], view.node))
-    return ranks
 
 
 def _end(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:

@@ -90,6 +90,8 @@ class ReplicaReady:
         proven: Whether its digest has agreed with another replica's under an earlier coordinator.
         swept: The kinds of items that it can run in sweeps: several rounds with one transfer of the weights.
         platform: What its results' bits depend on. Replicas of one platform repeat each other, unless it is empty.
+        devices: Names of its GPUs, or else of its machines (`roster`). Default: `nodes`.
+        is_on_trial: Whether the last replica on one of them was stuck.
     """
 
     replica: str
@@ -100,6 +102,8 @@ class ReplicaReady:
     swept: tuple[int, ...] = ()
     platform: str = ""
     stages: int = 1
+    devices: tuple[str, ...] = ()
+    is_on_trial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +152,7 @@ class Failed:
         fatal: Whether the configuration is at fault, so that every replica would fail alike.
         lacks_resources: Whether the replica's machine is at fault, as with too little memory.
         hosts: Names of the replica's machines, if the run is on a cluster.
-        has_other_machine: Whether the item could run elsewhere: another machine has a replica, or room for one.
+        has_other_machine: Whether the item could run elsewhere: another device has a replica, or room for one.
     """
 
     replica: str
@@ -321,6 +325,7 @@ class Counters:
         checks: Passes that were repeated to check them. These are no faults.
         wrong_slopes: Replicas released because their result differed from that of two others.
         undecided: Checks in which no two results agreed.
+        steps_redone: Steps that those rewinds have removed from the ledger.
     """
 
     lost: int = 0
@@ -335,6 +340,7 @@ class Counters:
     checks: int = 0
     wrong_slopes: int = 0
     undecided: int = 0
+    steps_redone: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -404,7 +410,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Avoid:
-    """Start no more replicas on these machines: they have sent wrong slopes."""
+    """Start no more replicas on these devices (`roster`): they have sent wrong slopes."""
 
     nodes: tuple[str, ...]
 

@@ -93,6 +93,7 @@ def set_out_work(state: State, now: float) -> None:
     state.plan = {}
     state.results = {}
     state.failures = {}
+    state.too_small = {}
     state.fresh = frozenset()
     state.nonfinite = {}
     state.owing = frozenset()

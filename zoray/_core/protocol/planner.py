@@ -109,7 +109,8 @@ def _grouped(state: State, items: Iterable[Item]) -> list[list[Item]]:
     for item in sorted(items, key=lambda item: (-item.kind, item.step, item not in state.failures, item.part)):
         if assign.is_open(state, item) and not _must_wait(state, item):
             owner = state.settings_of(item).owner(item)
-            groups[item.kind, item.step, owner, state.nonfinite.get(item), item in state.failures].append(item)
+            troubles = (state.nonfinite.get(item), state.too_small.get(item), item in state.failures)
+            groups[item.kind, item.step, owner, troubles].append(item)
     return list(groups.values())
 
 
@@ -131,7 +132,7 @@ class _Plan:
         self._now = now
         self._latest = cache(self._fastest_lately)
         # When each replica can begin more. Of equal ones, that which has been idle longest comes first.
-        self._free = dict.fromkeys(state.idle, 0.0)
+        self._free = {name: 0.0 for name in state.idle if not state.members[name].is_on_trial}
         self._to_beat: dict[Item, float] = {}
         for name, member in state.present.items():
             if member.items:
@@ -176,7 +177,7 @@ class _Plan:
         self.first_reply = min(self.first_reply, left)
         excess = max(0.0, -left)
         left = max(left, excess * trip.overdue)
-        if member.status is Status.FAILING or self._straggles(member, kind):
+        if member.status in (Status.FAILING, Status.ON_TRIAL) or self._straggles(member, kind):
             left = math.inf
         # Another replica would first have to compute the features that this one has cached.
         self._expect(member.items, 0.0 if state.settings.keeps_batches and left < math.inf else left / trip.head_start)
@@ -218,9 +219,12 @@ def _able(state: State, names: Iterable[str], item: Item) -> list[str]:
 
     A guest gets no snapshot, no cached batch and no item of a doubted step, unless none of the lead's replicas can run
     it. A replica does not repeat its own non-finite pass, or write a snapshot after its last has failed, if others can.
+    An item for which some replicas have lacked the memory goes to those of other kinds, if there are any.
     """
     if item in state.nonfinite and (others := set(assign.witnesses(state, state.nonfinite[item], item))):
         return [name for name in names if name in others]
+    if larger := set(assign.larger(state, item)):
+        return [name for name in names if name in larger]
     if item.kind is Kind.SNAPSHOT and state.cannot_save and assign.can_save(state):
         names = [name for name in names if name not in state.cannot_save]
     settings = state.settings_of(item)
@@ -309,8 +313,8 @@ def _runs_alone(state: State, item: Item) -> bool:
 
 
 def _give_trials(state: State, plan: _Plan, items: list[Item], now: float, actions: list[Action]) -> None:
-    """Now and then, let a replica that the plan leaves out as slow repeat another's pass. So nobody waits for it."""
-    if items[0].kind is not Kind.PASS or items[0] in state.nonfinite:
+    """Now and then, let a replica that is slow or on trial repeat another's pass. So nobody waits for it."""
+    if items[0].kind is not Kind.PASS or items[0] in state.nonfinite or items[0] in state.too_small:
         return
     due = [name for name in _able(state, state.idle, items[0]) if _is_due_for_trial(state, state.members[name])]
     queued = set(state.queue)
@@ -318,7 +322,8 @@ def _give_trials(state: State, plan: _Plan, items: list[Item], now: float, actio
     if due and running:
         seconds = partial(plan.first_round, kind=Kind.PASS, seconds=plan.round_times(Kind.PASS))
         fastest = min(map(seconds, _able(state, state.present, items[0])))
-        for name, item in zip((name for name in due if seconds(name) > fastest), cycle(running)):
+        left_out = (name for name in due if seconds(name) > fastest or state.members[name].is_on_trial)
+        for name, item in zip(left_out, cycle(running)):
             assign.give(state, name, (item,), now, actions)
 
 

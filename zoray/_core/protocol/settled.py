@@ -23,7 +23,7 @@ def settled_step(state: State, expects_more: bool = False) -> int:
         steps += (since for name, since in state.unproven.items() if name in members)
     by_owner = Counter(member.owner for member in members.values())
     checked = {name for name, member in members.items() if expects_more or by_owner[member.owner] > 1}
-    # A conviction also removes the work of replicas that the same machine had before.
-    nodes = {node for name in checked for node in state.machines.get(name, ())}
-    steps += (work.since for name, work in state.unchecked.items() if name in checked or nodes.intersection(work.nodes))
+    # A conviction also removes the work of replicas that the same device had before.
+    devices = {device for name in checked for device in state.devices_of(name)}
+    steps += (work.since for name, work in state.unchecked.items() if name in checked or devices & set(work.nodes))
     return max(state.floor, min(steps))

@@ -186,7 +186,7 @@ class Sizing(NamedTuple):
 
 
 class Unchecked(NamedTuple):
-    """A replica's unchecked work: the first step that it contributed to since its last good check, and its machines."""
+    """A replica's unchecked work: the first step that it contributed to since its last good check, and its devices."""
 
     since: int
     nodes: tuple[str, ...]
@@ -227,7 +227,10 @@ class State:
         disagreements: Number of digest mismatches since two replicas last agreed.
         expected: Replicas of the previous coordinator that this one has yet to adopt.
         secret: Seed that decides which passes are checked. No replica knows it.
-        machines: Machines of each live replica, and of each replica that was lost in this step.
+        machines, devices: Nodes and devices of each live replica, and of each replica that was lost in this step.
+        distrusted: Nodes from which a wrong result has come. New replicas there are checked early.
+        furthest, setbacks: The step from which the run went back, and the rewinds since then to a step before it.
+        too_small: For each item of this step, the kinds of replicas that have lacked the memory for it.
         unchecked: Unchecked work of each replica, including replicas that have ended.
         rounds_unchecked: Number of rounds of passes since the last check.
         spare_checks: Number of checks that were made early, beyond `check_share`. Later checks are spaced out for them.
@@ -349,6 +352,15 @@ class State:
     unreviewed: int = 0
     scatter: tuple[float, ...] = ()
     contributions: tuple[Mapping[str, int], ...] = ()
+    devices: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    distrusted: frozenset[str] = frozenset()
+    furthest: int = 0
+    setbacks: int = 0
+    too_small: dict[Item, frozenset[str]] = field(default_factory=dict)
+
+    def devices_of(self, name: str) -> tuple[str, ...]:
+        """Return a replica's GPUs, or else its machines."""
+        return self.devices.get(name) or self.machines.get(name, ())
 
     def status(self, name: str) -> Status:
         """Return a replica's status."""
@@ -447,9 +459,9 @@ class State:
         values: list[Any] = [value.copy() if type(value) is dict else value for value in _values_of(self)]
         return State(*values)
 
-    def count(self, name: str) -> None:
-        """Add one to a fault counter."""
-        self.counters = replace(self.counters, **{name: getattr(self.counters, name) + 1})
+    def count(self, name: str, number: int = 1) -> None:
+        """Add to a fault counter."""
+        self.counters = replace(self.counters, **{name: getattr(self.counters, name) + number})
 
     @property
     def missing(self) -> int:

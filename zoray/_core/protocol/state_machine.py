@@ -142,6 +142,7 @@ def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> N
         return
     if state.silent_machines and (stranded := stranded_slices(state)):
         drop_lost(state, PassesLost(stranded, []), actions)
+    _end_needless_trials(state)
     for name in tuple(state.idle):
         assign.catch_up(state, name, now, actions)
     state.settings.attend(state, now, actions)
@@ -157,6 +158,15 @@ def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> N
         (planner.assign_late_items if is_tick else planner.assign_work)(state, now, actions)
         if state.has_lost_pass:
             check_while_idle(state, now, actions)
+
+
+def _end_needless_trials(state: State) -> None:
+    """Let each replica on trial work, if its owner has none that does on other devices."""
+    for name, member in [(name, member) for name, member in state.members.items() if member.is_on_trial]:
+        devices = set(state.devices_of(name))
+        others = (other for other, one in state.members.items() if one.owner == member.owner and one.status.gets_work)
+        if not any(devices.isdisjoint(state.devices_of(other)) for other in others):
+            state.members[name] = replace(member, is_on_trial=False)
 
 
 def _reply(state: State, event: messages.Reply, now: float, actions: list[Action]) -> None:
@@ -198,6 +208,7 @@ def _note_work(state: State, reply: messages.Reply, now: float) -> None:
         state.cannot_save -= {reply.replica}
     worked = max(member.worked, item.step) if item.kind is Kind.PASS else member.worked
     misses = 0 if item.kind in (Kind.PASS, member.failed_kind) else member.misses  # a digest says little of passes
+    member = replace(member, is_on_trial=False) if member.is_on_trial and item.kind is Kind.PASS else member
     state.members[reply.replica] = replace(member, worked=worked, misses=misses, pass_seconds=pass_seconds)
 
 
@@ -286,9 +297,12 @@ def _ready(state: State, event: messages.ReplicaReady, now: float, actions: list
         swept=dict.fromkeys(event.swept, 1),
         stages=event.stages,
         joined=state.step,
+        is_on_trial=event.is_on_trial and not state.settings.keeps_batches,
+        probation=None if state.distrusted.isdisjoint(event.nodes) else 0,
     )
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
+    state.devices[name] = event.devices
     state.platforms[name] = event.platform
     if state.failures:
         state.fresh |= {name}

@@ -13,7 +13,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum
@@ -116,6 +116,9 @@ class Transport(ABC):
     def provide(self, config: RunConfig, members: Membership) -> None:  # noqa: B027
         """Ask for machines for the replicas that have none. It is called after each `look`."""
 
+    async def hold(self, node: str, gpus: Collection[str]) -> None:  # noqa: B027
+        """Keep new processes off these GPUs of a machine, and off no others. The names are those of `NameGpus`."""
+
     def wait_for_first_machine(self, config: RunConfig) -> None:  # noqa: B027
         """Note that no replica has had a machine yet. Raise `ResourceError` if none will come."""
 
@@ -153,6 +156,7 @@ class Link(ABC):
         stores_tokens: Whether the replica may write tokens there.
         evaluated: Number of batches that the running sweep of an evaluation has got through, in effect.
         lost_nodes: Machines on which a replica that spans several has lost a process during its work.
+        failed_ranks: The processes that have failed first, if that is known.
     """
 
     lost: ClassVar[type[Exception]] = ConnectionError
@@ -165,6 +169,7 @@ class Link(ABC):
     run = ""
     stores_tokens = True
     lost_nodes: Sequence[str] = ()
+    failed_ranks: tuple[int, ...] = ()
     evaluated = 0.0
     _latest_progress = ("", -math.inf)
 
@@ -425,6 +430,7 @@ class Link(ABC):
             first = next(iter(outcomes), None)
             # If a snapshot cannot be written, all processes fail together, and none waits.
             if isinstance(first, Failed) and width > 1 and first.item.kind is not Kind.SNAPSHOT:
+                self.failed_ranks = self.failed_ranks or (rank,)
                 raise ProcessFailed(first, [self.nodes[rank]])
             return outcomes
 
@@ -437,15 +443,17 @@ class Link(ABC):
         return list(chain(*by_rank[:requests])), received
 
     async def _of_all_shards(self, calls: list[asyncio.Task[list[Outcome]]]) -> list[list[Outcome]]:
-        """Return the outcomes of each shard. If one raises an error, note the machines of the shards that have died."""
+        """Return the outcomes of each shard. If one raises an error, note the shards that have died."""
         try:
             return await asyncio.gather(*calls)
         except Exception as error:
-            if len(set(self.nodes)) > 1 and not isinstance(error, ProcessFailed):
+            is_spread = len(set(self.nodes)) > 1
+            if (is_spread or self.config.gpus_per_replica) and not isinstance(error, ProcessFailed):
                 if not isinstance(error, self.lost):  # a survivor sees only a connection that has closed
                     await asyncio.wait(calls, timeout=_BLAME_TIMEOUT)
-                ended = [(node, call) for node, call in zip(self.nodes, calls, strict=True) if call.done()]
-                self.lost_nodes = sorted({node for node, call in ended if isinstance(call.exception(), self.lost)})
+                errors = [call.exception() if call.done() else None for call in calls]
+                self.failed_ranks = tuple(rank for rank in self._ranks if isinstance(errors[rank], self.lost))
+                self.lost_nodes = sorted({self.nodes[rank] for rank in self.failed_ranks if is_spread})
             raise
 
     def end(self, *, healthy: bool) -> None:
@@ -457,7 +465,12 @@ class Link(ABC):
             self.release(healthy=healthy)
 
     async def _ask_one(self, rank: int, request: Request[Result]) -> Result:
-        return records.read_reply(request, await self.send(rank, records.write_request(request)))
+        try:
+            return records.read_reply(request, await self.send(rank, records.write_request(request)))
+        except Exception:
+            if self.joining is not None:  # the others wait for it, and fail only later
+                self.failed_ranks = self.failed_ranks or (rank,)
+            raise
 
     async def _share_gpus(self) -> None:
         """Let the shards on a machine see each other's GPUs. This must precede any request that initializes CUDA."""

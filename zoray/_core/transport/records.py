@@ -24,6 +24,7 @@ from typing_extensions import get_original_bases
 
 from zoray._core.evaluation import CompletionReport
 from zoray._core.ledger.header import Header
+from zoray._core.pacing.pace import Extent
 from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray.errors import RunError, ZorayError, reason
@@ -158,6 +159,18 @@ class Claim(Request[int], method="claim"):
 
 class ListGpus(Request[list[str]], method="gpus"):
     """Asks for the GPUs of a shard."""
+
+
+class NameGpus(Request[list[str]], method="gpu_names"):
+    """Asks for names of a process's GPUs that outlive it."""
+
+
+class ListExamples(Request[list[int]], method="examples_of"):
+    """Asks for the numbers of a pass's training examples."""
+
+    step: int
+    part: int
+    extent: Extent | None
 
 
 class ShareGpus(Request[None], method="share_gpus"):

@@ -95,6 +95,9 @@ def summary(status: RunStatus) -> Row:
             f"{one.name} on {', '.join(one.hosts)}, in {one.stuck_in}" for one in status.replicas if one.stuck_in
         ],
         "silent": [f"{replica.name} on {', '.join(replica.hosts)}" for replica in status.replicas if replica.is_silent],
+        "left_out": status.left_out,
+        "cordon": status.cordon_command,
+        "steps_redone": status.steps_redone,
         "adding_nothing": status.adding_nothing,
         "starting": status.count("starting"),
         "speed": progress.step_examples * progress.steps_per_second,

@@ -63,6 +63,10 @@ function tiles(run) {
   }
   if (run.live && run.stuck?.length) add("Replicas stuck", run.stuck.length, run.stuck.slice(0, 3).join("; "));
   if (run.live && run.silent?.length) add("Replicas silent", run.silent.length, run.silent.slice(0, 3).join("; "));
+  if (run.live && run.left_out?.length) {
+    add("Left out", run.left_out.length, [...run.left_out.slice(0, 3), run.cordon].filter(Boolean).join("; "));
+  }
+  if (run.steps_redone) add("Steps done again", run.steps_redone, "after wrong results");
   const idle = run.live ? (run.adding_nothing ?? []) : [];
   if (idle.length) add("Replicas that add nothing", idle.length, idle.slice(0, 3).join("; "));
   if (run.speed) add("Examples per second", figure(run.speed), `${run.batch} in a step`);
