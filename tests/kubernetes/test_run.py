@@ -121,6 +121,8 @@ def test_the_run_follows_kubectl_scale_and_a_raylet_that_aborts_is_replaced(clus
     assert "3 of 3" in cluster.run("kubectl -n zoray exec job/first -- zoray status first")
     log = cluster.run("kubectl -n zoray logs job/first")
     assert "1 of 3 replicas" in log
+    node = cluster.get(f"pod/{new}")["spec"]["nodeName"]
+    assert f"on {new} ({node})" in log and cluster.status("first")["machines"][node] == "usable"
     assert "starting Ray" not in log, "the run joins the Ray of its pod"
 
 

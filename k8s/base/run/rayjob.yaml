@@ -100,6 +100,12 @@ spec:
                   valueFrom:
                     fieldRef:
                       fieldPath: metadata.namespace
+                - name: NODE_NAME
+                  valueFrom:
+                    fieldRef:
+                      fieldPath: spec.nodeName
+                - name: RAY_OVERRIDE_LABELS # faults are recorded for the node, which outlives the pod
+                  value: '{"zoray.io/node": "$(NODE_NAME)"}'
                 - name: RAY_JOB_STOP_WAIT_TIME_S # if the job is deleted, its step may end
                   value: "60"
                 # Seconds Ray has to drain after SIGTERM; terminationGracePeriodSeconds must be longer. A preempted
@@ -181,7 +187,7 @@ spec:
       - groupName: workers
         replicas: 1
         minReplicas: 1
-        maxReplicas: 2         # replicas in run.yaml, or more for `zoray scale` and `grow: noise`
+        maxReplicas: 3         # replicas in run.yaml, and one to replace a bad pod; more for `zoray scale`
         rayStartParams:
           num-cpus: "1"        # threads_per_replica in run.yaml
           object-store-memory: "104857600"

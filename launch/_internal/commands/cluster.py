@@ -107,7 +107,9 @@ def render(
     image_pull_secret: shared.PullSecret = None,
     max_replicas: Annotated[
         int | None,
-        typer.Option(min=1, help="Most replicas that get pods; by default `replicas`, and more if the batch grows."),
+        typer.Option(
+            min=1, help="Most replicas that get pods. Default: `replicas`, more if the batch grows, and one to spare."
+        ),
     ] = None,
     guest: Annotated[
         str | None,
@@ -128,7 +130,7 @@ def render(
         str | None, typer.Option(help="Disk that a worker pod requests, as 100Gi; by default an estimate.")
     ] = None,
     any_zone: Annotated[
-        bool, typer.Option("--any-zone", help="With --pods-per-replica: let workers be in different zones, or in none.")
+        bool, typer.Option("--any-zone", help="With --pods-per-replica: let a replica's pods be in different zones.")
     ] = False,
     provider: Annotated[
         str | None, typer.Option(help="With --spot: gke, eks, karpenter or aks. The pods then name only its label.")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 
 from launch._internal.kubernetes.sizing import tolerate
-from launch._internal.kubernetes.templates import Object
+from launch._internal.kubernetes.templates import Object, container, from_field
+from zoray._core.protocol.roster import ZONE_LABEL
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
@@ -32,7 +34,8 @@ _ZONE = "topology.kubernetes.io/zone"
 _GROUP = "zoray.io/worker-group"
 
 ZONE_NOTE = (
-    f"the workers stay in one zone, and stay Pending on nodes without the label {_ZONE}; --any-zone allows all nodes"
+    "a replica's pods pair up within one zone. Before Kubernetes 1.35, pods do not know their zone, and only prefer "
+    f"that of the others; add --node-selector {_ZONE}=ZONE there. --any-zone lets a replica span zones"
 )
 
 _EXAMPLE = "--node-selector cloud.google.com/gke-accelerator=nvidia-l4"
@@ -121,13 +124,21 @@ def _required(any_of: list[Object]) -> Object:
 
 
 def keep_in_one_zone(group: Object) -> None:
-    """Let all pods of a worker group run in the zone of the first. Any two of them may hold one replica's shards."""
+    """Tell the run the zone of each pod in a worker group, so that it keeps a replica's shards in one.
+
+    Pods prefer a zone that has others. They do not require it, because that zone may have no more nodes.
+    """
     pod = group["template"]
+    environment = container(pod)["env"]
+    (ray_labels,) = (variable for variable in environment if variable["name"] == "RAY_OVERRIDE_LABELS")
+    ray_labels["value"] = json.dumps(json.loads(ray_labels["value"]) | {ZONE_LABEL: "$(NODE_ZONE)"})
+    environment.insert(environment.index(ray_labels), from_field("NODE_ZONE", f"metadata.labels['{_ZONE}']"))
     labels = pod["metadata"]["labels"]
     labels[_GROUP] = group["groupName"]
     own = {key: labels[key] for key in ("app.kubernetes.io/instance", _GROUP)}
     term = {"labelSelector": {"matchLabels": own}, "topologyKey": _ZONE}
-    pod["spec"].setdefault("affinity", {})["podAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+    preferred = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
+    pod["spec"].setdefault("affinity", {})["podAffinity"] = preferred
 
 
 def _parse_selectors(texts: Sequence[str]) -> dict[str, str]:

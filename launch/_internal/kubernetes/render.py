@@ -36,6 +36,7 @@ from launch._internal.kubernetes.templates import (
     Object,
     PodOptions,
     container,
+    from_field,
     head_group,
     worker_group,
 )
@@ -121,7 +122,7 @@ def render_run(
         objects += plain_objects(job, auth=cluster.auth, retries=retries, ttl=ttl, pods_per_replica=per_replica)
     else:
         _fill_ray_job(job, config, cluster.auth, retries, ttl)
-        _limit_replicas(job, config, max_replicas, per_replica)
+        _limit_replicas(job, config, max_replicas, per_replica, has_spare=not (cluster.queue or cluster.max_replicas))
         if cluster.queue:
             _put_in_queue(job, cluster.queue)
         groups[:] = policy.worker_groups(worker_group(job))
@@ -217,13 +218,20 @@ def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl:
             process["env"].append({"name": "RAY_AUTH_MODE", "value": "disabled"})
 
 
-def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int) -> None:
-    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` and the coordinator."""
+def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int, has_spare: bool) -> None:
+    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` and the coordinator.
+
+    Args:
+        has_spare: Whether it may add the pods of one more. A bad pod stays until its replacement runs, or that could
+            get the same GPU.
+    """
     pods = pods_for(config.model_copy(update={"replicas": replicas}), pods_per_replica)
-    worker_group(job)["maxReplicas"] = pods
-    limit = str(replicas_on(pods, config, pods_per_replica))
+    spare = pods_per_replica * has_spare
+    worker_group(job)["maxReplicas"] = pods + spare
     for group in (head_group(job), worker_group(job)):
-        container(group["template"])["env"].append({"name": "ZORAY_MAX_REPLICAS", "value": limit})
+        for name, count in (("ZORAY_MAX_REPLICAS", pods), ("ZORAY_SPARE_REPLICAS", spare)):
+            value = str(replicas_on(count, config, pods_per_replica))
+            container(group["template"])["env"].append({"name": name, "value": value})
 
 
 def _put_in_queue(job: Object, queue: str) -> None:
@@ -267,7 +275,7 @@ def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None,
     container(head)["ports"] = [port for port in container(head)["ports"] if port["name"] not in _UNUSED_PORTS]
     container(head)["env"] += [
         {"name": "RAY_ADDRESS", "value": "auto"},
-        _field("ZORAY_JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
+        from_field("ZORAY_JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
     ]
     # The run's lock names its host. So a new head need not wait for the lock of a killed one to grow stale.
     head["spec"]["hostname"] = f"{name}-head"
@@ -314,13 +322,9 @@ def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
         container(pod)["command"].append("--secret")
     environment = container(pod)["env"]
     next(variable for variable in environment if variable["name"] == JOB_VARIABLE)["value"] = f"job/{name}"
-    environment.append(_field("POD_IP", "status.podIP"))
+    environment.append(from_field("POD_IP", "status.podIP"))
     environment.append({"name": "RAY_AUTH_MODE", "value": "token" if auth else "disabled"})
     if auth:
         # The head makes the token, so no manifest contains it. Whoever mounts the volume can change the run anyway.
         environment.append({"name": "RAY_AUTH_TOKEN_PATH", "value": str(VOLUME / ".pods" / name / "token")})
     return pod
-
-
-def _field(variable: str, path: str) -> Object:
-    return {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}}

@@ -114,3 +114,8 @@ def worker_group(job: Object) -> Object:
 def container(pod: Object) -> Object:
     """Return the one container of a pod or a pod template."""
     return cast(Object, pod["spec"]["containers"][0])
+
+
+def from_field(variable: str, path: str) -> Object:
+    """Return an environment variable that has the value of one of the pod's fields."""
+    return {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}}

@@ -120,7 +120,7 @@ def test_the_workers_have_room_for_the_replicas(
     write: Write, keys: dict[str, Any], pods: int, cpus: str, gpus: str | None
 ) -> None:
     group = workers(render(write(**keys), "--memory", "12Gi")[0])
-    assert (group["minReplicas"], group["maxReplicas"]) == (1, pods)
+    assert (group["minReplicas"], group["maxReplicas"]) == (1, pods + 1)  # one to replace a bad pod
     start, resources = group["rayStartParams"], group["template"]["spec"]["containers"][0]["resources"]["requests"]
     assert (start["num-cpus"], start.get("num-gpus")) == (cpus, gpus)
     assert (resources["cpu"], resources["memory"], resources.get("nvidia.com/gpu")) == (cpus, "12Gi", gpus)
@@ -132,7 +132,7 @@ def test_the_shards_of_a_replica_spread_over_pods(write):
     path = write(replicas=3, gpus_per_replica=1.0, memory={"kind": "zero3", "shards": 16})
     group = workers(render(path, "--memory", "12Gi", "--pods-per-replica", "2")[0])
     assert (group["maxReplicas"], group["rayStartParams"]["num-gpus"], group["rayStartParams"]["num-cpus"]) == (
-        6,
+        8,
         "8",
         "8",
     )
@@ -149,13 +149,20 @@ def test_the_pods_of_a_spread_replica_stay_in_one_zone(form, write):
         return workers(rendered["RayJob"])["template"], head["template"]
 
     worker, head = pod("--pods-per-replica=2")
-    (term,) = worker["spec"]["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    ((kind, (preference,)),) = worker["spec"]["affinity"]["podAffinity"].items()
+    assert kind.startswith("preferred")  # a zone without free nodes must hold up no pod
+    variables = [variable["name"] for variable in worker["spec"]["containers"][0]["env"]]
+    labels = json.loads(environment(worker)["RAY_OVERRIDE_LABELS"])
+    assert labels == {"zoray.io/node": "$(NODE_NAME)", "zoray.io/zone": "$(NODE_ZONE)"}
+    assert {"NODE_NAME", "NODE_ZONE"} <= set(variables[: variables.index("RAY_OVERRIDE_LABELS")])
+    term = preference["podAffinityTerm"]
     selected = term["labelSelector"]["matchLabels"].items()
     assert term["topologyKey"] == "topology.kubernetes.io/zone"
     assert selected <= worker["metadata"]["labels"].items() and not selected <= head["metadata"]["labels"].items()
     assert ("nodeAffinity" in worker["spec"]["affinity"]) == ("--spot-only" in form)
     for options in (["--pods-per-replica=2", "--any-zone"], []):
         assert "podAffinity" not in pod(*options)[0]["spec"].get("affinity", {})
+        assert "zone" not in environment(pod(*options)[0])["RAY_OVERRIDE_LABELS"]
 
 
 def test_a_worker_has_memory_for_its_replica(write: Write) -> None:
@@ -202,7 +209,7 @@ def test_the_first_run_is_the_quickstart() -> None:
     model = [f"model={ROOT / 'tests' / 'model'}"]  # the default rate needs one that is here
     config = load(ROOT / "k8s" / "overlays" / "cpu" / "run.yaml", model)
     job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
-    assert (config.run_name, config.replicas) == (job["metadata"]["name"], workers(job)["maxReplicas"])
+    assert (config.run_name, config.replicas) == (job["metadata"]["name"], workers(job)["maxReplicas"] - 1)
     assert config.grow == "replicas"
     shipped = load(ROOT / "configs" / "quickstart" / "one-word.yaml", model)
     placed = {"task", "run_name", "metrics_port", "replicas"}
@@ -266,9 +273,11 @@ def test_a_job_can_grow_beyond_its_first_replicas(write: Write) -> None:
 )
 def test_the_autoscaler_may_add_the_pods_that_a_growing_batch_can_use(write: Write, words: str, pods: int) -> None:
     job, _ = render(write(**TWO_PASSES), "--memory=1Gi", *words.split())
-    assert workers(job)["maxReplicas"] == pods
+    spare = 0 if "--" in words else 1
+    assert workers(job)["maxReplicas"] == pods + spare
     for group in (job["spec"]["rayClusterSpec"]["headGroupSpec"], workers(job)):  # either may have the coordinator
         assert environment(group["template"])["ZORAY_MAX_REPLICAS"] == str(pods)
+        assert environment(group["template"])["ZORAY_SPARE_REPLICAS"] == str(spare)
 
 
 @pytest.mark.slow
@@ -363,7 +372,7 @@ def test_the_plain_form_has_the_pods_of_the_ray_job(write: Write) -> None:
         for key in ("image", "resources", "securityContext", "volumeMounts", "envFrom", "readinessProbe"):
             assert container[key] == shared["spec"]["containers"][0][key]
         differing = dict(environment(shared).items() - environment(pod).items())
-        assert differing.keys() <= {"ZORAY_MAX_REPLICAS", "ZORAY_JOB"}
+        assert differing.keys() <= {"ZORAY_MAX_REPLICAS", "ZORAY_SPARE_REPLICAS", "ZORAY_JOB"}
         assert (environment(shared)["ZORAY_JOB"], environment(pod)["ZORAY_JOB"]) == ("rayjob/a", "job/a")
         assert {f"--ray=--{key}={value}" for key, value in group["rayStartParams"].items()} <= set(container["command"])
 
@@ -535,7 +544,7 @@ def test_each_shard_takes_a_pass_when_useful_replicas_are_counted(write: Write) 
     path = write(**TWO_PASSES, memory={"kind": "zero3", "shards": 2})
     assert "only 1 of 2 replicas" in CliRunner().invoke(app, ["render", path]).stderr
     job, _ = render(path, "grow=replicas", "max_batch_size=80")  # ten passes
-    assert workers(job)["maxReplicas"] == 5
+    assert workers(job)["maxReplicas"] == 5 + 1
 
 
 @pytest.mark.slow
@@ -562,4 +571,4 @@ def test_a_type_of_gpu_needs_a_node_selector(write: Write) -> None:
     path = write(gpus_per_replica=1.0, accelerator_type="L4")
     with pytest.raises(ConfigError, match="--node-selector"):
         render(path)
-    assert render(path, "--node-selector=gpu=l4")[1]["accelerator_type"] is None
+    assert render(path, "--node-selector=gpu=l4")[1].get("accelerator_type") is None

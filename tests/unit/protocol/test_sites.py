@@ -102,7 +102,7 @@ def test_only_a_sites_own_pods_have_its_volume_and_its_keys(tmp_path):
     cluster = job["spec"]["rayClusterSpec"]
     for site, group in zip(sites, cluster["workerGroupSpecs"], strict=True):
         pod = group["template"]["spec"]
-        assert group["labels"] == pod["nodeSelector"] == {"zoray.io/site": site} and group["maxReplicas"] == 3
+        assert group["labels"] == pod["nodeSelector"] == {"zoray.io/site": site} and group["maxReplicas"] == 3 + 1
         assert str(job).count(f"zoray-site-{site}") == str(pod).count(f"zoray-site-{site}") > 0
         assert ("zoray-site" in str(pod["volumes"])) == (site == "a")
     assert RunConfig.model_validate(keys).at_site("a").task.train == "/site/a.csv"
