@@ -73,12 +73,13 @@ def is_catch_up(item: Item) -> bool:
 def witnesses(state: State, author: str, item: Item) -> list[str]:
     """Return the lead's replicas that can repeat another's item: those on other machines, if there are any.
 
-    Machines on which the item keeps failing are left out, or the step would wait for them forever.
+    Those that lack the memory for it, or on whose machines it keeps failing, would hold the step up forever.
     """
     members = state.members
     able = [name for name in trusted(members) if name != author and state.settings.may_run(members[name], item)]
     failures = Counter(state.machines.get(name) for name in state.failures.get(item, ()))
-    able = [name for name in able if members[name].status.gets_work]
+    too_small = state.too_small.get(item, ())
+    able = [name for name in able if members[name].status.gets_work and kind_of(state, name) not in too_small]
     able = [name for name in able if failures[state.machines.get(name, ())] < _ATTEMPTS]
     nodes = set(state.machines.get(author, ()))
     return [name for name in able if nodes.isdisjoint(state.machines.get(name, ()))] or able
