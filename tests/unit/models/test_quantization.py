@@ -9,12 +9,12 @@ import pytest
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
+from tests.support.newest_rules import base_digest
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import QUANTIZABLE_SIZES, make_model
 from zoray._core.config.load import dump, load
 from zoray._core.loading.load import load_model
 from zoray._core.models.bnb import quantized_layers
-from zoray._core.replica import base_digest
 from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
 from zoray.errors import ConfigError, LedgerError
 

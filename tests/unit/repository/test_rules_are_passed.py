@@ -76,16 +76,27 @@ def faults(sources):
     return [f"{module}:{call.lineno}" for module, call in calls if is_faulty(module, call)]
 
 
-@pytest.mark.slow
-def test_each_call_passes_the_rules():
+def own_sources():
     paths = [path.relative_to(ROOT) for name in ("zoray", "actors", "launch") for path in (ROOT / name).rglob("*.py")]
-    sources = {
+    return {
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text()
         for path in paths
         if "compat" not in path.parts
     }
-    places = faults(sources)
+
+
+@pytest.mark.slow
+def test_each_call_passes_the_rules():
+    places = faults(own_sources())
     assert not places, " ".join(places)
+
+
+@pytest.mark.slow
+def test_only_released_functions_default_to_old_rules():
+    released = "".join(path.read_text() for path in (ROOT / "tests" / "compatibility").glob("*/names.json"))
+    defaults = re.compile(r"^def (\w+)\([^)]*rules: \w+ = \d", re.MULTILINE)
+    names = [name for source in own_sources().values() for name in defaults.findall(source)]
+    assert names and [name for name in names if f'"{name}(' not in released] == []
 
 
 @pytest.mark.parametrize(

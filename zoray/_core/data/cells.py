@@ -19,7 +19,7 @@ _LIST = re.compile(rf"\[\s*+(?:(?:{_ITEM.pattern})(?:[,\s]++|(?=\])))*+\]|[({{]\
 
 
 @versioned("rules", rules_2="_tables:as_it_is")
-def as_text(cell: Any, rules: int = 3) -> Any:
+def as_text(cell: Any, rules: int) -> Any:
     """Return the text of a number, a truth value, a date or UTF-8 bytes. Any other cell stays as it is."""
     if isinstance(cell, bool):
         return str(cell).lower()
@@ -32,7 +32,7 @@ def as_text(cell: Any, rules: int = 3) -> Any:
 
 
 @versioned("rules", rules_2="_tables:as_it_is")
-def as_texts(cell: Any, rules: int = 3) -> Any:
+def as_texts(cell: Any, rules: int) -> Any:
     """Return a list, or one that was written as text, with `as_text` items. Any other cell stays as it is."""
     if isinstance(cell, list):
         return [as_text(item, rules) for item in cell]
@@ -43,7 +43,7 @@ def as_texts(cell: Any, rules: int = 3) -> Any:
 
 
 @versioned("rules", rules_2="_tables:as_it_is")
-def sole_item(cell: Any, rules: int = 3) -> Any:
+def sole_item(cell: Any, rules: int) -> Any:
     """Return the item of a list of one. Any other cell stays as it is."""
     items = as_texts(cell, rules)
     return items[0] if isinstance(items, list) and len(items) == 1 else cell

@@ -269,7 +269,7 @@ def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int, rule
     return ids_after(run_seed, n_examples, batch * batch_size, batch_size, rules)
 
 
-def ids_after(run_seed: int, n_examples: int, first: int, count: int, rules: int = 4) -> _Ids:
+def ids_after(run_seed: int, n_examples: int, first: int, count: int, rules: int) -> _Ids:
     """Return the indices (count,) of the examples that a run reads after its `first` ones, each below `n_examples`.
 
     They may span two epochs; only then can they hold an example twice. `rules` is the run's `data_rules`.

@@ -12,7 +12,7 @@ from zoray.errors import DataError
 _Section = TypeVar("_Section", bound=TaskSection)
 
 
-def files_by_form(task: _Section, files: list[File], rules: int = 3) -> list[tuple[_Section, list[File]]]:
+def files_by_form(task: _Section, files: list[File], rules: int) -> list[tuple[_Section, list[File]]]:
     """Return each form that occurs, with its files. A file has the first form whose columns it has.
 
     One that fits none goes with the first that does, so that reading it reports the cause.
@@ -28,7 +28,7 @@ def files_by_form(task: _Section, files: list[File], rules: int = 3) -> list[tup
     return [(forms[number], group) for number, group in groups.items()]
 
 
-def fits(form: TaskSection, file: File, rules: int = 3) -> bool:
+def fits(form: TaskSection, file: File, rules: int) -> bool:
     """Return whether the first row of a file has a value in each column of a form."""
     try:
         cells, _ = next(read_rows([file], dict.fromkeys(form.columns, "value"), rules=lookahead_rules(rules)))

@@ -122,7 +122,7 @@ def label_set_of(cell: Any, form: ClassificationTask, width: int | None, place: 
     return [str(number) for number, flag in enumerate(flags) if flag]
 
 
-def vector_width(files: list[stores.File], task: ClassificationTask, rules: int = 3) -> int | None:
+def vector_width(files: list[stores.File], task: ClassificationTask, rules: int) -> int | None:
     """Return the number of classes if the cells are multi-hot vectors, and None if they list their labels."""
     form, of_form = files_by_form(task, files, rules)[0]
     for cells, place in read_rows(of_form, form.columns, rules=lookahead_rules(rules)):

@@ -222,7 +222,7 @@ def _has_preferences(config: DataConfig) -> bool:
     return is_fixed or config.loss == "dpo"
 
 
-def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 3) -> tuple[list[Any], set[int]]:
+def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int) -> tuple[list[Any], set[int]]:
     """Return the choices of a row, each a text or messages, and the numbers of the right ones.
 
     Raises:
