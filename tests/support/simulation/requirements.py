@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -182,6 +182,7 @@ class Work:
     - for each fault, and each guest whose speed must be measured, the passes of the steps that can be in progress
     - the passes of a sweep that was planned while other replicas were starting, which then help with it
     - for each request that takes over 1.5 times as long for a pass as the fastest has, its passes twice more
+    - the passes with which idle replicas are timed: three for each, and one in every eighth step
 
     Attributes:
         step_size: Number of passes in the largest step so far.
@@ -192,12 +193,22 @@ class Work:
         self.computed = 0
         self.needed = 0
         self.faults = 0
+        self.trials = 0
         self.step_size = len(world.problem.settings.committer.passes)
         self._requests: list[tuple[float, int]] = []  # seconds a round, and passes
         self._open: Counter[tuple[Link, m.Item, Extent | None]] = Counter()
 
     def computes(self, items: set[m.Item]) -> None:
         self.computed += sum(item.kind is m.Kind.PASS for item in items)
+
+    def counting_trials(self, give_trials: Callable[..., None]) -> Callable[..., None]:
+        def count(*arguments) -> None:
+            actions = arguments[-1]
+            before = len(actions)
+            give_trials(*arguments)
+            self.trials += len(actions) - before
+
+        return count
 
     @contextmanager
     def request(self, link: Link, items: Sequence[m.Item], extent: Extent | None) -> Iterator[None]:
@@ -226,6 +237,7 @@ class Work:
         fastest, _ = min(self._requests, default=(0.0, 0))
         slow = sum(passes for seconds, passes in self._requests if seconds > 1.5 * fastest)
         allowed = self.faults * self.step_size * (1 + settings.delay) + 2 * slow
+        allowed += min(self.trials, self.world.faults.replicas * (3 + len(self.world.times) // 8))
         repeated = self.computed - self.needed
         if repeated > allowed:
             self.world.fail(f"{repeated} passes are repeated, and the faults explain {allowed}")

@@ -23,7 +23,7 @@ from tests.support.simulation.cluster import HEAD
 from tests.support.simulation.guests import Reception
 from tests.support.simulation.store import Keeper
 from tests.support.simulation.transport import SimulatedTransport
-from zoray._core.protocol import state_machine
+from zoray._core.protocol import planner, state_machine
 from zoray._core.run import folder
 
 if TYPE_CHECKING:
@@ -87,6 +87,7 @@ def simulated(world: Simulation) -> Iterator[None]:
         (Frontend, "serve", _serve_nothing),
         (server, "read_request", _read_request),
     ]
+    seams.append((planner, "_give_trials", world.work.counting_trials(planner._give_trials)))
     if world.reviews_rarely:
         seams.append((state_machine, "_REVIEWS", 1))
     with pytest.MonkeyPatch.context() as patch:
