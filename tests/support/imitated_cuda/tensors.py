@@ -33,7 +33,7 @@ _WAITING = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.d
 """Operations whose result or its shape the host must know."""
 
 tally = Counter()
-"""Numbers of the device's `operations` other than views, of the host's `waits`, and of `uploaded` bytes."""
+"""Numbers of the device's `kernels`, of the host's `waits`, and of `uploaded` bytes."""
 
 
 class _Call(threading.local):
@@ -204,7 +204,7 @@ def _launch(func, args, kwargs, read, written):
     is_async = func in _COPIES and (kwargs.get("non_blocking") or any(args[2:])) and all(map(memory_of, downloads))
     has_mask = any(index.dtype == torch.bool for index in indices)
     waits = func in _WAITING or has_mask or bool((uploads or downloads) and not is_async)
-    tally["operations"] += 1
+    tally["kernels"] += not any(word in func.__name__ for word in ("view", "empty"))
     tally["uploaded"] += 0 if downloads else sum(tensor.nbytes for tensor in uploads)
     tally["waits"] += waits
     if waits:
