@@ -17,7 +17,7 @@ from torch import distributed
 
 from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
-from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
+from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches, upload_batch
 from zoray._core.memory.lockstep import Lockstep
 from zoray._core.memory.process_group import Shards
 from zoray._core.models.outputs import moved
@@ -71,7 +71,7 @@ class Batches:
         # Without a limit, shards split nothing, and need not agree on it.
         if isinstance(batch, Divisible) and (memory.max_tokens or not memory.is_sharded):
             return batch.place(self.device, memory.max_tokens, self._lockstep)
-        return moved(batch, self.device)
+        return upload_batch(batch, self.device)
 
     @cached_property
     def _lockstep(self) -> Lockstep | None:

@@ -34,6 +34,7 @@ from zoray._core.memory.turns import alone
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
 from zoray._core.system.progress import Ticker, share_line
+from zoray._core.system.transfers import are_equal
 from zoray._core.update.digest import base_tensor_digest, moments_digest, tensor_digest
 from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, RunError
@@ -477,7 +478,7 @@ def one_sided_probes(
 
 
 def _same_batch(one: Batch, other: Batch) -> bool:
-    return one.keys() == other.keys() and all(torch.equal(one[name], tensor) for name, tensor in other.items())
+    return one.keys() == other.keys() and all(are_equal(one[name], tensor) for name, tensor in other.items())
 
 
 def base_digest(model: nn.Module, model_rules: int = 1) -> int:

@@ -66,7 +66,7 @@ def test_an_output_that_was_changed_in_place_is_kept_itself():
     output = lean_forward(norm())(torch.randn(3, 32, requires_grad=True))
     for _ in range(2):
         origin = origin_of(output)
-        assert torch.equal(origin.function(*origin.inputs), output)
+        assert torch.equal(origin.rows.take(origin.inputs), output)
         output *= 2
 
 

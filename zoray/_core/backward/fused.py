@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import cached_property, partial
-from typing import Any, NamedTuple
+from functools import cache, cached_property, partial
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
@@ -24,6 +24,7 @@ from torch.nn import functional
 
 from zoray._core.backward.taps import Taps, is_linear
 from zoray._core.directions import shape_of
+from zoray._core.forward.adapters import is_lora_linear
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.linear import FEW_ROWS, linear
 from zoray._core.forward.modules import is_conv1d, linear_weight
@@ -94,10 +95,10 @@ def is_frozen_linear(module: nn.Module) -> bool:
 
 def _is_plain_lora(layer: Any) -> bool:
     """Return whether a module computes a frozen linear layer plus one trained LoRA adapter, and nothing else."""
-    if (type(layer).__module__, type(layer).__name__) != ("peft.tuners.lora.layer", "Linear"):
+    if not is_lora_linear(layer):
         return False
     trained = {name for name, parameter in layer.named_parameters() if parameter.requires_grad}
-    is_plain = trained == {"lora_A.default.weight", "lora_B.default.weight"} and not layer.lora_variant
+    is_plain = trained == {"lora_A.default.weight", "lora_B.default.weight"}
     return is_plain and is_linear(layer.base_layer) and len({weight.dtype for weight in layer.parameters()}) == 1
 
 
@@ -112,20 +113,18 @@ class _Adapter:
         self._up = layer.lora_B["default"]._parameters
 
     def forward(self, taps: Taps | None, x: torch.Tensor) -> torch.Tensor:
-        rows = x.reshape(-1, x.shape[-1])
         down = self._down["weight"]
         up = self._up["weight"]
         weight = self._base["weight"].t() if self._is_transposed else self._base["weight"]
+        bias = self._base.get("bias")
         scaling = self._scaling
-        if not torch.is_grad_enabled():
-            outputs = linear(rows, weight, self._base.get("bias"))
-            if scaling:
-                _add_term(outputs, rows, down, up, scaling)
-        else:
-            # Detached, because a weight store may empty the parameters themselves before the backward pass.
-            weights = weight.detach(), down.detach(), up.detach()
-            anchor, own = (None, ()) if taps is None else (taps.anchor, (taps.get(down), taps.get(up)))
-            outputs = _Adapted.apply(rows, anchor, origin_of(x), weights, self._base.get("bias"), scaling, own)  # type: ignore[no-untyped-call]
+        if torch.is_grad_enabled():
+            anchor, own = (None, (None, None)) if taps is None else (taps.anchor, (taps.get(down), taps.get(up)))
+            return _adapted(x, anchor, (origin_of(x), weight, down, up, bias, scaling, own))
+        rows = x.reshape(-1, x.shape[-1])
+        outputs = linear(rows, weight, bias)
+        if scaling:
+            _add_term(outputs, rows, down, up.t(), scaling)
         return outputs.view(*x.shape[:-1], outputs.shape[1])
 
     def merged_forward(self) -> Callable[[torch.Tensor], torch.Tensor]:
@@ -159,66 +158,110 @@ class _Adapter:
 
 def _add_term(
     outputs: torch.Tensor, x: torch.Tensor, down: torch.Tensor, up: torch.Tensor, scaling: float
-) -> torch.Tensor:
-    """Add an adapter's term to the outputs, and return A x^T, (rank, tokens)."""
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Add an adapter's term to the outputs. Return A x^T, (rank, tokens), and `up`, which is B^T, as it was read."""
     # With the rank as the outer dimension, these thin products are several times faster on a CPU.
-    narrow = torch.mm(down, x.t())
-    outputs.addmm_(narrow.t(), up.t().contiguous() if x.shape[0] > FEW_ROWS else up.t(), alpha=scaling)
-    return narrow
+    narrow = functional.linear(down, x)
+    if x.shape[0] > FEW_ROWS:
+        up = up.contiguous()
+    outputs.addmm_(narrow.t(), up, alpha=scaling)
+    return narrow, up
 
 
 class _Adapted(torch.autograd.Function):
     """Computes what `_Adapter` does, and gives the gradients of A and B to their taps."""
 
     @staticmethod
-    def forward(
-        ctx: Any,
-        x: torch.Tensor,
-        anchor: torch.Tensor | None,
-        origin: Origin,
-        weights: tuple[torch.Tensor, ...],
-        bias: torch.Tensor | None,
-        scaling: float,
-        taps: Any,
-    ) -> torch.Tensor:
-        weight, down, up = weights
-        outputs = linear(x, weight, bias)
-        ctx.save_for_backward(_add_term(outputs, x, down, up, scaling), *weights, *origin.inputs)
-        ctx.compute_x = origin.function
-        ctx.scaling = scaling
-        ctx.taps = taps
-        return outputs
+    def forward(ctx: Any, x: torch.Tensor, anchor: torch.Tensor | None, others: Any) -> torch.Tensor:
+        origin, weight, down, up, bias, scaling, taps = others  # each further argument costs autograd time
+        shape = x.shape
+        rows = _as_rows(x)
+        outputs = linear(rows, weight, bias)
+        # Views of the parameters, because a weight store may empty those before the backward pass.
+        weights = weight.t(), down.detach()
+        ctx.save_for_backward(*_add_term(outputs, rows, down, up.t(), scaling), *weights, *origin.inputs)
+        origin.rows.users += taps[0] is not None
+        ctx.others = origin.rows, shape, _as_scalar(scaling), taps
+        return _unflatten(outputs, shape)
 
     @staticmethod
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         pulse.advance()
-        narrow, weight, down, up, *inputs = ctx.saved_tensors
-        narrow_delta = torch.mm(up.t().contiguous(), delta.t()).mul_(ctx.scaling)
-        down_tap, up_tap = ctx.taps
+        narrow, up, weight, down, *inputs = ctx.saved_tensors
+        rows, shape, scaling, (down_tap, up_tap) = ctx.others
+        delta = _as_rows(delta)
+        narrow_delta = functional.linear(up.contiguous(), delta).mul_(scaling)
         if down_tap is not None:
-            down_tap.add_gradient(_sum_over_tokens(narrow_delta, ctx.compute_x(*inputs).reshape(-1, down.shape[1])))
+            down_tap.add_gradient(_sum_over_tokens(narrow_delta, rows.take(inputs)))
         if up_tap is not None:
-            up_tap.add_gradient(_sum_over_tokens(narrow * ctx.scaling, delta).t())
-        of_x = linear(delta, weight.t()).addmm_(narrow_delta.t(), down) if ctx.needs_input_grad[0] else None
-        return of_x, *[None] * 6
+            up_tap.add_gradient(_sum_over_tokens(narrow * scaling, delta).t())
+        if not ctx.needs_input_grad[0]:
+            return None, None, None
+        return _unflatten(linear(delta, weight).addmm_(narrow_delta.t(), down), shape), None, None
+
+
+def _direct(function: Any) -> Callable[..., torch.Tensor]:
+    """Return the `apply` of an autograd function without its wrapper for `torch.func`, which takes as long again."""
+    return cast(Any, super(torch.autograd.Function, function)).apply  # type: ignore[no-any-return]
+
+
+_adapted = _direct(_Adapted)
+
+
+@cache
+def _as_scalar(number: float) -> torch.Tensor:
+    """Return a factor for tensors of any device. Each product with a Python number would make such a tensor anew."""
+    return torch.tensor(number, dtype=torch.float32, device="cpu")
+
+
+def _as_rows(x: torch.Tensor) -> torch.Tensor:
+    """Return a tensor (..., features) as (tokens, features)."""
+    return x.flatten(0, -2) if x.dim() > 1 else x.unsqueeze(0)
+
+
+def _unflatten(rows: torch.Tensor, like: torch.Size) -> torch.Tensor:
+    """Give new rows the leading sizes of a shape, in place. A model could not change a view of them in place."""
+    is_packed = len(like) == 3 and like[0] == 1
+    return rows.unsqueeze_(0) if is_packed else rows.resize_(*like[:-1], rows.shape[1])
 
 
 def _sum_over_tokens(narrow: torch.Tensor, wide: torch.Tensor) -> torch.Tensor:
     """Return narrow @ wide. A sum of thousands of terms may be beyond the range of float16."""
-    return narrow.float() @ wide.float() if wide.dtype == torch.float16 else narrow @ wide
+    return narrow.float().mm(wide.float()) if wide.dtype == torch.float16 else narrow.mm(wide)
+
+
+class _Recomputed:
+    """The rows of a tensor that a backward pass computes again, once for all layers that have read it.
+
+    Attributes:
+        users: Number of layers that have yet to take them.
+    """
+
+    def __init__(self, function: Callable[..., torch.Tensor]) -> None:
+        self.users = 0
+        self._function = function
+        self._rows: torch.Tensor | None = None
+
+    def take(self, inputs: Sequence[torch.Tensor]) -> torch.Tensor:
+        rows = self._rows
+        if rows is None:
+            rows = _as_rows(self._function(*inputs))
+        self.users -= 1
+        self._rows = rows if self.users > 0 else None
+        return rows
 
 
 class Origin(NamedTuple):
-    """A function, and tensors that are kept anyway, from which it computes a tensor again, bit for bit."""
+    """How to compute a tensor again, bit for bit, from tensors that are kept anyway."""
 
-    function: Callable[..., torch.Tensor]
+    rows: _Recomputed
     inputs: tuple[torch.Tensor, ...]
 
 
 def origin_of(tensor: torch.Tensor) -> Origin:
     """Return what a backward pass keeps in order to have a tensor."""
     origin, version = getattr(tensor, "zoray_origin", (None, None))
-    return origin if origin and version == tensor._version else Origin(torch.Tensor.detach, (tensor,))
+    return origin if origin and version == tensor._version else Origin(_Recomputed(torch.Tensor.detach), (tensor,))
 
 
 def lean_forward(module: Any) -> Callable[[torch.Tensor], torch.Tensor] | None:
@@ -266,7 +309,7 @@ def _made_up() -> torch.Tensor:
 
 
 def _with_origin(tensor: torch.Tensor, function: Callable[..., torch.Tensor], *inputs: torch.Tensor) -> torch.Tensor:
-    vars(tensor)["zoray_origin"] = Origin(function, inputs), tensor._version
+    vars(tensor)["zoray_origin"] = Origin(_Recomputed(function), inputs), tensor._version
     return tensor
 
 
@@ -278,8 +321,7 @@ def _norm_forward(module: Any, x: torch.Tensor) -> Any:
         return _normalized(x, _inverse_rms(x, module.variance_epsilon), weight)
     weight = weight.detach()
     factors = _inverse_rms(x.detach(), module.variance_epsilon)
-    output = _Norm.apply(x, factors, weight)  # type: ignore[no-untyped-call]
-    return _with_origin(output, _normalized, x, factors, weight)
+    return _with_origin(_norm(x, factors, weight), _normalized, x, factors, weight)
 
 
 def _inverse_rms(x: torch.Tensor, epsilon: float) -> torch.Tensor:
@@ -307,11 +349,14 @@ class _Norm(torch.autograd.Function):
         return of_unit.addcmul_(x, along, value=-1).mul_(factors).to(x.dtype), None, None
 
 
+_norm = _direct(_Norm)
+
+
 def _gated_forward(gate: nn.Module, up: nn.Module, down: nn.Module, x: torch.Tensor) -> Any:
     inputs = gate(x), up(x)
     if not torch.is_grad_enabled():
         return down(_gated(*inputs))
-    return down(_with_origin(_Gated.apply(*inputs), _gated, *inputs))  # type: ignore[no-untyped-call]
+    return down(_with_origin(_gate(*inputs), _gated, *inputs))
 
 
 def _gated(gate: torch.Tensor, up: torch.Tensor) -> torch.Tensor:
@@ -330,3 +375,6 @@ class _Gated(torch.autograd.Function):
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         gate, up = ctx.saved_tensors
         return torch.ops.aten.silu_backward(delta * up, gate), _gated(gate, delta)
+
+
+_gate = _direct(_Gated)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import cached_property, partial
@@ -25,7 +25,7 @@ from torch.utils.checkpoint import checkpoint
 from zoray._core.backward.fused import FusedLayers
 from zoray._core.backward.store_check import check_store
 from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
-from zoray._core.directions import SketchLayout, shape_of
+from zoray._core.directions import Directions, SketchLayout, shape_of
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
@@ -55,7 +55,7 @@ _REFUSAL = " does not have a deterministic implementation"
 
 
 class _Part(NamedTuple):
-    """A transformer block, or the rest of the model: its modules, and the parameters that no other part uses."""
+    """A transformer block, or the rest of the model: its modules with parameters, and those that no other uses."""
 
     modules: list[nn.Module]
     parameters: list[nn.Parameter]
@@ -87,8 +87,9 @@ class BackwardRunner:
         self._losses = losses
         self._objective = objective
         self._blocks, self._rest = _parts(model)
-        self._modules = list(model.modules())
-        self._signs_of: tuple[int, tuple[Ranks, ...]] | None = None
+        self._modules = _to_tap(model.modules())
+        self._layout_of: tuple[Directions, tuple[Ranks, ...]] | None = None
+        self._signs_of: int | None = None
         self._signs = torch.empty(0)
         self.determinism = Determinism()
 
@@ -243,17 +244,22 @@ class BackwardRunner:
         return FusedLayers(self._model)
 
     def _unfused(self, modules: list[nn.Module]) -> list[nn.Module]:
-        return [module for module in modules if module not in self._fused_layers.inside] if self.fused else modules
+        inside = self._fused_layers.inside if self.fused else ()
+        return [module for module in modules if module not in inside]
 
     def new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
         """Return taps with zeroed sketches. The sketches' random bases are unpacked once for all passes of a step."""
         directions = self._memory.directions
-        layout = SketchLayout(directions, ranks)
-        if self._signs_of != (step, tuple(ranks)):
+        if self._layout_of != (directions, tuple(ranks)):
+            self._layout = SketchLayout(directions, ranks)
+            self._layout_of = directions, tuple(ranks)
+            self._signs_of = None
+        layout = self._layout
+        if self._signs_of != step:
             # A CPU keeps the signs as int8 and casts them at each use. On a GPU, each cast would be a kernel launch.
             dtype = torch.int8 if device.type == "cpu" else directions.layout.main_dtype
             self._signs = unpack_on_device(layout.packed_bases(step), device, dtype)
-            self._signs_of = step, tuple(ranks)
+            self._signs_of = step
         return Taps(layout, self._memory.parameters, self._signs)
 
     def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
@@ -261,7 +267,7 @@ class BackwardRunner:
         forwards = self._fused_layers.forwards(taps) if self.fused else {}
         for module in self._unfused(self._modules):
             weight = module._parameters.get("weight")
-            if taps is not None and is_linear(module) and weight is not None and weight in taps:
+            if taps is not None and weight is not None and weight in taps and is_linear(module):
                 forwards[module] = TappedLinear(module, taps[weight], taps)
 
         def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -288,9 +294,14 @@ class BackwardRunner:
 def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
     """Return the model's blocks and the rest: embeddings, the head, and parameters that blocks share."""
     of_blocks, rest = parameters_by_block(model)
-    parts = {block: _Part(list(block.modules()), parameters) for block, parameters in of_blocks.items()}
+    parts = {block: _Part(_to_tap(block.modules()), parameters) for block, parameters in of_blocks.items()}
     inside = {module for part in parts.values() for module in part.modules}
-    return parts, _Part([module for module in model.modules() if module not in inside], rest)
+    return parts, _Part([module for module in _to_tap(model.modules()) if module not in inside], rest)
+
+
+def _to_tap(modules: Iterable[nn.Module]) -> list[nn.Module]:
+    """Return the modules that `tapped_parameters` looks at: those with parameters, and `peft`'s wrappers of one."""
+    return [module for module in modules if module._parameters or hasattr(type(module), "get_param")]
 
 
 class Determinism:

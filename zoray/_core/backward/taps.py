@@ -20,6 +20,7 @@ from torch import nn
 from zoray._core.directions import Bytes, SketchLayout, SketchSpec, unpack_signs
 from zoray._core.forward.modules import is_conv1d
 from zoray._core.system import pulse
+from zoray._core.system.transfers import upload_all
 
 Basis = torch.Tensor | None
 """Signs (rank, length); None stands for the identity."""
@@ -30,8 +31,9 @@ _PENDING_BYTES = 64 << 20
 
 def unpack_on_device(packed: Bytes, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """Return the signs of packed bytes, (bytes, 8). Only the bytes cross the bus."""
-    signs_of_byte = torch.from_numpy(unpack_signs(np.arange(256, dtype=np.uint8)[:, None], 8)).to(device, dtype)
-    return signs_of_byte.index_select(0, torch.from_numpy(packed).to(device).int())
+    table = torch.from_numpy(unpack_signs(np.arange(256, dtype=np.uint8)[:, None], 8)).to(dtype)
+    signs_of_byte, indices = upload_all([table, torch.from_numpy(packed)], device)
+    return signs_of_byte.index_select(0, indices.int())
 
 
 class Tap:
@@ -49,15 +51,21 @@ class Tap:
 
     def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
         self.spec = spec.parameter
-        self.left = _basis(signs, spec.left, spec.ranks[0], self.spec.rows)
-        self.right = _basis(signs, spec.right, spec.ranks[1], self.spec.cols)
-        self.sketch = sketches[spec.entries].view(spec.ranks)
+        has_bases = spec.right.stop > spec.left.start
+        self.left = _basis(signs, spec.left, spec.ranks[0], self.spec.rows) if has_bases else None
+        self.right = _basis(signs, spec.right, spec.ranks[1], self.spec.cols) if has_bases else None
+        self.sketch = sketches.as_strided(
+            spec.ranks, (spec.ranks[1], 1), sketches.storage_offset() + spec.entries.start
+        )  # type: ignore[arg-type]
         self.reached = False
 
     def add_gradient(self, gradient: torch.Tensor) -> None:
         """Add the sketch of a gradient that has the parameter's shape."""
-        narrow = project(gradient.reshape(self.spec.rows, self.spec.cols), self.right).float()
-        self.sketch += project(narrow.t(), self.left).t()
+        if self.left is None and self.right is None and gradient.shape == self.sketch.shape:
+            self.sketch.add_(gradient)
+        else:
+            narrow = project(gradient.reshape(self.spec.rows, self.spec.cols), self.right).float()
+            self.sketch += project(narrow.t(), self.left).t()
         self.reached = True
 
 

@@ -120,11 +120,14 @@ class Rounding:
         """Return the scales and the packed slopes of finite float32 values (blocks, 128)."""
         import torch
 
+        from zoray._core.system.transfers import fetch, upload_all
+
         grid = GRIDS[self.bits]
-        borders = torch.from_numpy(SCALE_BORDERS).to(blocks)
+        tables = [torch.from_numpy(table).to(blocks.dtype) for table in (SCALE_BORDERS, rotation.matrix)]
+        borders, matrix = upload_all(tables, blocks.device)
         codes = torch.searchsorted(borders, row_sums(blocks * blocks).reshape(-1)).to(torch.uint8)
         integers = blocks * _look_up(FIXED_POINT / SCALES, codes)[:, None]
-        slopes = integers.round_() @ torch.from_numpy(rotation.matrix).to(blocks)
+        slopes = integers.round_() @ matrix
         slopes *= 1 / (FIXED_POINT * rotation.length * grid.spacing)
         slopes += len(grid.levels) // 2
         packed = slopes.clamp_(0, len(grid.levels) - 1).to(torch.uint8)
@@ -132,7 +135,8 @@ class Rounding:
             if width >= self.bits:  # two bytes become one, whose low bits are the first one's
                 pairs = packed.view(torch.int16)
                 packed = (pairs | (pairs >> (8 - width))).to(torch.uint8)
-        return codes.cpu().numpy().tobytes(), packed.cpu().numpy().tobytes()
+        codes, packed = fetch([codes, packed])
+        return codes.numpy().tobytes(), packed.numpy().tobytes()
 
     def unpack(self, scales: bytes, slopes: bytes, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         """Return integers (blocks, 128) and a factor for each block (blocks, 1). Their products are the slopes."""
@@ -153,6 +157,8 @@ def _look_up(table: npt.NDArray[Any], indices: torch.Tensor) -> torch.Tensor:
     """Return the rows of a table at flat uint8 indices."""
     import torch
 
+    from zoray._core.system.transfers import upload_all
+
     if indices.is_cpu:  # NumPy is several times faster for rows this short
         return torch.from_numpy(table.take(indices.numpy(), axis=0))
-    return torch.from_numpy(table).to(indices.device).index_select(0, indices.int())
+    return upload_all([torch.from_numpy(table)], indices.device)[0].index_select(0, indices.int())

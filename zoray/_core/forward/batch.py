@@ -20,6 +20,7 @@ from torch.nn import functional
 from zoray._core.forward.rows import RowsUnclear
 from zoray._core.memory.lockstep import Lockstep
 from zoray._core.system.devices import out_of_memory
+from zoray._core.system.transfers import host_copy, upload_all, with_host_copy
 from zoray.errors import DataError
 
 Batch = Mapping[str, torch.Tensor]
@@ -58,6 +59,19 @@ def batch_device(batch: Batch) -> torch.device:
     return next(iter(batch.values())).device
 
 
+def upload_batch(batch: Batch, device: str | torch.device) -> Batch:
+    """Return a batch on a device. Its tensors keep their host copies (`system.transfers`)."""
+    return dict(zip(batch, upload_all(list(batch.values()), device), strict=True))
+
+
+def by_host(make: Callable[[Sequence[Batch]], Batch], batches: Sequence[Batch]) -> Batch:
+    """Return what a function makes of batches. It gets their host copies if all have some, so that the result does."""
+    copies = [{name: copy for name in batch if (copy := host_copy(batch[name])) is not None} for batch in batches]
+    if list(map(len, copies)) != list(map(len, batches)):
+        return make(batches)
+    return upload_batch(make(copies), batch_device(batches[0]))
+
+
 def has_rows(tensor: torch.Tensor, rows: int) -> bool:
     """Return whether a tensor of a batch has an entry for each row. Otherwise all rows share it."""
     return tensor.dim() > 0 and len(tensor) == rows
@@ -86,10 +100,15 @@ def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
 
 def split_batch(batch: Batch, sizes: Sequence[int]) -> list[Batch]:
     """Split a batch into parts with these numbers of rows. This undoes `join_batches`, but for the padding."""
-    parts = {
-        name: torch.split(tensor, list(sizes)) if has_rows(tensor, sum(sizes)) else [tensor] * len(sizes)
-        for name, tensor in batch.items()
-    }
+
+    def split(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+        if not has_rows(tensor, sum(sizes)):
+            return [tensor] * len(sizes)
+        parts = torch.split(tensor, list(sizes))
+        copy = host_copy(tensor)
+        return parts if copy is None else list(map(with_host_copy, parts, torch.split(copy, list(sizes))))
+
+    parts = {name: split(tensor) for name, tensor in batch.items()}
     return [{name: part[number] for name, part in parts.items()} for number in range(len(sizes))]
 
 
@@ -232,7 +251,8 @@ class Divisible(dict[str, torch.Tensor]):
         self._device = device
         self.max_tokens = max_tokens
         self.lockstep = lockstep
-        self.update({name: tensor.to(device) for name, tensor in self.items()})
+        if device is not None:
+            self.update(upload_batch(self, device))
         return self
 
     def part(self, ids: Indices) -> Divisible:

@@ -52,6 +52,8 @@ class Layer:
 
     def to_perturb(self) -> Specs:
         """Return the trained parameters, without those that an enclosing module has replaced by perturbed copies."""
+        if not self.slots.applied_to:
+            return self.specs
         return {parameter: spec for parameter, spec in self.specs.items() if parameter not in self.slots.applied_to}
 
     def with_rows(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -60,6 +62,9 @@ class Layer:
         An input that all rows share, such as positions of shape (1, T), is expanded to (rows, T).
         """
         if self.slots.count == 1:
+            return args, kwargs
+        is_usual = self.rows == (True,) and len(args) == 1 and isinstance(args[0], torch.Tensor) and not kwargs
+        if is_usual and args[0].shape[0] % self.slots.count == 0:  # a pytree takes longer than the layer's kernels
             return args, kwargs
         leaves, structure = tree_flatten((args, kwargs))
         places = [place for place, leaf in enumerate(leaves) if isinstance(leaf, torch.Tensor)]
@@ -83,17 +88,17 @@ class LinearLayer(Layer):
         matrix, base, a, b = self._parts(x.dtype)
         if torch.compiler.is_compiling():
             return self._fused(x, matrix, base, a, b)
-        flat = x.reshape(-1, len(matrix))
-        width = matrix.shape[1]
+        depth, width = matrix.shape
+        flat = x.reshape(-1, depth)
         if a is None:
             out = torch.mm(flat, matrix)
             if base is not None:
                 out.view(len(base), -1, width).add_(base[:, None])
         else:
-            rows = flat.view(self.slots.count, -1, len(matrix))
+            rows = flat.view(self.slots.count, -1, depth)
             # The dot product x.b of each token, as b @ rows^T: on CPUs, rows @ b takes ten times as long.
-            along = torch.bmm(b[:, None], rows.transpose(1, 2)).transpose(1, 2)
-            out = along * a[:, None] if base is None else torch.addcmul(base[:, None], along, a[:, None])
+            along = torch.bmm(b.unsqueeze(1), rows.mT).mT
+            out = along * a.unsqueeze(1) if base is None else torch.addcmul(base.unsqueeze(1), along, a.unsqueeze(1))
             # addmm_ adds x W^T onto the rank-1 term, which saves a separate addition over the whole output.
             out = out.view(-1, width).addmm_(flat, matrix)
         return out.view(*x.shape[:-1], width)
@@ -119,7 +124,7 @@ class LinearLayer(Layer):
         """
         matrix, base, a, b = self._parts(x.dtype)
         slot = row // (self.slots.rows // self.slots.count)
-        in_slot = functional.one_hot(slot, self.slots.count).to(x.dtype)
+        in_slot = (slot[:, None] == torch.arange(self.slots.count, device=slot.device)).to(x.dtype)
         along = None if a is None else (x @ b.t()).mul_(in_slot)
 
         def outputs(part: slice) -> torch.Tensor:
@@ -133,7 +138,7 @@ class LinearLayer(Layer):
 
     def _parts(self, dtype: torch.dtype) -> tuple[torch.Tensor, Any, Any, Any]:
         """Return the weight (in, out), the bias or None, and each slot's a and b, or None if W is not perturbed."""
-        weight = self.module.get_parameter("weight")
+        weight: Any = self.module._parameters["weight"]
         bias = self.module._parameters.get("bias")
         transposed = is_conv1d(self.module)
         specs = self.to_perturb()
@@ -141,7 +146,9 @@ class LinearLayer(Layer):
         base = None if bias is None else self.slots.vectors(bias, specs.get(bias)).to(dtype)
         if weight not in specs:
             return matrix, base, None, None
-        a, b = (factor.to(dtype) for factor in self.slots.factors(specs[weight]))
+        a, b = self.slots.factors(specs[weight])
+        a = a if a.dtype == dtype else a.to(dtype)
+        b = b.to(dtype)
         return (matrix, base, b, a) if transposed else (matrix, base, a, b)
 
 

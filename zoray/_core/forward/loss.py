@@ -69,7 +69,6 @@ class RowLosses:
 
         It is (m_1 - m_2) sqrt(n_1 n_2) / n, with the means m of n_1 and n_2 targets in the two halves of the rows.
         """
-        # Two transfers from a device, and not one for every number.
         sums: list[float] = self.sums.tolist()
         counts: list[int] = self.counts.tolist()
         used = [row for row, count in enumerate(counts) if count]

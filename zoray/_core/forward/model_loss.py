@@ -32,6 +32,7 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.token_rows import Logits, TokenRows
 from zoray._core.memory.sweeps import is_discarded
+from zoray._core.system.transfers import on_host, upload_all
 from zoray.errors import ModelError
 
 _SHORT_ANSWER = 8
@@ -205,23 +206,23 @@ def token_losses(
     """
     labels = batch["labels"]
     words = batch.get("words")
-    chosen = labels != IGNORED
+    chosen = on_host(labels) != IGNORED
     if shifted:
         chosen[:, 0] = False
-    row, place = chosen.nonzero(as_tuple=True)
-    targets = labels[chosen][:, None]
+    row, place, counts = upload_all([*chosen.nonzero(as_tuple=True), chosen.sum(1)], labels.device)
+    targets = labels[row, place][:, None]
     if words is not None:
         targets = torch.cat([targets, words[row]], 1)
     logits = logits_at(row, place - int(shifted))
-    temperature = float(batch.get(TEMPERATURE, 1.0))
+    temperature = float(on_host(batch[TEMPERATURE])) if TEMPERATURE in batch else 1.0
     if isinstance(logits, FrozenLogits) and words is None:
         costs = logits.cross_entropies(targets, temperature, _slice_width(len(targets), targets.is_cuda))
     else:
         costs = _cross_entropies(_divided(logits, temperature), vocabulary, targets, checkpointing)
     by_token = costs.new_zeros(labels.shape)
-    by_token[chosen] = costs[:, 0]
+    by_token[row, place] = costs[:, 0]
     likelihoods = None if words is None else costs.new_zeros(words.shape).index_put((row,), -costs[:, 1:])
-    return RowLosses(by_token.sum(1), chosen.sum(1), outputs=likelihoods, tokens=by_token)
+    return RowLosses(by_token.sum(1), counts, outputs=likelihoods, tokens=by_token)
 
 
 def logits_of_tokens(logits: torch.Tensor, row: torch.Tensor, place: torch.Tensor) -> Logits:
@@ -240,17 +241,19 @@ def _divided(logits: Logits, temperature: float) -> Logits:
 def _cross_entropies(logits: Logits, vocabulary: int, targets: torch.Tensor, checkpointing: bool) -> torch.Tensor:
     """Return -log p of each target, float64 and in the shape of `targets`."""
     width = _slice_width(len(targets), targets.is_cuda)
+    starts = torch.arange(0, vocabulary, width, device=targets.device)[:, None, None]
+    wanted = targets - starts  # (slices, tokens, targets of a token)
+    columns = wanted.clamp(0, width - 1).minimum(vocabulary - 1 - starts)
 
-    def of_slice(start: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the log-sum-exp of a slice, and its logits at the targets, or 0 for targets outside of it."""
+    def of_slice(start: int, column: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the log-sum-exp of a slice, and its logits at some columns."""
         values = logits(slice(start, min(start + width, vocabulary))).float()
-        column = targets - start
-        inside = (column >= 0) & (column < values.shape[1])
-        return values.logsumexp(1), values.gather(1, column.clamp(0, values.shape[1] - 1)).where(inside, 0.0)
+        return values.logsumexp(1), values.gather(1, column)
 
     run = partial(checkpoint, of_slice, use_reentrant=False, preserve_rng_state=False) if checkpointing else of_slice
-    sums, at_targets = zip(*map(run, range(0, vocabulary, width)), strict=True)
-    return torch.stack(sums).double().logsumexp(0)[:, None] - torch.stack(at_targets).sum(0).double()
+    sums, at_columns = zip(*map(run, range(0, vocabulary, width), columns.unbind()), strict=True)
+    at_targets = torch.stack(at_columns).where(columns == wanted, 0.0).sum(0)
+    return torch.stack(sums).double().logsumexp(0)[:, None] - at_targets.double()
 
 
 def _slice_width(tokens: int, on_gpu: bool) -> int:

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn import functional
 
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.batch import Batch
@@ -22,6 +21,7 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.memory.sweeps import Sweeps, is_discarded
+from zoray._core.system.transfers import on_host, upload_all
 from zoray._core.user_code.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
@@ -84,7 +84,8 @@ class Objective:
             return by_example
         sums = by_example.sums
         classes = self.score_batch(batch)["labels"].to(sums.device).clamp(min=0)  # an ignored row's loss is 0
-        return replace(by_example, sums=sums * self.class_weights.to(sums)[classes])
+        (weights,) = upload_all([self.class_weights.to(sums.dtype)], sums.device)
+        return replace(by_example, sums=sums * weights[classes])
 
     def compared(self, costs: Sequence[RowLosses], batches: Sequence[Batch]) -> Sequence[RowLosses]:
         """Return the final costs of a pass's points, from what `minimized` has returned for all of them."""
@@ -143,24 +144,26 @@ class Candidates(Objective):
 
     def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """Return the losses of examples; `outputs` are the candidates' mean log-likelihoods."""
-        right = _right(batch)
-        target = right.int().argmax(1)
-        examples = torch.arange(len(right), device=right.device)
-        row = examples
-        likelihood = losses.outputs
-        if "words" not in batch:
+        if "words" in batch:
+            likelihood = losses.outputs
+            assert likelihood is not None
+            target = batch["right"]
+            correct = likelihood.argmax(1) == target
+        else:
             likelihood = _by_candidate(-losses.sums / losses.counts, -torch.inf, batch)
-            row = (batch["candidate"] == 0).nonzero().squeeze(1) + target
-        assert likelihood is not None
-        correct = right[examples, likelihood.argmax(1)]
+            right = _right(batch)
+            target = right.int().argmax(1)
+            correct = right.gather(1, likelihood.argmax(1, keepdim=True)).squeeze(1)
+            (first_rows,) = upload_all((on_host(batch["candidate"]) == 0).nonzero(as_tuple=True), target.device)
+            losses = RowLosses(losses.sums[first_rows + target], losses.counts[first_rows + target])
         if self.answer_only:
-            return RowLosses(losses.sums[row], losses.counts[row], correct, outputs=likelihood)
-        cost = likelihood.logsumexp(1) - likelihood[examples, target]
+            return RowLosses(losses.sums, losses.counts, correct, outputs=likelihood)
+        cost = likelihood.logsumexp(1) - likelihood.gather(1, target.unsqueeze(1)).squeeze(1)
         return RowLosses(cost, torch.ones_like(target), correct, outputs=likelihood)
 
     def score_batch(self, batch: Batch) -> Mapping[str, Any]:
         """Return the number of the right candidate, the first one if there are several."""
-        return {"labels": _right(batch).int().argmax(1)}
+        return {"labels": batch["right"] if "words" in batch else _right(batch).int().argmax(1)}
 
 
 @old_members(write="generator")
@@ -224,8 +227,6 @@ def references(batch: Batch) -> list[list[str]]:
 
 def _right(batch: Batch) -> torch.Tensor:
     """Return which candidates are right, bool (examples, candidates)."""
-    if "words" in batch:
-        return functional.one_hot(batch["right"], batch["words"].shape[1]).bool()
     return _by_candidate(batch["correct"] != 0, False, batch)
 
 
@@ -233,6 +234,7 @@ def _by_candidate(values: torch.Tensor, missing: float, batch: Batch) -> torch.T
     """Return the values of rows as (examples, candidates)."""
     number = batch["candidate"]
     example = (number == 0).cumsum(0) - 1
-    table = values.new_full((int(example[-1]) + 1, int(number.max()) + 1), missing)
+    known = on_host(number)
+    table = values.new_full((int((known == 0).sum()), int(known.max()) + 1), missing)
     table[example, number] = values
     return table

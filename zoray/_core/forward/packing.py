@@ -21,6 +21,7 @@ from zoray._core.memory.blocks import text_modules
 from zoray._core.memory.process_group import peer_failed
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.system.devices import device_failed
+from zoray._core.system.transfers import on_host, upload_all
 from zoray.errors import reason
 
 _TRIAL_TOKENS = 8
@@ -38,14 +39,14 @@ class PackedLoss(ModelLoss):
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
         """Return the model's output at each token of the padded batch. That of padding means nothing."""
         tokens = batch["input_ids"]
-        mask = batch["attention_mask"].cpu().bool()
+        mask = on_host(batch["attention_mask"]).bool()
         lengths = mask.sum(1)
         columns = torch.arange(mask.shape[1])
         is_padded_on_the_right = torch.equal(mask, columns < lengths[:, None])
         can_pack = is_padded_on_the_right and can_pack_length(self.model, len(columns), int(lengths.sum()))
         if with_labels or not can_pack:
             return super().run(batch, with_labels)
-        rows, positions = mask.nonzero().to(tokens.device).unbind(1)
+        rows, positions = upload_all(mask.nonzero(as_tuple=True), tokens.device)
         packed = as_one_row(tokens[rows, positions], positions, partial(_attend_by_row, lengths.tolist()))
         outputs = self.logits(super().run(packed))[0]
         return outputs.new_zeros(*tokens.shape, outputs.shape[1]).index_put((rows, positions), outputs)

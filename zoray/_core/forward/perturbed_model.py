@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from zoray._core.directions import Directions
+from zoray._core.forward.adapters import lora_forwards
 from zoray._core.forward.compiled import CompiledForward
 from zoray._core.forward.layers import Layer, make_layer
 from zoray._core.forward.modules import replaced_forwards
@@ -41,6 +42,7 @@ class PerturbedModel:
         self._used_by_loss = {parameter: self.specs[parameter] for parameter in indirect.get(None, ())}
         self.layers: dict[nn.Module, Layer] = {}
         self.compiled: CompiledForward | None = None
+        self._adapters = lora_forwards(model)
         for name, module in model.named_modules():
             used = [p for p in (*_own_parameters(module), *indirect.get(module, ())) if p in self.specs]
             if used:
@@ -62,9 +64,9 @@ class PerturbedModel:
         self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
     ) -> Iterator[None]:
         """Run the model at other points during the block, as compiled code if there is any and it may be used."""
-        forwards: dict[nn.Module, Callable[..., Any]] = {**self.layers}
+        forwards: dict[nn.Module, Callable[..., Any]] = {**self._adapters, **self.layers}
         if self.compiled and compiled:
-            forwards[self.model] = self.compiled
+            forwards = {**self.layers, self.model: self.compiled}
         with self.slots.reserved():
             self.slots.write(points, epsilon, rows, device)
             with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):

@@ -20,6 +20,7 @@ from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.packing import can_pack_length, reads_plain_text
 from zoray._core.forward.shared_prefixes import saved_tokens
+from zoray._core.system.transfers import on_host, upload_all
 
 _SHORT = 32
 """Number of a row's own tokens up to which a call of attention takes longer to start than to run."""
@@ -53,22 +54,19 @@ class PrefixTree:
         self._nodes: dict[tuple[int, int], int] = {}
         self._branches = [self._add(row) for row in rows]
         self._calls = list(map(self._call, _groups(self._branches)))
-        self._keys = torch.from_numpy(np.concatenate([call.keys for call in self._calls])).to(device)
+        (self._keys,) = self._upload(np.concatenate([call.keys for call in self._calls]))
         self.ends = [int(branch.path[-1]) for branch in self._branches]
 
     def inputs(self, attention: Attention | None = None) -> dict[str, Any]:
         """Return the model's inputs. Another `attention` must give the outputs of `attend`."""
         positions = [np.arange(len(path) - own, len(path)) for path, own in self._branches]
-        return as_one_row(
-            torch.tensor([token for _, token in self._nodes], device=self._device),
-            torch.from_numpy(np.concatenate(positions)).to(self._device),
-            attention or self.attend,
-        )
+        tokens, places = self._upload(np.array([token for _, token in self._nodes]), np.concatenate(positions))
+        return as_one_row(tokens, places, attention or self.attend)
 
     def paths(self, width: int) -> torch.Tensor:
         """Return the nodes of each row, padded on the right with node 0, (rows, width)."""
         padded = [np.pad(path, (0, width - len(path))) for path, _ in self._branches]
-        return torch.from_numpy(np.stack(padded)).to(self._device)
+        return self._upload(np.stack(padded))[0]
 
     def attend(self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None) -> torch.Tensor:
         """Let each node attend to itself and to its ancestors. The tensors may have several copies of the tree."""
@@ -104,7 +102,10 @@ class PrefixTree:
             masks.append(np.zeros((own, len(keys)), bool))
             masks[-1][:, np.searchsorted(keys, path)] = np.tri(own, len(path), len(path) - own, bool)
         mask = np.concatenate(masks)
-        return _Call(len(mask), keys, torch.from_numpy(mask).to(self._device))
+        return _Call(len(mask), keys, *self._upload(mask))
+
+    def _upload(self, *arrays: npt.NDArray[Any]) -> list[torch.Tensor]:
+        return upload_all(list(map(torch.from_numpy, arrays)), self._device)
 
 
 def _groups(branches: Sequence[_Branch]) -> Iterator[list[_Branch]]:
@@ -151,7 +152,7 @@ def saved_share(losses: object, batch: Batch) -> float:
     """Return the share of a batch's tokens that a tree does not compute again, or 0 if the batch is not run as one."""
     if not (isinstance(losses, ModelLoss) and reads_plain_text(losses, batch)):
         return 0.0
-    mask = batch["attention_mask"]
+    mask = on_host(batch["attention_mask"])
     if len(mask) == 1 or not can_pack_length(losses.model, mask.shape[1], mask.numel()):
         return 0.0
     rows = _read_tokens(batch)
@@ -173,5 +174,5 @@ def tree_if_it_pays(losses: object, batch: Batch, copies: int = 1) -> TreeLoss |
 
 def _read_tokens(batch: Batch) -> list[list[int]]:
     """Return each row's tokens without its last one. Nothing follows that, so the model need not read it."""
-    lengths = (batch["attention_mask"].sum(1) - 1).clamp(min=1).tolist()
-    return [ids[:length] for ids, length in zip(batch["input_ids"].tolist(), lengths, strict=True)]
+    lengths = (on_host(batch["attention_mask"]).sum(1) - 1).clamp(min=1).tolist()
+    return [ids[:length] for ids, length in zip(on_host(batch["input_ids"]).tolist(), lengths, strict=True)]

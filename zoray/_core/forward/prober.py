@@ -19,6 +19,7 @@ from zoray._core.forward.batch import (
     Batch,
     announce,
     batch_device,
+    by_host,
     count_rows,
     if_it_fits,
     in_halves,
@@ -38,6 +39,7 @@ from zoray._core.lookup.old_names import old_members
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.methods.probes import MeanLoss
+from zoray._core.system.transfers import fetch, upload_all
 from zoray.errors import ModelError
 
 Losses = Callable[[Batch], RowLosses]
@@ -188,15 +190,17 @@ class Prober:
     def _joined_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
         announce(batches[0])
         sizes = [count_rows(batch) for batch in batches]
-        batch = join_batches(batches, self._padding)
-        if self.model.compiled:
-            batch = pad_to_bucket(batch, self._padding, self._longest)
+        batch = by_host(self._joined_batch, batches)
         tree = None
         if self.shares_prefixes and not self.model.compiled and all(other is batches[0] for other in batches):
             tree = tree_if_it_pays(self.run, batches[0], copies=len(batches))
         with replaced_forwards(self._shared_forwards(batches, [1] * len(sizes) if tree else sizes)):
             losses = self.forward(points, batch, sizes, epsilon, run=tree)
         return list(map(self._minimized, losses, split_batch(batch, sizes)))
+
+    def _joined_batch(self, batches: Sequence[Batch]) -> Batch:
+        batch = join_batches(batches, self._padding)
+        return pad_to_bucket(batch, self._padding, self._longest) if self.model.compiled else batch
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
         """Return replacement forwards with which the frozen lower blocks compute each distinct batch only once.
@@ -210,12 +214,16 @@ class Prober:
         for batch, size in zip(batches, sizes, strict=True):
             start = starts.setdefault(id(batch), len(sources))
             sources += range(start, start + size)
-        return deduplicating_forwards(self.shared_blocks, torch.tensor(sources, device=batches[0]["labels"].device))
+        (on_device,) = upload_all([torch.tensor(sources, device="cpu")], batch_device(batches[0]))
+        return deduplicating_forwards(self.shared_blocks, on_device)
 
 
 def mean_losses(costs: Sequence[RowLosses]) -> list[MeanLoss]:
     """Return each point's mean cost, with a sample of its sampling noise (`RowLosses.noise`)."""
-    return [MeanLoss(cost.mean(), cost.noise()) for cost in costs]
+    # The device computes the means, since the CPU may add in another order.
+    values = fetch([part for cost in costs for part in (cost.sums.sum() / cost.counts.sum(), cost.sums, cost.counts)])
+    of_points = zip(values[::3], values[1::3], values[2::3], strict=True)
+    return [MeanLoss(float(mean), RowLosses(sums, counts).noise()) for mean, sums, counts in of_points]
 
 
 def _joined(parts: Sequence[RowLosses]) -> RowLosses:

@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from zoray._core.memory.turns import own_hook
+from zoray._core.system.transfers import on_host, upload_all
 from zoray.errors import ModelError
 
 FEW = 2
@@ -86,26 +87,38 @@ def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -
         blocks: Blocks whose calls `find_rows` has accepted.
         sources: For each row, the index of the first row with the same inputs.
     """
-    distinct, copies = torch.unique(sources, return_inverse=True)
-    return selecting_forwards(blocks, distinct, copies) if len(distinct) < len(copies) else {}
+    distinct, copies = torch.unique(on_host(sources), return_inverse=True)
+    if len(distinct) == len(copies):
+        return {}
+    return selecting_forwards(blocks, *upload_all([distinct, copies], sources.device))
 
 
 def selecting_forwards(
     blocks: Sequence[nn.Module], selected: torch.Tensor, restored: torch.Tensor
 ) -> dict[nn.Module, Forward]:
     """Return a forward for each block that computes `block(inputs[selected])[restored]`."""
+    select = partial(_select, selected, len(restored))
+    restore = partial(_select, restored, len(selected))
 
     def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        args, kwargs = tree_map_only(torch.Tensor, partial(_select, selected, len(restored)), (args, kwargs))
-        return tree_map_only(torch.Tensor, partial(_select, restored, len(selected)), forward(*args, **kwargs))
+        return restore(forward(*map(select, args), **{name: select(value) for name, value in kwargs.items()}))
 
     return {block: partial(run, block.forward) for block in blocks}
 
 
-def _select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
-    """Return some of a tensor's rows, or the tensor itself if all rows share it."""
-    if len(tensor) % rows == 0:
-        return torch.unflatten(tensor, 0, (rows, -1))[index].flatten(0, 1)
-    if len(tensor) > 1:
-        raise RowsUnclear(f"a frozen block has a tensor of shape {tuple(tensor.shape)} for {rows} rows")
-    return tensor
+def _select(index: torch.Tensor, rows: int, value: Any) -> Any:
+    """Return some rows of each tensor in a value. A tensor that all rows share stays as it is."""
+    if value is None or isinstance(value, int):  # the usual values need no pytree, which is slow
+        return value
+    if type(value) is tuple:
+        return tuple(_select(index, rows, part) for part in value)
+    if not isinstance(value, torch.Tensor):
+        return tree_map_only(torch.Tensor, partial(_select, index, rows), value)
+    size = value.shape[0]
+    if size == rows:
+        return value[index]
+    if size % rows == 0:
+        return torch.unflatten(value, 0, (rows, -1))[index].flatten(0, 1)
+    if size > 1:
+        raise RowsUnclear(f"a frozen block has a tensor of shape {tuple(value.shape)} for {rows} rows")
+    return value

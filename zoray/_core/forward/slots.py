@@ -17,6 +17,7 @@ from torch import nn
 from zoray._core.directions import Address, Directions, ParamSpec
 from zoray._core.forward.rows import RowsUnclear
 from zoray._core.memory.turns import is_taking_turns, own_attributes, own_state
+from zoray._core.system.transfers import upload_all
 
 Point = tuple[Address, int]
 """The weights theta + sign * epsilon * z: the address of the direction z, and the sign, which may be 0."""
@@ -72,12 +73,16 @@ class Slots:
         self._steps = buffers.steps
         self._factors = buffers.factors
         addresses = list(dict.fromkeys(address for address, _ in points))
-        packed = torch.from_numpy(self._directions.read(addresses, 0, size)).to(device)
+        inputs = [
+            torch.from_numpy(self._directions.read(addresses, 0, size)),
+            torch.tensor([addresses.index(address) for address, _ in points], device="cpu"),
+            torch.tensor([[sign * epsilon] for _, sign in points], device="cpu"),
+        ]
+        packed, direction_of_slot, steps = upload_all(inputs, device)
         bits = packed[:, :, None].bitwise_right_shift(torch.arange(8, dtype=torch.uint8, device=device)).bitwise_and_(1)
         signs = bits.view(torch.int8).mul_(-2).add_(1).view(len(addresses), -1)
-        direction_of_slot = torch.tensor([addresses.index(address) for address, _ in points], device=device)
         torch.index_select(signs, 0, direction_of_slot, out=buffers.signs)
-        self._steps.copy_(torch.tensor([[sign * epsilon] for _, sign in points]))
+        self._steps.copy_(steps)
 
     def free(self) -> None:
         """Free the buffers of all slots. Call it after a forward whose number of slots is unlikely to recur."""

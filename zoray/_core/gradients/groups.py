@@ -84,11 +84,12 @@ class GroupedSpsa(Spsa):
 def _count_targets(batch: Batch) -> int:
     """Return the number of terms in a batch's mean loss: its multiple-choice questions, labeled tokens or rows."""
     from zoray._core.forward.batch import IGNORED, are_tokens, count_rows
+    from zoray._core.system.transfers import on_host
 
     if "candidate" in batch:
-        return int((batch["candidate"] == 0).sum())
+        return int((on_host(batch["candidate"]) == 0).sum())
     labels = batch.get("labels")
-    return int((labels != IGNORED).sum()) if labels is not None and are_tokens(labels) else count_rows(batch)
+    return int((on_host(labels) != IGNORED).sum()) if labels is not None and are_tokens(labels) else count_rows(batch)
 
 
 def _mean_loss(losses: Sequence[MeanLoss]) -> MeanLoss:

@@ -143,7 +143,9 @@ class Likelihood(Loss):
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:
         """Return the cross entropy, summed over the batch's targets."""
+        from zoray._core.system.transfers import fetch
+
         losses = forward(batch)
         total = losses.sums.sum()
-        targets = losses.counts.sum()
-        return PassLoss(total, int(targets), float(total.detach() / targets))
+        summed, targets = fetch([total, losses.counts.sum()])
+        return PassLoss(total, int(targets), float(summed / targets))
