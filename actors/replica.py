@@ -30,6 +30,7 @@ from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.header import Header, Prepared
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
 from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
@@ -197,7 +198,7 @@ class ReplicaActor:
         from zoray._core.data.parts.with_run import RunTokens
         from zoray._core.data.preparation import Preparation
         from zoray._core.loading.check import Reference
-        from zoray._core.loading.load import load_placed, unneeded_files, uses_nccl
+        from zoray._core.loading.load import load_placed
         from zoray._core.memory.process_group import join_process_group
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
@@ -224,11 +225,12 @@ class ReplicaActor:
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
-                join_process_group(rendezvous, rank, shards, accelerator=uses_nccl(config))
+                join_process_group(rendezvous, rank, shards, accelerator=memory_kind(config).uses_nccl)
             if config.sites:
                 config = self.config = with_confined_models(config)
             with self._reading_model():
-                wait_for_download = background.enter_context(downloading(config.model_keys, unneeded_files(config)))
+                unneeded = memory_kind(config).unneeded_files
+                wait_for_download = background.enter_context(downloading(config.model_keys, unneeded))
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
@@ -252,7 +254,7 @@ class ReplicaActor:
                 check_tokens(self.task, model)
             self._model = model
             self._make_memory = memory
-            if config.memory.kind != "resident":
+            if not config.memory.rules.is_whole:
                 self._meter = TransferMeter(Transfers(config.memory.kind, can_be_cut=why_no_cuts(model) is None))
 
     def make_trainable_file(self) -> bytes:
@@ -338,7 +340,7 @@ class ReplicaActor:
 
     @property
     def _may_compile(self) -> bool:
-        return self.config.compiled and self.config.memory.kind == "resident"
+        return self.config.compiled and self.config.memory.rules.is_whole
 
     def _platform(self) -> str:
         """Return `HandshakeReply.platform`. Unlike shards have none, nor has a process that may stop compiling."""
@@ -536,7 +538,7 @@ class ReplicaActor:
         started = time.perf_counter()
         with replica.predicted(step) if kind is Kind.PASS else block_progress(self._model, EVALUATING):
             expect_forwards(len(works))
-            payloads = replica.memory.sweep(works)
+            payloads = self.worker.sweep(kind, works)
         passes = [payload for payload in payloads if isinstance(payload, PassResult)]
         # The passes of a sweep interleave, so each one's time includes the others'. Split the total evenly instead.
         seconds = time.perf_counter() - started + apply_seconds - sum(result.apply_seconds for result in passes)

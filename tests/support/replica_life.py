@@ -53,6 +53,7 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         "held_out": [part.loss for part in held_out],
         "digests": [before, actor.replica.digest()],
         "findings": reply.self_check,
+        "swept": [Kind(kind).name for kind in reply.swept],
         "waited": memory.waited_seconds,
         "devices": {parameter.device.type for module in own for parameter in module.parameters(False)} - {"meta"},
     }

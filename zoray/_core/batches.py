@@ -111,7 +111,7 @@ class StoredFeatures(Batches):
     def of_evaluation(self, number: int) -> Batch:
         """Return the features of an eval batch. All processes of a sharded replica must ask for the same batch."""
         if number not in self._evaluations:
-            together = 1 if self._config.memory.kind == "resident" else _BATCHES_PER_SWEEP
+            together = 1 if self._config.memory.rules.is_whole else _BATCHES_PER_SWEEP
             first = number - number % together
             numbers = range(first, min(first + together, self.task.eval_batches))
             features = self._read_all(list(map(super().of_evaluation, numbers)))

@@ -185,6 +185,7 @@ class BackpropRecipes(Recipes):
             memory_share=memory_share(config),
             model_rules=config.model_rules,
             wants_tree=passes_share_prefixes(config),
+            may_overlap=config.loss in ("likelihood", "dpo") and not config.memory.max_tokens,
         )
         codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
         text = f"backprop on {config.batch_size} examples {_per_step(config)}"
@@ -428,7 +429,7 @@ def default_rate(given: Mapping[str, Any], hidden_size: int | None = None) -> fl
 
 def memory_share(config: RunConfig) -> float:
     """Return `Backprop.memory_share`. Other replicas may see the same free memory at the same moment."""
-    if config.gradient_checkpointing != "auto" or config.memory.kind != "resident":
+    if config.gradient_checkpointing != "auto" or not config.memory.rules.is_whole:
         return 0.0
     if config.gpus_per_replica:
         return min(1.0, config.gpus_per_replica)  # a GPU that runs out raises an error, and the pass is repeated

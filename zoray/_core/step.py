@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.gradients.base import Data
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
     from zoray._core.forward.batch import Batch
     from zoray._core.replica import Replica
+
+_T = TypeVar("_T")
 
 
 @dataclass(eq=False)
@@ -67,16 +69,23 @@ class Worker:
     def swept(self) -> tuple[Kind, ...]:
         """Return which kinds of work (passes, evaluations) can share one transfer of the weights (`memory.sweeps`).
 
-        Call `prepare` first.
+        In a pipeline, such work follows each other from shard to shard. Call `prepare` first.
         """
         estimator = self.recipe.estimator
         objective = self.replica.objective
         has_own_evaluation = estimator.has_own_evaluation or objective.has_own_evaluation
+        overlaps = estimator.overlaps_passes and self.replica.memory.runs_jointly
         allowed = {
-            Kind.PASS: estimator.sweeps_passes and not objective.generates,
+            Kind.PASS: (estimator.sweeps_passes or overlaps) and not objective.generates,
             Kind.EVAL: estimator.sweeps_evaluations and not has_own_evaluation,
         }
         return tuple(kind for kind in allowed if allowed[kind] and self.replica.memory.takes_turns)
+
+    def sweep(self, kind: Kind, works: Sequence[Callable[[], _T]]) -> list[_T]:
+        """Call functions that each run an item of a kind that is `swept`, and return their results."""
+        memory = self.replica.memory
+        is_backward = kind is Kind.PASS and not self.recipe.estimator.sweeps_passes
+        return memory.overlap(works) if is_backward else memory.sweep(works)
 
     def run_pass(self, step: int, part: int, extent: Extent | None = None) -> PassResult:
         """Run one pass, and return its message for the coordinator. The weights do not change.

@@ -22,7 +22,7 @@ from actors._internal.storage.routes import HEAD_PROTOCOL
 from actors._internal.worker.stand_in import UNFORKED_VARIABLE
 from actors._internal.worker.watchdog import INTERVAL, Watchdog
 from zoray._core.codecs.slices import Cut
-from zoray._core.protocol.wire import decode_request
+from zoray._core.protocol.wire import items_of
 from zoray._core.transport.records import Pulse, read_value, write_reply
 
 if TYPE_CHECKING:
@@ -57,9 +57,8 @@ class ClaimedReplicaActor(ReplicaServer):
             return super().call(epoch, method, *arguments)
 
     def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes, number: int = 0) -> SplitReply:
-        """Serve work whose commits come from the object store. With a `cut`, its gradient stays there."""
-        item, _ = decode_request(request)
-        return split_reply(item, self.serve(epoch, b"".join([request, *commits]), number), cut)
+        """Serve work whose commits come from the object store. With a `cut`, its gradients stay there."""
+        return split_reply(items_of(request), self.serve(epoch, b"".join([request, *commits]), number), cut)
 
     def _redact_output(self) -> None:
         self._redaction.redact_output()

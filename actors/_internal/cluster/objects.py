@@ -13,7 +13,7 @@ from ray.exceptions import RayError
 from zoray._core.codecs.slices import Cut, Summary
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, read_header
 from zoray._core.protocol.messages import Item, Reply
-from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.protocol.wire import decode_replies, encode_replies
 from zoray._core.records import EncodedGradient, PassResult
 from zoray._core.transport import records
 from zoray._core.transport.base import Outcome
@@ -30,8 +30,8 @@ _USUAL_LAG = 2
 _READ_TIMEOUT = 10.0
 """Seconds for reading an object that has arrived. It may have been evicted since."""
 
-SplitReply = tuple[bytes, bytes, Any]
-"""A reply to work, the record of its `Summary`, and the place of its slices. The summary of a whole reply is empty."""
+SplitReply = tuple[bytes, dict[int, tuple[bytes, Any]]]
+"""A reply to work. For the number of each result without its gradient: the record of its `Summary`, and its slices."""
 
 
 class SharedCommits:
@@ -101,16 +101,19 @@ def fetch(
     return {key: [arrived[key][number] for number in wanted[key][1]] for key in complete} | malformed
 
 
-def split_reply(item: Item, data: bytes, cut: Cut | None) -> SplitReply:
-    """Leave the gradient of a reply in the object store, in slices. Any other reply stays whole."""
-    outcome = None if cut is None or records.is_record(data) else decode_reply("", item, data)
-    result = outcome.payload if isinstance(outcome, Reply) else None
-    if cut is None or not isinstance(result, PassResult) or not result.sketches or result.sketches.sizes != cut.sizes:
-        return data, b"", None
-    sketches = result.sketches
-    rest = replace(result, sketches=EncodedGradient(sketches.targets, b"", b""))
-    summary = records.write_reply(cut.summary(item.step, sketches))
-    return encode_reply(Reply("", item, rest)), summary, hold(cut.slices(sketches))
+def split_reply(items: Sequence[Item], data: bytes, cut: Cut | None) -> SplitReply:
+    """Leave the gradients of a reply in the object store, in slices. Any other result stays whole."""
+    if cut is None or records.is_record(data):
+        return data, {}
+    replies = [outcome for outcome in decode_replies("", items, data) if isinstance(outcome, Reply)]
+    held = {}
+    for number, reply in enumerate(replies):
+        result = reply.payload
+        if isinstance(result, PassResult) and (sketches := result.sketches) and sketches.sizes == cut.sizes:
+            held[number] = records.write_reply(cut.summary(reply.item.step, sketches)), hold(cut.slices(sketches))
+            rest = replace(result, sketches=EncodedGradient(sketches.targets, b"", b""))
+            replies[number] = Reply("", reply.item, rest)
+    return encode_replies(replies) if held else data, held
 
 
 def with_handle(outcome: Outcome, cut: Cut | None, summary: bytes, place: object) -> Reply:

@@ -120,12 +120,8 @@ class ReplicaProcesses(Link):
     ) -> tuple[list[Outcome], int]:
         """Send large commits through the object store, and let the processes leave their gradients there."""
         references = self.commits.references(commits, self.config.delay)
-        cut = cut if items[0].kind is Kind.PASS and len(items) <= len(self.nodes) else None  # a sweep has no gradient
+        cut = cut if items[0].kind is Kind.PASS else None
         shares = self.deal(items)
-        if cut and len(shares) < len(items):  # a reply leaves only one gradient behind
-            outcomes, size = await self.run_items(items[:1], commits, extent, cut)
-            further, more = await self.run_items(items[1:], b"", extent, cut)
-            return outcomes + further, size + more
         if cut is None and not references:
             return await super().run_items(items, commits, extent)
 
@@ -134,12 +130,10 @@ class ReplicaProcesses(Link):
             request = encode_request(first, b"" if references else commits, extent, further)
             own_cut = cut if rank == number else None  # the results of any further process are not used
             call = partial(self.actors[rank].serve_large.remote, self._term.epoch, request, own_cut, *references)
-            data, summary, place = await self.until_reached(lambda call_number: call(number=call_number))
+            data, held = await self.until_reached(lambda call_number: call(number=call_number))
             outcomes = read_outcomes(self.name, shares[number], data, rank)
-            if not summary:
-                return outcomes, len(data)
-            held = sum(cut.sizes) if cut else 0
-            return [with_handle(outcomes[0], cut, summary, place)], len(data) + len(summary) + held
+            size = len(data) + sum(len(summary) + sum(cut.sizes if cut else ()) for summary, _ in held.values())
+            return [with_handle(one, cut, *held[at]) if at in held else one for at, one in enumerate(outcomes)], size
 
         return await self._in_each_process(len(shares), exchange)
 

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from zoray._core.config.yaml12 import in_yaml
-from zoray._core.loading.step_cost import busy_share, shares_sweeps, with_kind
+from zoray._core.loading.kinds import memory_kind
+from zoray._core.loading.step_cost import with_kind
+from zoray._core.lookup.registry import MEMORY_KINDS
 from zoray._core.pacing.pace import advice_for_more_passes
 
 if TYPE_CHECKING:
@@ -23,19 +25,10 @@ _LEAST_SECONDS = 10.0
 
 _RECENT_REPORTS = 8
 
-_BETTER = {
-    "zero3": ("pipeline", "streamed", "resident"),
-    "streamed": ("pipeline", "zero3", "resident"),
-    "pipeline": ("zero3", "resident"),
-}
-"""The kinds that may help each kind, the likeliest first."""
+_UNEVEN = "Fewer shards would wait less"
 
-_REMEDIES = {
-    "pipeline": "With {}, no weights would travel",
-    "zero3": "With {} on a fast link, such as NVLink, shards would wait less",
-    "streamed": "With {}, no weights would cross the network, but each machine must have room for them",
-    "resident": "With {}, no weights would travel, but they must fit on one device",
-}
+_OF_LINK = 0.25
+"""Share of a pipeline's waits from which its link is to blame. Only the receiver's waits count as the link's."""
 
 
 class TransferWaits:
@@ -66,24 +59,38 @@ class TransferWaits:
         if share is None or share <= _MUCH or seconds < _LEAST_SECONDS:
             return []
         latest = self._recent[-1]
-        awaited = "activations" if latest[0].kind == "pipeline" else "weights"
-        remedy = _remedy(config, latest, share)
-        text = f"passes wait for {awaited} for over a quarter of their time. {remedy}"
-        return [f"{text}; `zoray plan` compares the kinds of memory"]
+        kind = MEMORY_KINDS[latest[0].kind]
+        reports = [report for of_replica in self._recent for report in of_replica]
+        of_link = sum(report.link_microseconds for report in reports)
+        is_link_slow = not kind.runs_jointly or of_link >= _OF_LINK * sum(one.waited_microseconds for one in reports)
+        text = f"passes wait for {kind.moves} for over a quarter of their time"
+        if not is_link_slow and (more := _more_passes(config, share)):
+            return [f"{text}. The link is fast enough, but a step has too few passes to keep a pipeline full: {more}"]
+        other = _other_kind(config, latest, share)
+        if is_link_slow:
+            remedy = ": the link is slow. " + (other or "A faster one would help")
+        else:
+            remedy = ": the link is fast enough, but the shards wait for each other. " + (other or _UNEVEN)
+        return [f"{text}{remedy}; `zoray plan` compares the kinds of memory"]
 
 
-def _remedy(config: RunConfig, reports: Sequence[Transfers], share: float) -> str:
-    """Say what would make a replica wait less than its `share`: more passes, or a kind of `memory` that fits."""
-    is_filling = reports[0].kind == "pipeline" and shares_sweeps(config) and 1 - busy_share(config) >= share / 2
-    if is_filling and not config.grow:  # on any link
-        return (
-            f"A step has too few passes to keep a pipeline full: {advice_for_more_passes(config, 'zoray scale RUN N')}"
-        )
-    for kind in _BETTER[reports[0].kind]:
-        changed = with_kind(config, kind, max(2, len(reports)) if kind in ("zero3", "pipeline") else 1)
-        if changed and (kind != "pipeline" or (reports[0].can_be_cut and 1 - busy_share(changed) < share)):
-            return _REMEDIES[kind].format(f"memory='{in_yaml(changed.memory.model_dump(exclude_unset=True))}'")
-    return "A faster link would help"
+def _more_passes(config: RunConfig, share: float) -> str | None:
+    """Return how to give a pipeline more passes, if filling it explains much of the `share` for which it waits."""
+    kind = memory_kind(config)
+    is_filling = kind.full_passes > 1 and 1 - kind.busy_share >= share / 2
+    return advice_for_more_passes(config, "zoray scale RUN N") if is_filling and not config.grow else None
+
+
+def _other_kind(config: RunConfig, reports: Sequence[Transfers], share: float) -> str | None:
+    """Name a kind of `memory` that the run can have, and that would wait less than a replica's `share`."""
+    for name in MEMORY_KINDS[reports[0].kind].alternatives:
+        changed = with_kind(config, name, max(2, len(reports)) if MEMORY_KINDS[name].is_sharded else 1)
+        if changed is None:
+            continue
+        kind = memory_kind(changed)
+        if (reports[0].can_be_cut or not kind.runs_jointly) and 1 - kind.busy_share < share:
+            return kind.benefit.format(f"memory='{in_yaml(changed.memory.model_dump(exclude_unset=True))}'")
+    return None
 
 
 def transfer_facts(progress: Progress) -> list[tuple[str, str]]:

@@ -25,13 +25,16 @@ class TransferMeter:
         self._activations = 0
         self._pass_seconds = 0.0
         self._waited_seconds = 0.0
+        self._link_seconds = 0.0
 
     @contextmanager
     def timing(self, store: WeightStore) -> Iterator[None]:
         """Count the block as the time of passes."""
         started = time.perf_counter()
         waited = store.waited_seconds
+        of_link = store.link_seconds
         yield
+        self._link_seconds += store.link_seconds - of_link
         self._pass_seconds += time.perf_counter() - started
         self._waited_seconds += max(0.0, store.waited_seconds - waited)
 
@@ -49,8 +52,10 @@ class TransferMeter:
             activation_bytes=store.activation_bytes - self._activations,
             pass_microseconds=round(1e6 * self._pass_seconds),
             waited_microseconds=round(1e6 * self._waited_seconds),
+            link_microseconds=round(1e6 * self._link_seconds),
         )
         self._activations += transfers.activation_bytes
         self._pass_seconds = 0.0
         self._waited_seconds = 0.0
+        self._link_seconds = 0.0
         return transfers

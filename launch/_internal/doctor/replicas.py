@@ -151,7 +151,7 @@ class _TrialReplica:
 
     @property
     def _is_pipeline(self) -> bool:
-        return self._config.memory.kind == "pipeline"
+        return self._config.memory.rules.runs_jointly
 
     def _checks(self, is_alone: bool) -> list[_Check]:
         no_gpu = None

@@ -11,9 +11,11 @@ from rich.table import Table
 
 from launch._internal.terminal.console import size
 from zoray._core.config.yaml12 import in_yaml
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import Needs, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes
-from zoray._core.loading.step_cost import GPU_FLOPS, LINKS, moved_bytes, step_seconds, with_kind
+from zoray._core.loading.step_cost import GPU_FLOPS, LINKS, with_kind
+from zoray._core.lookup.registry import MEMORY_KINDS
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
@@ -52,28 +54,31 @@ def compare_kinds(config: RunConfig, shapes: ModelShapes, fits: Fits) -> list[Ki
                 return changed
         return None
 
-    resident = fitting("resident")
-    if resident and config.memory.kind == "resident":
+    suited = [name for name, kind in MEMORY_KINDS.items() if shapes.can_be_cut or not kind.runs_jointly]
+    sharded = [name for name in suited if MEMORY_KINDS[name].is_sharded]
+    single = [run for name in suited if name not in sharded and (run := fitting(name))]
+    fits_whole = any(run.memory.rules.is_whole for run in single)
+    if fits_whole and config.memory.rules.is_whole:
         return []
-    sharded = ("zero3", "pipeline") if shapes.can_be_cut else ("zero3",)
     counts = [config.memory.shards] if config.memory.shards > 1 else []
     shards = next((count for count in (*counts, *_SHARDS) if any(fitting(kind, count) for kind in sharded)), 1)
-    candidates = [resident, fitting("streamed"), *(fitting(kind, shards) for kind in sharded if shards > 1)]
-    return [_cost(run, shapes, config.replicas * shards, bool(resident)) for run in candidates if run]
+    candidates = [*single, *(fitting(kind, shards) for kind in sharded if shards > 1)]
+    return [_cost(run, shapes, config.replicas * shards, fits_whole) for run in candidates if run]
 
 
 def _cost(config: RunConfig, shapes: Shapes, devices: int, fits_whole: bool) -> KindCost:
     memory = config.memory
     config = config.model_copy(update={"replicas": devices // memory.shards})
     need = needs(config, shapes)
-    moved = moved_bytes(config, shapes, fits_whole)
+    kind = memory_kind(config)
+    moved = kind.moved_bytes(shapes, fits_whole)
     return KindCost(
         memory={"kind": memory.kind, **memory.model_dump(exclude_defaults=True)},
         replicas=config.replicas,
         host_bytes=sum(need.host.values()),
         device_bytes=sum(need.device.values()),
         step_bytes=moved,
-        step_seconds=dict(step_seconds(config, shapes, moved)),
+        step_seconds=kind.step_seconds(shapes, moved),
     )
 
 
@@ -87,10 +92,15 @@ def print_kinds(costs: list[KindCost]) -> None:
         table.add_column(heading, justify="right", no_wrap=True)
     for cost in costs:
         sizes = [cost.host_bytes, *([cost.device_bytes] if on_gpus else []), cost.step_bytes]
-        times = (f"{seconds:.2g} s" if seconds < 10 else f"{seconds:,.0f} s" for seconds in cost.step_seconds.values())
+        unused = MEMORY_KINDS[str(cost.memory["kind"])].unused_links
+        times = ("unused" if link in unused else _time(seconds) for link, seconds in cost.step_seconds.items())
         table.add_row(in_yaml(cost.memory), str(cost.replicas), *map(size, sizes), *times)
     console = Console(highlight=False, markup=False, width=120)
     gpus = f"GPUs of {GPU_FLOPS / 1e12:g} TFLOP/s"
     console.print("These kinds fit. Each row has a process's memory, the bytes that a step moves inside replicas,")
     console.print(f"and its estimated time for each link, on {gpus} with rows of full length:")
     console.print(table)
+
+
+def _time(seconds: float) -> str:
+    return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:,.0f} s"

@@ -24,9 +24,9 @@ from zoray._core.config.load import NewRunFile
 from zoray._core.config.recipe_choice import describe_training
 from zoray._core.config.yaml12 import in_yaml
 from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import Needs, ledger_bytes, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantized_bits
-from zoray._core.loading.step_cost import moved_bytes
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_host_bytes
 from zoray._upload_names import with_submitted_names
@@ -89,10 +89,10 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
     traffic = Traffic.of(config, shapes)
-    is_pipeline = config.memory.kind == "pipeline"
+    is_pipeline = config.memory.rules.runs_jointly
     inside = gathered_bytes(config, shapes)
     if is_pipeline:
-        inside = policy_of(config).replica_groups() * moved_bytes(config, shapes)
+        inside = policy_of(config).replica_groups() * memory_kind(config).moved_bytes(shapes)
     kinds = compare_kinds(config, shapes, machine.processes)
     storage = Storage.of(config, shapes)
     notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
@@ -238,7 +238,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     console.print(f"A machine with {size(machine.host)}{gpus} holds {replicas} replica(s){processes}.", markup=False)
     machines = machine.needed(config, need)
     if machines and not replicas:
-        network = "" if config.memory.kind == "pipeline" else ", which need a fast network"
+        network = "" if config.memory.rules.runs_jointly else ", which need a fast network"
         console.print(f"A replica spreads over {machines} such machines{network}.")
         console.print("Keep them in one zone: clouds bill the traffic between zones.")
     for line in describe_plan(config):

@@ -197,7 +197,7 @@ def _fast_disk(config: RunConfig) -> str | None:
 
 def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
     """Return whether a replica has its weights on a GPU, where replay is much faster, and this machine has room."""
-    if config.device == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
+    if config.device == "cpu" or not config.memory.rules.is_whole or not torch.cuda.is_available():
         return False
     needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
     return torch.cuda.mem_get_info()[0] > 2**31 + needed

@@ -9,6 +9,7 @@ from contextlib import suppress
 from actors._internal.storage.scaling import busy_replicas
 from launch._internal.runtime.traffic import most_passes
 from zoray._core.config.load import with_overrides
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.schema import RunConfig
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS
 from zoray.errors import ConfigError
@@ -44,8 +45,7 @@ def keys_for(config: RunConfig, replicas: int) -> list[str]:
     """Return the overrides with which a step has a pass for each replica, or none if no keys would help."""
     if _has_work_for(config, replicas):
         return []
-    # With SPSA, a pipeline needs a pass for each shard to be full.
-    passes = replicas * (config.memory.lanes if config.recipe_rules.backpropagates else config.memory.shards)
+    passes = replicas * memory_kind(config).full_passes
     for keys in _choices(config, passes):
         with suppress(ConfigError):  # this kind of run cannot have them
             if _has_work_for(with_overrides(config, keys), replicas):

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import Storage
 from zoray._core.loading.dry_run import dry_run, why_no_dry_run
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
 from zoray._core.models.heads import default_names
@@ -122,9 +123,10 @@ def check_machine(config: RunConfig) -> None:
     from actors._internal.reporting.trackers import require
 
     require(config)
-    if config.memory.kind == "zero3" and find_spec("deepspeed") is None:
-        advice = "Install it: pip install deepspeed."
-        raise ConfigError("Sharded replicas need deepspeed, which is not installed.", where="memory", advice=advice)
+    for package in memory_kind(config).packages:
+        if find_spec(package) is None:
+            what = f"Replicas of the kind {config.memory.kind} need {package}, which is not installed."
+            raise ConfigError(what, where="memory", advice=f"Install it: pip install {package}.")
     check_port(config.metrics_port)
     try:
         shapes = quick_shapes(config.model_keys)  # of a model on the hub, this fetches no weights

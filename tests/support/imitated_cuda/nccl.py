@@ -4,7 +4,7 @@ from torch import distributed
 from torch._C import DisableTorchFunction
 from torch.utils._python_dispatch import _disable_current_modes
 
-from tests.support.imitated_cuda.streams import Stream, current_stream, report
+from tests.support.imitated_cuda.streams import HOST, Stream, current_stream, report
 from tests.support.imitated_cuda.tensors import is_on_device, memory_of, tensors_in
 
 _COLLECTIVES = ("all_reduce", "broadcast", "scatter", "all_gather", "all_gather_single", "all_gather_into_tensor")
@@ -45,6 +45,20 @@ def _imitated(collective):
     return call
 
 
+def _on_host(transfer, writes):
+    """Let the sanitizer see that gloo reads or writes a tensor, which may be in pinned memory."""
+
+    def call(tensor, *args):
+        if is_on_device(tensor):
+            report(f"mix: gloo's {transfer.__name__} gets a tensor of the device")
+        HOST.launch(transfer.__name__, [memory_of(tensor)], [memory_of(tensor)] * writes)
+        HOST.synchronize()
+        with DisableTorchFunction(), _disable_current_modes():
+            return transfer(tensor, *args)
+
+    return call
+
+
 def install():
     init_process_group = distributed.init_process_group
     new_group = distributed.new_group
@@ -64,6 +78,8 @@ def install():
     distributed.init_process_group = lambda backend, device_id, **kwargs: init_process_group("gloo", **kwargs)
     distributed.get_backend = lambda group=None: "gloo" if group in _of_gloo else "nccl"
     distributed.new_group = noted_group
+    distributed.send = _on_host(distributed.send, writes=False)
+    distributed.recv = _on_host(distributed.recv, writes=True)
     distributed.all_gather_object = gather_objects
     for name in _COLLECTIVES:
         setattr(distributed, name, _imitated(getattr(distributed, name)))

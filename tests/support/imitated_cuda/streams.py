@@ -34,7 +34,7 @@ def _tell(happening, *ids):
 
 
 class Event:
-    def __init__(self, enable_timing=False):
+    def __init__(self, enable_timing=False, blocking=False):
         self.id = next(_ids)
         self._has_timing = enable_timing
         _tell("event_creation", self.id)

@@ -3,7 +3,7 @@
     python -m tests.support.programs.imitated_stores RANK RENDEZVOUS RUN_FILE...
 
 Two processes run it. They are the shards of the sharded runs, and divide the others. In a run named `wait_stream` or
-`wait_event`, Zoray's calls of that method do nothing.
+`wait_event`, Zoray's calls of that method of a stream do nothing, and in one named `synchronize`, those of an event.
 """
 
 import os
@@ -15,7 +15,7 @@ from unittest.mock import patch
 import torch
 
 from tests.support import imitated_cuda
-from tests.support.imitated_cuda.streams import Stream, faults
+from tests.support.imitated_cuda.streams import Event, Stream, faults
 from tests.support.replica_life import live
 from zoray._core.config.load import load
 from zoray._core.memory.process_group import join_process_group
@@ -29,8 +29,8 @@ def main(rank, rendezvous, paths):
         is_sharded = config.memory.shards > 1
         if is_sharded or number % 2 == rank:
             own_rank = rank if is_sharded else 0
-            is_broken = config.run_name in ("wait_stream", "wait_event")
-            with patch.object(Stream, config.run_name) if is_broken else nullcontext():
+            broken = {"wait_stream": Stream, "wait_event": Stream, "synchronize": Event}.get(config.run_name)
+            with patch.object(broken, config.run_name) if broken else nullcontext():
                 result = live(config, path.parent / "snapshots", own_rank)
             torch.cuda.synchronize()
             torch.save({**result, "faults": faults}, path.with_suffix(f".{own_rank}.pt"))

@@ -2,13 +2,14 @@
 
     python -m tests.support.programs.pipelines RANK RENDEZVOUS RUN_FILE...
 
-A run whose name is a key of `QUIRKS` has a Llama that is changed in that way.
+A run whose name is a key of `QUIRKS` has a Llama that is changed in that way. In the run `short`, the lowest shard
+has no free memory.
 """
 
 import logging
 import os
 import sys
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -17,7 +18,9 @@ from transformers import modeling_utils
 from transformers.models.llama import modeling_llama as llama
 
 from tests.support.replica_life import live
+from zoray._core.backward.taps import Taps
 from zoray._core.config.load import load
+from zoray._core.memory.pipeline.store import Pipeline
 from zoray._core.memory.process_group import join_process_group
 from zoray.errors import ZorayError
 
@@ -58,7 +61,21 @@ QUIRKS = {
     "reads": patch.object(llama.LlamaDecoderLayer, "forward", reads_the_first_cache),
     "refuses": patch.object(llama.LlamaDecoderLayer, "forward", refuses_three_rows),
     "skips": patch.object(llama.LlamaModel, "forward", skips_blocks),
+    "short": patch.object(Pipeline, "room", lambda self: 0 if self.rank == self.size - 1 else 1 << 40),
 }
+
+
+@contextmanager
+def noted_order():
+    """Yield a list that gets an F when a pass begins its forward, and a B when it has run its backward pass."""
+    order = []
+    begin = Taps.__init__
+    backward = Taps.backward
+    with (
+        patch.object(Taps, "__init__", lambda *args: (begin(*args), order.append("F"))[0]),
+        patch.object(Taps, "backward", lambda *args: (backward(*args), order.append("B"))[0]),
+    ):
+        yield order
 
 
 def outcome(config, folder, rank=0):
@@ -72,13 +89,15 @@ def outcome(config, folder, rank=0):
         QUIRKS.get(config.run_name, nullcontext()),
         patch.object(logging.getLogger("zoray"), "handlers", []),
         patch.object(modeling_utils, "safe_open", wraps=modeling_utils.safe_open) as opened,
+        noted_order() as order,
     ):
         try:
             result = live(config, folder / f"snapshots-{config.memory.kind}", rank, note)
         except ZorayError as error:
             logging.exception("refused")
             return {"error": str(error)}
-    return {**result, "held": held, "files": {Path(call.args[0]).name for call in opened.call_args_list}}
+    files = {Path(call.args[0]).name for call in opened.call_args_list}
+    return {**result, "held": held, "files": files, "order": "".join(order)}
 
 
 def main(rank, rendezvous, paths):

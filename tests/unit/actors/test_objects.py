@@ -10,7 +10,7 @@ from tests.support.summing import BLOCKS, messages
 from zoray._core.codecs.slices import Cut, joined
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.protocol.messages import Failed, Item, Kind, Reply
-from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.protocol.wire import decode_replies, decode_reply, encode_replies, encode_reply
 from zoray._core.records import NOT_FINITE
 from zoray._core.transport.records import MalformedRecord, write_error
 
@@ -59,7 +59,8 @@ def test_a_large_commit_is_stored_once_whatever_each_replica_lacks(stored):
 def test_the_coordinator_gets_the_figures_of_a_pass_and_a_summer_its_blocks(stored):
     (result,) = messages(1)
     result = replace(result, statistics=(1.0, 2.0), spread=0.5)
-    data, summary, place = objects.split_reply(ITEM, encode_reply(Reply("", ITEM, result)), CUT)
+    data, held = objects.split_reply([ITEM], encode_reply(Reply("", ITEM, result)), CUT)
+    summary, place = held[0]
     received = objects.with_handle(decode_reply("r0", ITEM, data), CUT, summary, place).payload
     assert len(data) < 50 and repr(replace(received, sketches=result.sketches)) == repr(result)
     assert (received.sketches.targets, received.sketches.sizes) == (result.sketches.targets, result.sketches.sizes)
@@ -73,8 +74,18 @@ def test_the_coordinator_gets_the_figures_of_a_pass_and_a_summer_its_blocks(stor
 def test_replies_without_a_gradient_of_the_right_size_stay_whole(stored):
     outcomes = [Reply("", ITEM, NOT_FINITE), Reply("", ITEM, messages(1, bits=4)[0]), Failed("", ITEM, "it broke")]
     for data in [*map(encode_reply, outcomes), write_error(ValueError())]:
-        assert objects.split_reply(ITEM, data, CUT) == (data, b"", None)
+        assert objects.split_reply([ITEM], data, CUT) == (data, {})
     assert not stored
+
+
+def test_each_pass_of_a_pipelines_sweep_leaves_its_gradient_behind(stored):
+    items = [ITEM._replace(part=part) for part in range(3)]
+    first, last = messages(2)
+    replies = [Reply("", *pair) for pair in zip(items, (first, NOT_FINITE, last), strict=True)]
+    data, held = objects.split_reply(items, encode_replies(replies), CUT)
+    assert list(held) == [0, 2] and [reply.item for reply in decode_replies("r0", items, data)] == items
+    own = joined(CUT, objects.fetch({7: (held[2][1], range(2))}, 1.0)[7], range(4, 9))
+    assert len(data) < 200 and own.scales == last.sketches.scales[4:9]
 
 
 def test_a_summer_tells_lost_slices_from_malformed_ones(stored):

@@ -24,8 +24,9 @@ def config(**keys):
     return RunConfig.model_validate(usual | keys)
 
 
-def reports(kind, share, seconds=20, can_be_cut=True):
-    report = Transfers(kind, 1000 * (kind == "pipeline"), seconds * 10**6, round(share * seconds * 1e6), can_be_cut)
+def reports(kind, share, seconds=20, can_be_cut=True, of_link=0.0):
+    waited = round(share * seconds * 1e6)
+    report = Transfers(kind, 1000 * (kind == "pipeline"), seconds * 10**6, waited, can_be_cut, round(of_link * waited))
     return [report] * (1 if kind == "streamed" else 2)
 
 
@@ -49,7 +50,8 @@ def test_waiting_is_its_own_part_of_a_step(tmp_path):
         (SPSA, reports("zero3", 0.3), "pipeline"),
         (SPSA, reports("zero3", 0.3, can_be_cut=False), "streamed"),
         ({"trainable": "full"}, reports("zero3", 0.9), "streamed"),
-        (ADAMW, reports("zero3", 0.3), "streamed"),  # a pipeline would wait half of the time
+        (ADAMW, reports("zero3", 0.3), "pipeline"),
+        (ADAMW | {"batch_size": 1}, reports("zero3", 0.3), "streamed"),  # a pipeline would wait half of the time
         (ADAMW, reports("zero3", 0.9), "pipeline"),
         (ADAMW, reports("pipeline", 0.5), "zero3"),
         (SPSA, reports("streamed", 0.5), "pipeline"),
@@ -70,6 +72,16 @@ def test_a_pipeline_that_waits_to_be_filled_is_advised_more_passes(tmp_path):
     assert "--grow" in warning and "zero3" not in warning
 
 
+@pytest.mark.parametrize("keys", [SPSA, ADAMW | {"per_pass_batch_size": 4}])
+def test_a_slow_link_is_told_from_too_few_passes(keys, tmp_path):
+    run = config(**keys, replicas=2, memory={"kind": "pipeline", "shards": 2})
+    for of_link, is_slow in ((0.02, False), (0.5, True)):
+        journal = journal_of(tmp_path)
+        journal.transferred(reports("pipeline", 0.33, of_link=of_link), run)
+        (warning,) = journal.progress.warnings
+        assert ("link is slow" in warning, "--grow" in warning) == (is_slow, not is_slow)
+
+
 def test_advice_rests_on_more_than_a_moment_and_on_the_present_kind(tmp_path):
     journal = journal_of(tmp_path)
     journal.transferred(reports("zero3", 0.9, seconds=1), config(**SPSA))
@@ -78,13 +90,14 @@ def test_advice_rests_on_more_than_a_moment_and_on_the_present_kind(tmp_path):
 
 
 def test_only_waits_within_passes_count_and_each_only_once():
-    store = SimpleNamespace(waited_seconds=5.0, activation_bytes=7)
+    store = SimpleNamespace(waited_seconds=5.0, link_seconds=1.0, activation_bytes=7)
     meter = TransferMeter(Transfers("pipeline"))
     with meter.timing(store):
         store.waited_seconds += 2
+        store.link_seconds += 1
     store.waited_seconds += 1
     first = meter.take(store)
-    assert (first.activation_bytes, first.waited_microseconds) == (7, 2_000_000)
+    assert (first.activation_bytes, first.waited_microseconds, first.link_microseconds) == (7, 2_000_000, 1_000_000)
     assert meter.take(store) == Transfers("pipeline")
 
 

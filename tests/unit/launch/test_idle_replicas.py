@@ -48,7 +48,7 @@ def pasted(output):
         (ADAMW | {"batch_size": {0: 4, 3: 8}}, 12, "batch_size.3=12 per_pass_batch_size=1 delay=1"),
         (ADAMW | {"grow": "replicas", "max_batch_size": 32}, 12, "max_batch_size=48"),
         (ADAMW | ZERO3, 4, "batch_size=16 per_pass_batch_size=2 delay=1"),
-        (ADAMW | PIPELINE, 8, "batch_size=16 per_pass_batch_size=2 delay=1"),
+        (ADAMW | PIPELINE, 8, "batch_size=16 per_pass_batch_size=1 delay=1"),
         (ADAMW | {"privacy": {"epsilon": 8}}, 12, "privacy.parts=12"),
         ({"trainable": "calibrated"} | PIPELINE, 16, "directions=64 directions_per_pass=2 delay=1"),
         ({"trainable": "head", "task": WORDS}, 16, "directions=512 directions_per_pass=32"),

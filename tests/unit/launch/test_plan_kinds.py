@@ -9,8 +9,10 @@ from launch._internal.preparing.kinds import compare_kinds
 from launch._internal.preparing.plan import Machine
 from launch.cli import app
 from tests.support.run_builder import write_config
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import needs
 from zoray._core.loading.shapes import ModelShapes
+from zoray._core.loading.step_cost import LINKS
 from zoray._core.schema import RunConfig
 
 GIB = 1 << 30
@@ -45,6 +47,15 @@ def test_an_8b_model_on_two_small_gpus():
     assert streamed.host_bytes > BLOCK_BYTES > pipeline.host_bytes
 
 
+def test_a_pipeline_counts_its_buffers_and_copies_and_gains_nothing_from_nvlink():
+    run = config(memory={"kind": "pipeline", "shards": 2})
+    message = 2048 * 4096 * 2
+    assert 4 * message <= needs(run, LLAMA_8B).host["buffers for activations"] <= 8 * message
+    kind = memory_kind(run)
+    still, moving = (kind.step_seconds(LLAMA_8B, moved) for moved in (0, 4 * message))
+    assert moving["NVLink"] == moving["PCIe"] > still["PCIe"] + 4 * message / LINKS["PCIe"]
+
+
 def test_only_what_fits_and_is_accepted_is_listed():
     assert not costs(config(), 80)
     sharded = config(memory={"kind": "zero3", "shards": 4})
@@ -71,5 +82,6 @@ def test_the_command_prints_a_row_for_each_kind(tmp_path):
     text = CliRunner().invoke(app, ["plan", file]).output
     facts = json.loads(CliRunner().invoke(app, ["plan", file, "--json"]).stdout)
     assert "of activations inside" in text and "gathers" not in text and "10 Gbit/s" in text
+    assert ["unused" in line for line in text.splitlines() if line.startswith("{kind")] == [False] * 3 + [True]
     assert len(facts["kinds"]) == 4 and all(f"kind: {cost['memory']['kind']}" in text for cost in facts["kinds"])
     assert facts["step_bytes"]["inside_replicas"] == facts["kinds"][-1]["step_bytes"] > 0

@@ -4,13 +4,11 @@ from collections import Counter
 from itertools import pairwise
 
 import pytest
-import torch
 from hypothesis import given, settings, strategies
 
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.loading.dry_run import dry_run
-from zoray._core.memory.pipeline.channel import all_rows, distinct_rows
 from zoray._core.memory.pipeline.cuts import plan_cuts
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
@@ -45,12 +43,6 @@ def test_every_shard_has_a_block_and_sends_only_to_its_neighbors(blocks, head, s
     owners, _ = plan_cuts(config(shards, trainable), blocks, head)
     assert len(owners) == len(blocks) and set(owners) == set(range(shards)) and owners[-1] == 0
     assert all(abs(lower - upper) <= 1 for lower, upper in pairwise(owners))
-
-
-def test_equal_rows_travel_once():
-    hidden = torch.randn(2, 5, 8).bfloat16().repeat(4, 1, 1)
-    message = distinct_rows(hidden)
-    assert len(message["rows"]) == 2 and torch.equal(all_rows(message, hidden.device), hidden)
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,16 @@ def test_a_gather_without_its_wait_stream_is_a_race(usual):
         assert any(re.match("race: .*copy_.*cat", fault) for fault in shard["faults"])
 
 
+@pytest.mark.slow
+def test_a_pipeline_sends_beside_its_work_without_a_race(tmp_path):
+    cases = [("adamw", "pipeline"), ("adamw", "pipeline", "synchronize")]
+    sound, broken = run(tmp_path, cases).values()
+    for shard in sound:
+        assert not shard["faults"] and "PASS" in shard["swept"] and len(set(shard["digests"])) == 2
+    for shard in broken:  # gloo reads a buffer that the device still fills
+        assert any(re.match("race: send .*copy_", fault) for fault in shard["faults"])
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("method", METHODS)
 def test_more_methods_and_stores(method, tmp_path):

@@ -32,6 +32,12 @@ METHODS = {
     "evolution": REWARDS | CALIBRATED,
     "policy gradient": REWARDS | ADAMW,
 }
+FIVE_PASSES = ADAMW | {"batch_size": 5, "per_pass_batch_size": 1}
+OVERLAPPING = {
+    "five passes": FIVE_PASSES,
+    "short of memory": FIVE_PASSES | {"run_name": "short"},
+    "split passes": ADAMW | {"batch_size": 4, "per_pass_batch_size": 2, "memory": {"max_tokens": 8}},
+}
 FURTHER = {
     "classifier": CALIBRATED | {"kind": "classification", "family": "roberta"},
     "probe of a classifier": {"kind": "classification", "trainable": "head", "method": None},
@@ -52,7 +58,8 @@ def write(folder, shards=2, family="llama", **keys):
     if "base" not in keys:
         keys["base"] = str(make_model(family, folder, num_hidden_layers=3 * shards))
     usual = {"max_steps": 2, "threads_per_replica": 1, "max_eval_samples": 8}
-    return write_config(folder, memory={"kind": "pipeline", "shards": shards}, **usual | keys)
+    memory = {"kind": "pipeline", "shards": shards, **keys.pop("memory", {})}
+    return write_config(folder, memory=memory, **usual | keys)
 
 
 def run(folder, cases, shards=2, **options):
@@ -86,12 +93,16 @@ def in_many_files(folder):
 @pytest.fixture(scope="module")
 def usual(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pipelines")
-    cases = METHODS | {
-        "bfloat16": METHODS["calibrated"] | {"dtype": "bfloat16"},
-        "files": ADAMW | {"base": in_many_files(folder), "quantization": {"bits": 4}},
-        "refuses": {"trainable": "lora", "run_name": "refuses"},
-        **{quirk: METHODS["evolution"] | {"run_name": quirk} for quirk in ("keeps", "reads", "skips")},
-    }
+    cases = (
+        METHODS
+        | OVERLAPPING
+        | {
+            "bfloat16": METHODS["calibrated"] | {"dtype": "bfloat16"},
+            "files": ADAMW | {"base": in_many_files(folder), "quantization": {"bits": 4}},
+            "refuses": {"trainable": "lora", "run_name": "refuses"},
+            **{quirk: METHODS["evolution"] | {"run_name": quirk} for quirk in ("keeps", "reads", "skips")},
+        }
+    )
     return run(folder, cases)
 
 
@@ -100,6 +111,35 @@ def usual(tmp_path_factory):
 @pytest.mark.parametrize("case", [*METHODS, "bfloat16", "files"])
 def test_two_shards_write_a_resident_replicas_commits(case, usual):
     assert differences(*usual[case]) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("case", "of_lower", "is_swept"),
+    [("five passes", "FFBFBFBFBB", True), ("short of memory", "FB" * 5, True), ("split passes", "FB" * 4, False)],
+)
+def test_backward_passes_follow_each_other_if_there_is_room(case, of_lower, is_swept, usual):
+    head, lower = usual[case][1]
+    assert head["order"].endswith("FB" * 4) and lower["order"].endswith(of_lower)
+    assert ("PASS" in head["swept"]) == is_swept
+    assert differences(*usual[case]) == []
+
+
+@pytest.mark.release
+def test_backward_passes_follow_each_other_through_four_shards(tmp_path):
+    pairs = tmp_path / "pairs.jsonl"
+    rows = [{"prompt": "the film", "chosen": " is good" * n, "rejected": " is bad"} for n in range(1, 13)]
+    pairs.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    task = {"kind": "multiple_choice", "train": str(pairs), "eval": str(pairs), "max_length": 64}
+    cases = OVERLAPPING | {
+        "tied": FIVE_PASSES | FURTHER["embeddings"] | {"dtype": "bfloat16", "gradient_checkpointing": False},
+        "dpo": FIVE_PASSES | {"loss": "dpo", "kind": "multiple_choice", "task": task},
+    }
+    results = run(tmp_path, cases, shards=4)
+    check_all(results)
+    for case in ("five passes", "dpo"):
+        orders = [shard["order"][-10:] for shard in results[case][1]]
+        assert orders == ["FBFBFBFBFB", "FFBFBFBFBB", "FFFBFBFBBB", "FFFFBFBBBB"]
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
 from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
@@ -42,6 +42,7 @@ from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.blocks import listed_modules, parameters_by_block
 from zoray._core.memory.process_group import peer_failed
+from zoray._core.memory.turns import own_state
 from zoray._core.system.devices import device_failed, free_bytes, keep_freed_memory
 from zoray.errors import ModelError, reason, shorten
 
@@ -120,6 +121,11 @@ class BackwardRunner:
     def saved_share(self, batch: Batch) -> float:
         """Return the share of a batch's tokens that `shares_prefixes` does not compute again."""
         return saved_share(self._losses, batch) if self.shares_prefixes else 0.0
+
+    def pass_bytes(self, batch: Batch, checkpointing: bool) -> int:
+        """Return an upper estimate of the activations of a batch's pass, in a shard that does not run the head."""
+        has_all_logits = not isinstance(self._losses, ModelLoss) or self._losses.head is None
+        return self.headroom.below_head(batch, checkpointing, has_all_logits)
 
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
@@ -331,19 +337,20 @@ class Determinism:
         return work()
 
 
-@contextmanager
-def _deterministic_algorithms() -> Iterator[None]:
+def _deterministic_algorithms() -> AbstractContextManager[None]:
     settings: Any = torch.utils.deterministic
-    was_enabled = torch.are_deterministic_algorithms_enabled()
-    warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
-    filled = settings.fill_uninitialized_memory
-    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention stays as it is
-    settings.fill_uninitialized_memory = False  # it would cost a kernel for each allocation
-    try:
-        yield
-    finally:
-        settings.fill_uninitialized_memory = filled
-        torch.use_deterministic_algorithms(was_enabled, warn_only=warned_only)
+    # With `warn_only`, attention would stay as it is. Filling new memory would cost a kernel for each allocation.
+    other = [True, False, False]
+
+    def swap() -> None:
+        is_enabled, only_warns, fills = other
+        other[0] = torch.are_deterministic_algorithms_enabled()
+        other[1] = torch.is_deterministic_algorithms_warn_only_enabled()
+        other[2] = settings.fill_uninitialized_memory
+        torch.use_deterministic_algorithms(is_enabled, warn_only=only_warns)
+        settings.fill_uninitialized_memory = fills
+
+    return own_state(swap)
 
 
 class Headroom:
@@ -360,6 +367,8 @@ class Headroom:
         head = getattr(model, "get_output_embeddings", lambda: None)()
         kept = 1 if is_lean else _KEPT_PER_FEATURE
         self._token_bytes = kept * features * number_bytes
+        self._blocks = max(1, len(blocks))
+        self._input_bytes = number_bytes * getattr(_text_settings(model), "hidden_size", features // self._blocks)
         self._logit_bytes = 8 * getattr(head, "out_features", 0)
         settings = getattr(model, "config", None)
         attention = getattr(settings, "_attn_implementation", "eager")
@@ -382,10 +391,26 @@ class Headroom:
         """Remember that the estimate was too low for a batch of this size."""
         self._too_large = self._bytes(batch, saved)
 
+    def below_head(self, batch: Batch, checkpointing: bool, has_all_logits: bool) -> int:
+        """Return the bytes of a pass in all blocks. With checkpointing, these are their inputs and two whole ones."""
+        tokens, in_blocks = self._sizes(batch)
+        if checkpointing:
+            in_blocks = self._blocks * self._input_bytes + 2 * in_blocks // self._blocks
+        return tokens * (in_blocks + has_all_logits * self._logit_bytes)
+
     def _bytes(self, batch: Batch, saved: float) -> float:
+        tokens, in_blocks = self._sizes(batch)
+        return tokens * ((1 - saved) * in_blocks + self._logit_bytes)
+
+    def _sizes(self, batch: Batch) -> tuple[int, int]:
+        """Return a batch's tokens, and the bytes that all blocks keep for each."""
         rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
-        in_blocks = self._token_bytes + min(width, self._longest_whole) * self._pair_bytes
-        return rows * width * ((1 - saved) * in_blocks + self._logit_bytes)
+        return rows * width, self._token_bytes + min(width, self._longest_whole) * self._pair_bytes
+
+
+def _text_settings(model: nn.Module) -> object:
+    settings: Any = getattr(model, "config", None)
+    return settings.get_text_config() if hasattr(settings, "get_text_config") else settings
 
 
 def _features(module: Any) -> int:

@@ -19,6 +19,8 @@ from torch import nn
 
 from zoray._core.directions import Bytes, SketchLayout, SketchSpec, unpack_signs
 from zoray._core.forward.modules import is_conv1d
+from zoray._core.memory.overlap import Stage, wait_for_stage
+from zoray._core.memory.turns import own_attributes
 from zoray._core.system import pulse
 from zoray._core.system.transfers import upload_all
 
@@ -56,7 +58,7 @@ class Tap:
         self.right = _basis(signs, spec.right, spec.ranks[1], self.spec.cols) if has_bases else None
         self.sketch = sketches.as_strided(
             spec.ranks, (spec.ranks[1], 1), sketches.storage_offset() + spec.entries.start
-        )  # type: ignore[arg-type]
+        )
         self.reached = False
 
     def add_gradient(self, gradient: torch.Tensor) -> None:
@@ -90,6 +92,7 @@ class Taps(dict[nn.Parameter, Tap]):
 
     def backward(self, loss: torch.Tensor) -> None:
         """Add the gradient of a scalar to the sketches."""
+        wait_for_stage(Stage.BACKWARD)
         loss.backward(None if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
         self.products.flush()
 
@@ -231,16 +234,15 @@ def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None
         for name, parameter in module._parameters.items()
         if type(parameter) is nn.Parameter or (parameter is not None and parameter in taps)  # not quantized ones
     ]
-    try:
-        for module, name, parameter in places:
-            values = parameter.detach()
-            if parameter in taps:
-                values = _Tapped.apply(values, taps.anchor, taps[parameter])  # type: ignore[no-untyped-call]
-            module.__dict__[name] = values  # an attribute of the instance hides the parameter of that name
+
+    def read(parameter: nn.Parameter) -> Any:
+        if parameter not in taps:
+            return parameter.detach()
+        return _Tapped.apply(parameter.detach(), taps.anchor, taps[parameter])  # type: ignore[no-untyped-call]
+
+    # An attribute of the instance hides the parameter of that name.
+    with own_attributes([(module, name, read(parameter)) for module, name, parameter in places]):
         yield
-    finally:
-        for module, name, _ in places:
-            module.__dict__.pop(name, None)
 
 
 def _basis(signs: torch.Tensor, span: slice, rank: int, length: int) -> Basis:

@@ -6,7 +6,7 @@ The codec decides how much of each matrix's gradient is kept: all of it for Adam
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Self
 
@@ -47,6 +47,7 @@ class Backprop(Estimator[Samples, Gradient]):
         packed: Whether the rows of a pass are packed into one sequence, without padding; from the ledger's header.
         wants_tree: Whether a new run may compute a prefix once that the rows of a batch share, where that pays.
         prefix_tree: Whether it does; from the ledger's header.
+        may_overlap: Whether the run's loss and its limit on tokens allow `overlaps_passes`.
     """
 
     loss: Loss[Samples]
@@ -60,8 +61,13 @@ class Backprop(Estimator[Samples, Gradient]):
     packed: bool = False
     wants_tree: bool = False
     prefix_tree: bool = False
+    may_overlap: bool = field(default=False, kw_only=True)
 
     sweeps_evaluations = True
+
+    @property
+    def overlaps_passes(self) -> bool:
+        return self.may_overlap and type(self) is Backprop
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze the parameters below the top `blocks`. With `matrices_only`, also freeze all but the matrices."""
@@ -120,7 +126,12 @@ class Backprop(Estimator[Samples, Gradient]):
         return replace(self, ranks=recorded_ranks(header), packed=packed, prefix_tree="prefix_tree" in header)
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
+        from zoray._core.memory.overlap import Stage, wait_for_stage
+
         (batch,) = work.batches
+        wait_for_stage(
+            Stage.FORWARD, lambda: self.set_up(replica.prepared_runner).pass_bytes(batch, self.checkpointing)
+        )
         return self.gradient(replica, work.step, source, batch)
 
     def gradient(self, replica: Replica, step: int, source: Source[Samples], batch: Batch) -> Gradient:

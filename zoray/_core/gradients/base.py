@@ -43,6 +43,14 @@ class Estimator(ABC, Generic[Samples, Measured]):
     sweeps_passes: ClassVar[bool] = False
     sweeps_evaluations: ClassVar[bool] = False
 
+    @property
+    def overlaps_passes(self) -> bool:
+        """Return whether backward passes can follow each other through a pipeline (`zoray._core.memory.overlap`).
+
+        Each must then make one backward pass, and decide nothing by the model's outputs, which only one shard has.
+        """
+        return False
+
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze the parameters that the run's `trainable` has selected, but that this estimator does not train.
 

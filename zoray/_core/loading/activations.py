@@ -60,6 +60,18 @@ def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
     return points * _tokens_of_batch(config) * token_bytes
 
 
+def forward_tokens(config: RunConfig) -> int:
+    """Return the most tokens in one forward of a pass."""
+    task = config.task
+    points = config.plan.perturbed_forwards
+    if config.trainable_rule.is_linear_probe:
+        return config.rows_read * task.max_length
+    if not task.sampled_tokens:
+        return max(1, points) * _tokens_of_batch(config)
+    prompts = config.plan.rows * (points * task.rows_per_example or 1)
+    return max(prompts * (task.max_length - task.sampled_tokens), 0 if points else _backward_tokens(config))
+
+
 def scoring_bytes(config: RunConfig, teacher: Shapes) -> int:
     """Return the bytes of a teacher's activations."""
     return min(_tokens_of_batch(config), backward_tokens(config.task.max_length)) * _forward_bytes(config, teacher)
@@ -147,7 +159,7 @@ def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
     of_prompts = prompts * _cache_bytes(config, shapes)
     of_rows = rows * task.sampled_tokens * _cache_bytes(config, shapes)
     is_packed = bool(quantized_bits(config.model_keys, shapes)) or config.trainable_rule.trains_scales
-    can_merge = config.has_adapter and config.memory.kind == "resident" and not is_packed
+    can_merge = config.has_adapter and config.memory.rules.is_whole and not is_packed
     merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), BYTES_PER_NUMBER[config.dtype] == 4) else 0
     of_layer = of_rows // max(1, len(blocks))  # a layer's keys are copied, to float32 or into more room
     waiting = of_rows if getattr(task, "has_turns", False) else 0  # a copy of each row that waits for its next turn

@@ -63,7 +63,7 @@ class Reference:
             return
         with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
             self._batch = sample_batch(self._config, self._tokenizer, model)
-        is_streamed = self._config.memory.kind == "streamed"
+        is_streamed = self._config.memory.rules.is_streamed
         placing = _block_by_block(model, self._device) if is_streamed else nullcontext()
         with unrounded_activations(model), placing, first_forward(model, "two short texts"):
             self._logits = logits_of(model, moved(self._batch, self._device if is_streamed else model.device))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.shapes import ModelShapes, described, shapes_of
 from zoray._core.models.adapter_source import require_no_adapter
 from zoray._core.models.source import about_teacher, find, has_remote_code
@@ -50,8 +51,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
     import torch
 
     from zoray._core.directions import make_layout, trainable_parameters
-    from zoray._core.memory.partitioning import require_dimensions
-    from zoray._core.models.own_blocks import cut_model, why_no_cuts
+    from zoray._core.models.own_blocks import why_no_cuts
     from zoray._core.models.quiet import quiet
     from zoray._core.trainables import make_trainable
     from zoray._core.trainables.linear_probe import head_of
@@ -63,10 +63,7 @@ def dry_run(config: RunConfig) -> ModelShapes:
     shapes = replace(described(keys, model), can_be_cut=why_no_cuts(model) is None)
     if config.quantization and shapes.packing and shapes.packing.has_linear:
         _require_quantizable(keys, model)
-    if config.memory.kind == "zero3":
-        require_dimensions(model)
-    if config.memory.kind == "pipeline":
-        cut_model(config, model)
+    memory_kind(config).check_model(model)
     if config.trainable_rule.is_linear_probe:
         head_of(model)
     trainable = make_trainable(config)

@@ -10,7 +10,6 @@ import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -22,31 +21,23 @@ from zoray._core.directions import Directions, Layout, make_layout, trainable_pa
 from zoray._core.engines import make_engine
 from zoray._core.forward.objective import Objective
 from zoray._core.loading.check import Reference
-from zoray._core.memory.arrival import loading_to_device, loading_to_host, noting_progress, reserving_nothing
+from zoray._core.loading.kinds import memory_kind
+from zoray._core.loading.kinds.base import MakeMemory as MakeMemory
+from zoray._core.loading.kinds.base import MemoryKind
+from zoray._core.memory.arrival import noting_progress, reserving_nothing
 from zoray._core.memory.base import Resident, WeightStore
-from zoray._core.memory.disk import loading_to_disk
-from zoray._core.memory.pipeline.store import Pipeline
-from zoray._core.memory.process_group import Shards
-from zoray._core.memory.streamed import Streamed
 from zoray._core.models.adapter_source import require_no_adapter
-from zoray._core.models.bnb_layers import freeze_scales, is_quantized_part, scales_as_parameters
+from zoray._core.models.bnb_layers import freeze_scales, scales_as_parameters
 from zoray._core.models.bucket import skipping_files
-from zoray._core.models.checkpoint import Checkpoint, align, meta_model
-from zoray._core.models.hub_kernels import DEQUANTIZED
-from zoray._core.models.own_blocks import OwnBlocks
-from zoray._core.models.prequantized import is_finished_matrix
+from zoray._core.models.checkpoint import Checkpoint, align
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import require_scales
-from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS, loaded_format
+from zoray._core.models.schemes import BITSANDBYTES, loaded_format
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
-from zoray._core.schema.conflicts import check_model_conflicts
-from zoray._core.schema.features import LINKED_BLOCKS
 from zoray._core.system.devices import Dtype, best_dtype, prepare_gpu
 from zoray._core.trainables import make_trainable
-
-MakeMemory = Callable[[nn.Module, Directions], WeightStore]
 
 _log = logging.getLogger(__name__)
 
@@ -81,7 +72,7 @@ def load_model(
 
 def without_store(config: RunConfig) -> RunConfig:
     """Return the configuration for loading the model whole. bitsandbytes would put all of it on a GPU."""
-    is_too_large = config.memory.kind != "resident" and loaded_format(config.model_keys) == BITSANDBYTES
+    is_too_large = not config.memory.rules.is_whole and loaded_format(config.model_keys) == BITSANDBYTES
     return config.model_copy(update={"gpus_per_replica": 0}) if is_too_large else config
 
 
@@ -110,68 +101,30 @@ def load_placed(
         ResourceError: torch cannot use the GPU.
     """
     config = _with_own_dtype(config)
-    own = _own_blocks(config)
-    labels = {"num_labels": num_labels, "id2label": id2label} | ({"own": own} if own else {})
-    memory = config.memory
+    kind = memory_kind(config)
+    labels = {"num_labels": num_labels, "id2label": id2label} | kind.load_options
 
     def on_loaded(checkpoint: Checkpoint) -> None:
         for note in checkpoint.notes:
             _log.warning("%s", note)
         if config.engine_rule.is_external:
             return
-        if memory.kind != "zero3":
-            # Buffers and new weights follow the others. transformers' own `to` refuses some quantized models.
-            nn.Module.to(checkpoint.model, "cpu" if memory.kind == "streamed" else config.device)
+        kind.place_rest(checkpoint.model)
         if reference is not None:
             reference.record(checkpoint.model)
-        if own:
-            own.fill(checkpoint.model)
+        kind.complete(checkpoint.model)
 
     if config.device == "cuda":
         prepare_gpu(config.dtype)
     if config.device == "cuda" and config.gpus_per_replica > 1:
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
         _log.warning(text, config.gpus_per_replica)
-    with skipping_files(own.unneeded_files if own else frozenset()), ExitStack() as stack:
-        for placing in _placings(config, loaded_format(config.model_keys)):
+    with skipping_files(kind.unneeded_files or frozenset()), ExitStack() as stack:
+        for placing in _placings(kind, loaded_format(config.model_keys)):
             stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
-    if own:
-        own.share_adapters(config.device)
-        return model, _made_once(partial(_checked_pipeline, config, model, own))
-    if memory.kind == "zero3":
-        from zoray._core.memory.zero3 import Zero3
-
-        return model, _made_once(partial(Zero3, offload=memory.offload == "cpu"))
-    if memory.kind == "streamed":
-        return model, _made_once(partial(Streamed, device=config.device))
-    return model if config.device == "cpu" else model.to(config.device), Resident
-
-
-def uses_nccl(config: RunConfig) -> bool:
-    """Return whether a replica's shards connect through NCCL. Those of a pipeline use gloo, also from GPUs."""
-    return config.device == "cuda" and config.memory.kind == "zero3"
-
-
-def unneeded_files(config: RunConfig) -> frozenset[str] | None:
-    """Return the weight files that this shard of a pipeline does without, or None for a process of another store."""
-    own = _own_blocks(config)
-    return own.unneeded_files if own else None
-
-
-def _own_blocks(config: RunConfig) -> OwnBlocks | None:
-    return OwnBlocks(config, meta_model(config.model_keys), Shards()) if config.memory.kind == "pipeline" else None
-
-
-def _checked_pipeline(
-    config: RunConfig, loaded: nn.Module, own: OwnBlocks, model: nn.Module, directions: Directions
-) -> WeightStore:
-    """Return the store of a pipeline, after its self-check. `model` is the `loaded` one, or a linear probe on it."""
-    store = Pipeline(loaded, directions, own.blocks, own.cuts)
-    store.adopt(model, directions)
-    if obstacle := store.survey.obstacle(loaded, config.task.generates):
-        check_model_conflicts(config, LINKED_BLOCKS, obstacle)
-    return store
+    make = kind.make_store(model)
+    return model, make if kind.is_whole else _made_once(make)
 
 
 def _made_once(make: MakeMemory) -> MakeMemory:
@@ -188,39 +141,16 @@ def _made_once(make: MakeMemory) -> MakeMemory:
     return store_of
 
 
-def _placings(config: RunConfig, kind: str | None) -> Iterator[AbstractContextManager[None]]:
-    """Yield the contexts that take each weight to its place when it is read, in the order in which they act on it.
+def _placings(kind: MemoryKind, stored_as: str | None) -> Iterator[AbstractContextManager[None]]:
+    """Yield all contexts for loading. The replica's device quantizes, wherever the weights then wait.
 
-    The replica's device quantizes, wherever the weights then wait. So all stores hold the same bits.
-
-    Args:
-        kind: The model's `loaded_format`.
+    So all stores hold the same bits.
     """
-    memory = config.memory
-    is_quantized = kind == BITSANDBYTES
     yield noting_progress()
-    if is_quantized and memory.kind != "resident":
+    if stored_as == BITSANDBYTES and not kind.is_whole:
         yield reserving_nothing()
         yield scales_as_parameters()
-    if memory.kind == "zero3":
-        from zoray._core.memory.partitioning import partitioned_loading, partitioning_on_arrival
-
-        dtype = getattr(torch, config.dtype)
-        offload = memory.offload == "cpu"
-        if is_quantized:
-            yield partitioning_on_arrival(is_quantized_part, dtype, offload)
-        elif kind in (*DEQUANTIZED, COMPRESSED_TENSORS, INTEGERS):
-            yield partitioning_on_arrival(is_finished_matrix, dtype, offload)
-        else:
-            if kind:
-                _log.warning("each shard loads a checkpoint in %s whole; name the original, and set quantization", kind)
-            yield partitioned_loading(dtype, offload)
-    elif memory.kind == "streamed":
-        yield loading_to_host()
-        if memory.nvme_path:
-            yield loading_to_disk(memory.nvme_path)
-    elif not is_quantized:
-        yield loading_to_device(config.device)
+    yield from kind.placings(stored_as)
 
 
 def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory: MakeMemory | None = None) -> bytes:
@@ -234,7 +164,7 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
     """
     engine = make_engine(config)
     trainable = make_trainable(config)
-    needs_store = trainable.needs_store and config.memory.kind != "resident"
+    needs_store = trainable.needs_store and not config.memory.rules.is_whole
     with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext() as store:
         trainable.store = store
         if store:

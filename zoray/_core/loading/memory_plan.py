@@ -8,7 +8,6 @@ vLLM are assumptions. They are generous, because a pod that exceeds its limit is
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,12 +19,12 @@ import psutil
 
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
 from zoray._core.loading.activations import first_logits_bytes, head_slice_bytes, pass_bytes, scoring_bytes
+from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.shapes import (
     BYTES_PER_NUMBER,
     ModelShapes,
     by_block,
     is_experts,
-    main_blocks,
     parameter_bytes,
     quantized_bits,
     quick_shapes,
@@ -35,7 +34,6 @@ from zoray._core.loading.shapes import (
 from zoray._core.loading.shapes import Shapes as Shapes
 from zoray._core.loading.shapes import shapes_of as shapes_of
 from zoray._core.loading.shapes import stored_shapes as stored_shapes
-from zoray._core.loading.step_cost import pipeline_cuts
 from zoray._core.models.source import about_teacher
 from zoray._core.optimizers.adamw import SlopeOptimizer
 from zoray._core.recipe import make_recipe
@@ -117,8 +115,9 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         shapes = ModelShapes.of(shapes).in_vllm()
     memory = config.memory
     width = BYTES_PER_NUMBER[config.dtype]
-    weights = _own_weight_bytes(config, shapes, width)
-    offloaded = memory.kind == "streamed" or memory.offload == "cpu"
+    kind = memory_kind(config)
+    weights = kind.own_weight_bytes(shapes, width)
+    offloaded = kind.is_offloaded
     if config.engine_rule.is_external:
         computing["weights, in vLLM's server"] = weights // _vllm_workers(keys)
     elif memory.nvme_path:
@@ -132,23 +131,15 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.host["weights while loading or saving"] = max(loading, snapshot_bytes(config, shapes) // memory.shards)
     if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
-        in_float32 = _own_weight_bytes(config, shapes, 4)
+        in_float32 = kind.own_weight_bytes(shapes, 4)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
             room = in_float32 - weights if offloaded else need.host.get("weights while loading or saving", 0)
             need.host["room for float32, if a GPU has no bfloat16"] = room
 
     activations = pass_bytes(config, shapes)
     logits = first_logits_bytes(config, shapes)
-    sizes = parameter_bytes(keys, shapes, width)
-    if memory.kind == "zero3":
-        blocks = by_block(sizes)
-        computing["two gathered blocks"] = 2 * max(blocks, default=0)
-        computing["gathered embeddings and head"] = sum(sizes.values()) - sum(blocks)
-    elif memory.kind == "streamed":
-        blocks = by_block(sizes)
-        computing["two layers"] = 2 * max(blocks, default=0)
-        if on_gpu:
-            computing["embeddings and head"] = weights - sum(blocks)
+    computing.update(kind.brought_bytes(parameter_bytes(keys, shapes, width)))
+    need.host.update(kind.buffer_bytes(shapes))
     if teacher := config.teacher_keys:
         in_teacher, scoring = _teacher_bytes(config, teacher)
         computing["teacher"] = in_teacher
@@ -312,7 +303,7 @@ def _libraries(config: RunConfig) -> dict[str, int]:
     sizes = {"libraries": PROCESS}
     if config.gpus_per_replica > 0:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
-    if config.compiled and config.memory.kind == "resident":
+    if config.compiled and config.memory.rules.is_whole:
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
     if config.engine_rule.has_server:
         sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(EngineKeys.of(config)) * _VLLM_WORKER
@@ -328,18 +319,6 @@ def _vllm_workers(config: EngineKeys) -> int:
 def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int) -> int:
     """Return the bytes of the weights, with `width` bytes for each that is not quantized."""
     return sum(parameter_bytes(config, shapes, width).values())
-
-
-def _own_weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
-    """Return the part of `_weight_bytes` that the fullest process of a replica holds."""
-    sizes = parameter_bytes(config.model_keys, shapes, width)
-    if config.memory.kind != "pipeline":
-        return ceil(sum(sizes.values()) / config.memory.shards)
-    blocks = main_blocks(sizes)
-    by_shard = Counter[int]()
-    for owner, size in zip(pipeline_cuts(config, shapes).owners, blocks, strict=True):
-        by_shard[owner] += size
-    return sum(sizes.values()) - sum(blocks) + max(by_shard.values())
 
 
 def shortage_error(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:

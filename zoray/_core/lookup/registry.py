@@ -83,3 +83,11 @@ ENGINES = Registry(
     vllm="zoray._core.engines.vllm:Vllm",
 )
 """Values of `task.engine`."""
+
+MEMORY_KINDS = Registry(
+    resident="zoray._core.loading.kinds.resident:ResidentKind",
+    zero3="zoray._core.loading.kinds.zero3:Zero3Kind",
+    streamed="zoray._core.loading.kinds.streamed:StreamedKind",
+    pipeline="zoray._core.loading.kinds.pipeline:PipelineKind",
+)
+"""Values of `memory.kind`."""

@@ -38,11 +38,13 @@ class WeightStore(Sweeps):
         gathered_bytes: Bytes of weights that this process has received from the replica's other processes so far.
         activation_bytes: Likewise, bytes of hidden states and of gradients.
         waited_seconds: Time for which this process has waited for weights or hidden states so far.
+        link_seconds: In a pipeline, the part of that time in which the awaited bytes were on their way.
     """
 
     gathered_bytes = 0
     activation_bytes = 0
     waited_seconds = 0.0
+    link_seconds = 0.0
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
         self.directions = directions

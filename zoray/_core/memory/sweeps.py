@@ -83,6 +83,10 @@ class Sweeps:
                 results += take_turns(works[len(results) :], room)
         return results
 
+    def overlap(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+        """Call functions that each make one backward pass. In a pipeline, they follow each other (`memory.overlap`)."""
+        return [work() for work in works]
+
     def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
         """Divide functions among the replica's processes, run them with `sweep`, and return all results to each.
 

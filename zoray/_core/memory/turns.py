@@ -29,7 +29,7 @@ _COPIES_WHILE_RUNNING = 64
 _ABSENT = object()
 
 
-class _Work(greenlet):  # type: ignore[misc]
+class Work(greenlet):  # type: ignore[misc]
     """A function that can pause.
 
     Attributes:
@@ -72,10 +72,10 @@ def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
     It runs only as many of the first functions as fit into `room` bytes, but at least one. They run without gradients,
     because autograd's state belongs to the thread, which greenlets share. If one raises an error, all are ended.
     """
-    begun: list[_Work] = []
+    begun: list[Work] = []
     try:
         for function in functions:
-            begun.append(_Work(function))
+            begun.append(Work(function))
             begun[-1].switch()  # runs up to the first block
             largest = max(work.input_bytes for work in begun)
             if largest * (_COPIES_WHILE_PAUSED * (len(begun) + 1) + _COPIES_WHILE_RUNNING) >= room:
@@ -94,7 +94,7 @@ def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
 def is_taking_turns() -> bool:
     """Return whether the caller will pause before each block."""
     work = getcurrent()
-    return isinstance(work, _Work) and not work.is_alone
+    return isinstance(work, Work) and not work.is_alone
 
 
 def is_before_first_block() -> bool:
@@ -151,7 +151,7 @@ def own_state(swap: Callable[[], None]) -> Iterator[None]:
             before and after each pause.
     """
     work = getcurrent()
-    swaps = work.swaps if isinstance(work, _Work) else []
+    swaps = work.swaps if isinstance(work, Work) else []
     swap()
     swaps.append(swap)
     try:

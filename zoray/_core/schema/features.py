@@ -243,11 +243,11 @@ EIGHT_BITS = Feature(
     "8 bits", "quantization.bits", lambda run: run.quantization and run.quantization.bits == 8, {"quantization.bits": 4}
 )
 NOT_RESIDENT = Feature(
-    "shards or streaming", "memory.kind", lambda run: run.memory.kind != "resident", {"memory": None}
+    "shards or streaming", "memory.kind", lambda run: not run.memory.rules.is_whole, {"memory": None}
 )
 SHARDS = Feature("shards", "memory.kind", lambda run: run.memory.is_sharded, {"memory": {"kind": "streamed"}})
-PIPELINE = Feature("a pipeline", "memory.kind", lambda run: run.memory.kind == "pipeline", {"memory.kind": "zero3"})
-STREAMED = Feature("streaming the weights", "memory.kind", lambda run: run.memory.kind == "streamed")
+PIPELINE = Feature("a pipeline", "memory.kind", lambda run: run.memory.rules.runs_jointly, {"memory.kind": "zero3"})
+STREAMED = Feature("streaming the weights", "memory.kind", lambda run: run.memory.rules.is_streamed)
 NO_CHECKPOINTING = Lack(
     "gradient checkpointing",
     "gradient_checkpointing",

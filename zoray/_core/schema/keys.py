@@ -373,7 +373,8 @@ class TopLevelKeys(Section):
         "Default: any.",
         min_length=1,
     )
-    memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
+    # The default is not validated, since that imports the class of its kind, which is built on this module.
+    memory: MemoryConfig = key(MemoryConfig.model_construct(), "Where a replica keeps its weights.")
     coordinator_node: Literal["head", "worker"] = key(
         "head",
         "Where the coordinator runs on a cluster. `worker`: on another machine that sees the run's folder, if there is "

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 from pydantic import SerializerFunctionWrapHandler, model_serializer, model_validator
 
+from zoray._core.lookup.registry import MEMORY_KINDS
 from zoray._core.schema.section import Section, invalid, key
+
+if TYPE_CHECKING:
+    MemoryKindName = str
+else:
+    MemoryKindName = Literal[*MEMORY_KINDS]
 
 
 class QuantizationConfig(Section):
@@ -34,10 +40,30 @@ class QuantizationConfig(Section):
         return self
 
 
+class MemoryRules:
+    """What a kind of `memory` means for the rest of a run. `zoray._core.loading.kinds` adds what a replica needs.
+
+    Attributes:
+        is_whole: Whether all weights stay on one device, so that nothing travels inside a replica.
+        is_sharded: Whether a replica's processes form a process group.
+        is_streamed: Whether one process loads all weights, and keeps them off its device.
+        runs_jointly: Whether all processes of a replica run the same passes, each on its own blocks.
+        can_offload: Whether it takes the key `offload`.
+        moves: What travels inside a replica, in messages.
+    """
+
+    is_whole: ClassVar[bool] = False
+    is_sharded: ClassVar[bool] = False
+    is_streamed: ClassVar[bool] = False
+    runs_jointly: ClassVar[bool] = False
+    can_offload: ClassVar[bool] = False
+    moves: ClassVar[str] = "weights"
+
+
 class MemoryConfig(Section):
     """Where a replica keeps its weights."""
 
-    kind: Literal["resident", "zero3", "streamed", "pipeline"] = key(
+    kind: MemoryKindName = key(
         "resident",
         "`resident`: all weights in one process. `zero3`: split over `shards` processes (DeepSpeed ZeRO-3). "
         "`streamed`: on the device only while their layer computes. `pipeline`: each of `shards` processes keeps "
@@ -58,27 +84,33 @@ class MemoryConfig(Section):
     )
 
     @property
+    def rules(self) -> type[MemoryRules]:
+        """Return the class of `kind`."""
+        rules: type[MemoryRules] = MEMORY_KINDS[self.kind]
+        return rules
+
+    @property
     def is_sharded(self) -> bool:
         """Return whether a replica's processes form a process group."""
-        return self.kind in ("zero3", "pipeline")
+        return self.rules.is_sharded
 
     @property
     def lanes(self) -> int:
         """Return the number of a replica's processes that run passes of their own. Those of a pipeline share theirs."""
-        return 1 if self.kind == "pipeline" else self.shards
+        return 1 if self.rules.runs_jointly else self.shards
 
     @model_validator(mode="after")
     def _keys_agree(self) -> Self:
-        if self.kind == "pipeline" and self.shards == 1:
+        if self.rules.runs_jointly and self.shards == 1:
             advice = "Set memory.shards to 2 or more, or leave memory.kind out."
             raise invalid("memory.shards", "A pipeline divides the model among several processes.", advice)
         if not self.is_sharded and self.shards > 1:
             advice = "Set memory.kind to zero3 or pipeline, or leave memory.shards out."
             raise invalid("memory.shards", f"A {self.kind} replica is one process.", advice)
-        if self.kind in ("resident", "pipeline") and self.offload != "none":
+        if not self.rules.can_offload and self.offload != "none":
             advice = "Set memory.kind to streamed or zero3, or leave memory.offload out."
             raise invalid("memory.offload", f"A {self.kind} replica keeps its weights where it computes.", advice)
-        if self.kind != "streamed" and self.nvme_path is not None:
+        if not self.rules.is_streamed and self.nvme_path is not None:
             advice = "Set memory.kind to streamed, or leave memory.nvme_path out."
             raise invalid("memory.nvme_path", "Only streamed weights can wait on disk.", advice)
         if self.nvme_path is not None and not self.nvme_path.startswith(("/", "~")):

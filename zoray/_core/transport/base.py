@@ -179,7 +179,7 @@ class Link(ABC):
         self.config = config.at_site(replica_owner(name))
         self.joining: asyncio.Task[None] | None = None
         self.stage = Stage.STARTING
-        self.runs_jointly = config.memory.kind == "pipeline"
+        self.runs_jointly = config.memory.rules.runs_jointly
         self._ranks = range(len(nodes))
         self._term = term
         self._call_numbers = count(1)

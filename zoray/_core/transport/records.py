@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
-from typing import Annotated, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, cast, dataclass_transform, get_args
+from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, dataclass_transform, get_args
 
 from pydantic import BaseModel, GetPydanticSchema, NonNegativeInt, TypeAdapter, ValidationError
 from typing_extensions import get_original_bases
@@ -27,6 +27,7 @@ from zoray._core.ledger.header import Header
 from zoray._core.pacing.pace import Extent
 from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
+from zoray._core.schema.memory import MemoryKindName
 from zoray.errors import RunError, ZorayError, reason
 
 Result = TypeVar("Result")
@@ -120,13 +121,15 @@ class Transfers(NamedTuple):
         kind: The replica's `memory.kind`.
         waited_microseconds: The part of `pass_microseconds` in which it waited for weights or activations.
         can_be_cut: Whether the structure of the model allows a pipeline.
+        link_microseconds: The part of a pipeline's waits in which the awaited bytes were on their way.
     """
 
-    kind: Literal["zero3", "streamed", "pipeline"]
+    kind: MemoryKindName
     activation_bytes: NonNegativeInt = 0
     pass_microseconds: NonNegativeInt = 0
     waited_microseconds: NonNegativeInt = 0
     can_be_cut: bool = False
+    link_microseconds: NonNegativeInt = 0
 
 
 class ProcessReport(NamedTuple):

@@ -16,6 +16,9 @@ from typing import NamedTuple
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
+MESSAGES_UNDER_WAY = 2
+"""Number of buffers that a shard has for each neighbor and direction: one that the link uses, and one for the next."""
+
 _LABELED_SHARE = 1 / 32
 """Typical share of a classification's tokens that have a label. The head runs only for those."""
 

@@ -20,10 +20,12 @@ import torch
 from torch import nn
 
 from zoray._core.memory import turns
-from zoray._core.memory.pipeline.channel import Channel, OutOfStep, all_rows, distinct_rows
+from zoray._core.memory.pipeline.channel import Channel, OutOfStep
 from zoray._core.memory.pipeline.cuts import Cuts
 from zoray._core.system.devices import device_failed
 from zoray.errors import reason
+
+_GRADIENT = "gradient"
 
 
 class BlockFailed(RuntimeError):
@@ -134,19 +136,17 @@ class Relay:
 
     def _send(self, forward: _Forward, rank: int, hidden: torch.Tensor) -> None:
         with torch._C.DisableTorchFunction():  # the self-check watches what is done with tensors
-            if forward.fault is None:
-                message = distinct_rows(hidden)
-            else:
-                message = {"fault": torch.frombuffer(bytearray(str(forward.fault).encode()), dtype=torch.uint8)}
-            self._channel.send(rank, {**message, "place": torch.tensor([forward.block, *hidden.shape], device="cpu")})
+            fault = None if forward.fault is None else str(forward.fault)
+            self._channel.send(rank, None if fault else hidden, [forward.block, list(hidden.shape), fault])
 
     def _receive(self, forward: _Forward, rank: int, like: torch.Tensor) -> torch.Tensor:
-        message = self._channel.receive(rank)
-        if "place" not in message or message["place"].tolist() != [forward.block, *like.shape]:
+        with torch._C.DisableTorchFunction():
+            hidden, note = self._channel.receive(rank)
+        if not isinstance(note, list) or note[:2] != [forward.block, list(like.shape)]:
             raise OutOfStep
-        if "fault" not in message:
-            return all_rows(message, like.device)
-        forward.fault = forward.fault or BlockFailed(bytes(message["fault"].tolist()).decode())
+        if note[2] is None:
+            return hidden
+        forward.fault = forward.fault or BlockFailed(note[2])
         return like
 
     def _linked(self, before: torch.Tensor, values: torch.Tensor, back: Callable[[torch.Tensor], torch.Tensor]) -> Any:
@@ -156,11 +156,14 @@ class Relay:
         return _Cut.apply(before, values.detach(), self.anchor, back)  # type: ignore[no-untyped-call]
 
     def _send_gradient(self, rank: int, gradient: torch.Tensor) -> torch.Tensor:
-        self._channel.send(rank, distinct_rows(gradient))
+        self._channel.send(rank, gradient, _GRADIENT)
         return torch.zeros_like(gradient)
 
     def _receive_gradient(self, rank: int, like: torch.Tensor) -> torch.Tensor:
-        return all_rows(self._channel.receive(rank), like.device)
+        gradient, note = self._channel.receive(rank)
+        if note != _GRADIENT or gradient.shape != like.shape:
+            raise OutOfStep
+        return gradient
 
 
 class _Cut(torch.autograd.Function):

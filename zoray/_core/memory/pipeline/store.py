@@ -6,6 +6,7 @@ weights outside of the blocks, such as the embeddings. The frozen weights of the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
@@ -16,16 +17,20 @@ from torch import distributed, nn
 
 from zoray._core.directions import Directions
 from zoray._core.memory.base import Resident
-from zoray._core.memory.pipeline.channel import Channel
+from zoray._core.memory.overlap import Stage, overlap, wait_for_stage
+from zoray._core.memory.pipeline.channel import Channel, OutOfStep
 from zoray._core.memory.pipeline.cuts import Cuts
 from zoray._core.memory.pipeline.relay import Relay
 from zoray._core.memory.pipeline.survey import Survey
 from zoray._core.memory.process_group import PROCESSES, Shards
 from zoray._core.memory.sweeps import ELSEWHERE, discarding
+from zoray._core.memory.turns import own_attributes
 from zoray._core.system.devices import free_bytes
 from zoray.errors import ZorayError
 
 _T = TypeVar("_T")
+
+_TAPS = "taps"
 
 
 class Pipeline(Resident, Shards):
@@ -45,6 +50,7 @@ class Pipeline(Resident, Shards):
         Resident.__init__(self, model, directions)
         self._device: torch.device = model.device
         self._channel = Channel(self._group, self._device)
+        self._fewest_at_once = self.size
         self._relay = Relay(blocks, cuts, self.rank, self._channel)
         self.survey = Survey(blocks, cuts, self._relay, self)
         owned = zip(blocks.values(), cuts.owners, strict=True)
@@ -59,6 +65,10 @@ class Pipeline(Resident, Shards):
     def waited_seconds(self) -> float:  # type: ignore[override]
         return self._channel.waits.seconds
 
+    @property
+    def link_seconds(self) -> float:  # type: ignore[override]
+        return self._channel.link_seconds
+
     def owner_of(self, module: nn.Module) -> int | None:
         return self._owners.get(module)
 
@@ -69,6 +79,20 @@ class Pipeline(Resident, Shards):
         """Run the same functions in all shards, which overlap. Only rank 0 has the outputs of the model."""
         with self.one_way():
             return self.sweep_alike(works)
+
+    def overlap(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+        with self.one_way():
+            return overlap(works, self.rank, self._passes_at_once)
+
+    def _passes_at_once(self, pass_bytes: int) -> int:
+        """Return how many passes may be under way. A shard holds the activations of `rank + 1` at most."""
+        fitting = (self.room() - self.size * 4 * self.directions.layout.numel) // max(1, pass_bytes)
+        at_once = min(self.from_all(self.size if fitting > self.rank else max(1, fitting)))
+        if at_once < self._fewest_at_once and self.rank == 0:
+            self._fewest_at_once = at_once
+            text = "memory is short, so only %d of a pipeline's %d shards compute at a time; smaller passes would help"
+            logging.getLogger(__name__).warning(text, at_once, self.size)
+        return at_once
 
     def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
         return self.from_head(self.sweep(works))
@@ -90,7 +114,7 @@ class Pipeline(Resident, Shards):
         neighbors = [rank for rank in (self.rank - 1, self.rank + 1) if 0 <= rank < self.size]
         self._relay.is_one_way = True
         try:
-            with self._channel.receiving_ahead(neighbors), discarding() if self.rank else nullcontext():
+            with self._channel.in_background(neighbors), discarding() if self.rank else nullcontext():
                 yield
         finally:
             self._relay.is_one_way = False
@@ -122,17 +146,26 @@ class Pipeline(Resident, Shards):
     def backpropagating(self, taps: Any) -> Iterator[None]:
         """Let the gradient cross the cuts. Afterward, rank 0 has the sketches of all shards."""
         taps.has_loss = self.rank == 0
-        self._relay.anchor = taps.anchor
-        try:
+        with own_attributes([(self._relay, "anchor", taps.anchor)]):
             yield
-        finally:
-            self._relay.anchor = None
-        by_name = {tap.spec.name: tap for tap in taps.values()}
-        reached = {name: tap.sketch for name, tap in by_name.items() if tap.reached}
+        wait_for_stage(Stage.END)
+        in_order = list(taps.values())
+        if self.rank + 1 < self.size:
+            self._add_sketches(in_order, *self._channel.receive(self.rank + 1))
+        reached = [number for number, tap in enumerate(in_order) if tap.reached]
         if self.rank:
-            self._channel.send(0, {name: sketch.to("cpu", copy=True) for name, sketch in reached.items()})
-        for rank in () if self.rank else range(1, self.size):
-            for name, sketch in self._channel.receive(rank).items():
-                by_name[name].sketch += sketch.to(self._device)
-        for name in self.with_others(list(reached)):
-            by_name[name].reached = True
+            sketches = [in_order[number].sketch.view(1, -1) for number in reached]
+            self._channel.send(self.rank - 1, torch.cat(sketches, 1) if sketches else None, {_TAPS: reached})
+        for number in () if self._relay.is_one_way else self.from_head(reached):
+            in_order[number].reached = True
+
+    def _add_sketches(self, taps: Sequence[Any], values: torch.Tensor, note: object) -> None:
+        """Add the sketches of the shards below, which come as one row."""
+        if not isinstance(note, dict):
+            raise OutOfStep
+        reached = [taps[number] for number in note[_TAPS]]
+        if reached:
+            sketches = [tap.sketch.view(-1) for tap in reached]
+            torch._foreach_add_(sketches, torch.split(values[0], list(map(len, sketches))))
+        for tap in reached:
+            tap.reached = True
