@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 _OF_REWARDS = re.compile(r"zoray_(\w*reward|answer|completion)")
 _OF_GROUPS = re.compile(r"zoray_(groups_without|cut_completions|entropy)")
 _OF_OTHER_RUNS = re.compile(
-    r"zoray_(site|privacy|guest|episode|gpu|transfer)_|ray_node_|replica_stuck|machine_left_out"
+    r"zoray_(site|privacy|guest|episode|gpu|transfer)_|ray_node_|replica_stuck|machine_left_out|device_faulty"
 )
 _OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
 _OF_NOISE = re.compile(r"zoray_(noise_scale|useful_replicas)")
