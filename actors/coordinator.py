@@ -86,6 +86,9 @@ _GC_THRESHOLD = 100_000
 _REPORT_TIMEOUT = 5.0
 """Seconds that replicas have to say why their rewards fail, before the run ends."""
 
+_TURNS_TO_SEND = 2
+"""Turns of the event loop after which a request has gone: one for its replica's task, and one for those of shards."""
+
 _KEPT_READS = 3
 """Number of ranges of commits that are cached. With a delay, replicas lack different ranges at the same time."""
 
@@ -185,7 +188,7 @@ class Coordinator:
                     self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
                     if isinstance(event, messages.MachinesSilent) and event.since:
                         self._summers.interrupt()
-                for action in actions:
+                for action in actions if self._reports_first else _requests_first(actions):
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
                     await self._compact(floor, clock())
@@ -209,6 +212,8 @@ class Coordinator:
                 if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
                     self._summers.spread(await self._commits(commit.step, commit.step + 1))
             case messages.Report(record):
+                for _ in range(0 if self._reports_first else _TURNS_TO_SEND):
+                    await asyncio.sleep(0)
                 await self.report(record)
             case messages.Rewind(step):
                 await self._rewind(step)
@@ -407,7 +412,10 @@ class Coordinator:
         )
 
     async def report(self, record: messages.StepRecord) -> None:
-        """Log and export a step that is committed. Nothing else happens before this returns."""
+        """Log and export a step that is committed. No event is handled before this returns.
+
+        The next step's first requests have gone already, unless a subclass overrides this method.
+        """
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
@@ -422,6 +430,10 @@ class Coordinator:
             await self._in_store(self.folder.store.flush)
         if record.update is not None and not record.update.commit.applied:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
+
+    @property
+    def _reports_first(self) -> bool:
+        return type(self).report is not Coordinator.report
 
     def _set_growth(self, grow: bool | None) -> None:
         """Turn growth on or off, or raise a `ConfigError` before anything has changed. None keeps it as it is."""
@@ -623,3 +635,12 @@ def continue_ledger(
     check_header(ledger.header, first.identity, config, folder.store.locate("config.yaml"))
     if not takeover:
         take_back_skipped(ledger, folder, config)
+
+
+def _requests_first(actions: Sequence[messages.Action]) -> list[messages.Action]:
+    """Move each report behind the requests that follow it, so that no replica waits while it is written."""
+    ordered = list(actions)
+    for at in range(len(ordered) - 1):
+        if isinstance(ordered[at], messages.Report) and isinstance(ordered[at + 1], messages.Assign):
+            ordered[at : at + 2] = ordered[at + 1], ordered[at]
+    return ordered

@@ -87,6 +87,20 @@ def test_neither_the_order_of_arrival_nor_chunks_change_the_commit(bits, decades
         assert outcome(early.commit(STEP, results)) == expected
 
 
+def test_few_passes_are_decoded_as_they_arrive_and_only_once(monkeypatch):
+    results = messages(4, 2, 4)
+    expected = outcome(committer(4, 2).commit(STEP, results))
+    early = committer(4, 2)
+    early.add_early([messages(1, 2, 1)[0], AWAITED, AWAITED, AWAITED])  # a pass that is then discarded
+    for count in range(1, 4):
+        early.add_early([*results[:count], *[AWAITED] * (4 - count)])
+    decoded_late = []
+    levels = columns.Columns.levels
+    monkeypatch.setattr(columns.Columns, "levels", lambda *args: (decoded_late.append(args[1]), levels(*args))[1])
+    assert outcome(early.commit(STEP, results)) == expected
+    assert decoded_late and all(sketches is results[-1].sketches for sketches in decoded_late)
+
+
 @pytest.mark.parametrize("decades", [0.5, 4])
 def test_the_commit_is_the_mean_over_targets_times_the_scale_of_the_loss(decades):
     results = messages(20, 8, decades)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import iadd
 from typing import NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -22,7 +24,7 @@ Value = TypeVar("Value")
 _Value_co = TypeVar("_Value_co", covariant=True)
 
 FEW_PASSES = 4
-"""Most passes that are added after the last has arrived. A running sum takes the memory of 16 messages of two bits."""
+"""Most passes that are only decoded early. Their float32 sum has factors that depend on the targets of all."""
 
 
 class Job(Protocol[_Value_co]):
@@ -64,7 +66,10 @@ class Add:
     awaited: int
 
     def run(self, running: RunningSum, messages: Sequence[EncodedGradient]) -> None:
-        running.add(list(map(Term, messages, self.targets)))
+        if len(messages) + self.awaited > FEW_PASSES:
+            running.add(list(map(Term, messages, self.targets)))
+        else:
+            running.decode(messages)
 
     def is_value(self, value: object, columns: Columns) -> bool:
         return value is None
@@ -104,7 +109,8 @@ class Mean:
         if self.aggregation == "mean" and len(messages) > FEW_PASSES:
             chunks = running.mean(list(map(Term, messages, self.targets)), self.scale, rotation)
         else:
-            chunks, distances = self._in_order(running.columns, messages, rotation)
+            chunks, distances = self._in_order(running, messages, rotation)
+        running.decode(())
         scales, packed, squares = zip(*chunks, strict=True)
         return MeanBlocks(b"".join(scales), b"".join(packed), np.concatenate(squares), np.array(distances, np.float32))
 
@@ -116,18 +122,21 @@ class Mean:
         return set(sizes) == {columns.blocks} and (has_distances or not self.is_robust)
 
     def _in_order(
-        self, columns: Columns, messages: Sequence[EncodedGradient], rotation: Rotation
+        self, running: RunningSum, messages: Sequence[EncodedGradient], rotation: Rotation
     ) -> tuple[list[Encoded], list[Floats]]:
         """Return the chunks of a mean in float32, and for each chunk the passes' distances from a robust mean."""
+        columns = running.columns
         scale = self.scale
         whole = sum(self.targets)
         units = [columns.units(sketches) for sketches in messages]
 
         def combine(chunk: slice) -> tuple[Encoded, Floats]:
-            levels = [columns.levels(sketches, chunk) for sketches in messages]
-            plain = np.zeros((SLOPE_BLOCK, chunk.stop - chunk.start), np.float32)
-            for targets, integers, unit in zip(self.targets, levels, units, strict=True):
-                plain += times(integers, unit[chunk] * np.float32(scale * targets / whole))
+            levels = [running.levels(sketches, chunk) for sketches in messages]
+            terms = (
+                times(integers, unit[chunk] * np.float32(scale * targets / whole))
+                for targets, integers, unit in zip(self.targets, levels, units, strict=True)
+            )
+            plain = reduce(iadd, terms) if messages else np.zeros((SLOPE_BLOCK, chunk.stop - chunk.start), np.float32)
             if not self.is_robust:
                 return columns.encode(plain, rotation), np.zeros(0, np.float32)
             pairs = zip(levels, units, strict=True)

@@ -284,8 +284,8 @@ class Commit:
         except struct.error:
             raise LedgerError(f"the record of step {step} is too short for its pace or its sketches") from None
         coefficients = struct.unpack(f"<{len(rest)}b", rest)
-        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes, pace)
-        if commit.hash != digest:
+        commit = _checked(Commit(step, eta, decay, loss, coefficients, previous, digest, state, sketches, slopes, pace))
+        if commit.encode() != data:
             raise LedgerError(f"the record of step {step} has several encodings of the same values")
         return commit
 
@@ -310,25 +310,30 @@ def make_commit(
     """
     values = tuple(map(int, coefficients))
     state = tuple(method_state)
-    for name, factor in (("eta", eta), ("decay", decay)):
+    return _sealed(_checked(Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes, pace)))
+
+
+def _checked(commit: Commit) -> Commit:
+    """Raise as `make_commit` does. Return the same values as Python floats, with the same bits for all NaNs."""
+    step = commit.step
+    state = commit.method_state
+    for name, factor in (("eta", commit.eta), ("decay", commit.decay)):
         _require_float32(name, factor, step)
         if not math.isfinite(factor):
             raise LedgerError(f"{name} of step {step} is {factor!r}", advice="lower learning_rate or weight_decay")
-    _require_float32("loss", loss, step, allow_nan=True)
+    _require_float32("loss", commit.loss, step, allow_nan=True)
     for number in state:
         _require_float32("the method's state", number, step, allow_nan=True)
-    if any(abs(value) > COEFFICIENT_LIMIT for value in values):
+    if any(abs(value) > COEFFICIENT_LIMIT for value in commit.coefficients):
         raise LedgerError(f"step {step} has a coefficient outside -127..127")
-    if not 0 <= step < 2**64 or len(previous) != HASH_SIZE or len(state) > 255:
-        raise LedgerError(f"step {step}, a previous hash of {len(previous)} bytes: this cannot be a commit")
-    if slopes and (sketches or values):
+    if not 0 <= step < 2**64 or len(commit.previous) != HASH_SIZE or len(state) > 255:
+        raise LedgerError(f"step {step}, a previous hash of {len(commit.previous)} bytes: this cannot be a commit")
+    if commit.slopes and (commit.sketches or commit.coefficients):
         raise LedgerError(f"step {step} has both a gradient and an update")
-    if part := sketches or slopes:
+    if part := commit.sketches or commit.slopes:
         part.check(step)
-    # The values stay the same, but become Python floats, and all NaNs get the same bits.
-    eta, decay, loss = map(float32, (eta, decay, loss))
-    state = tuple(map(float32, state))
-    return _sealed(Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes, pace))
+    eta, decay, loss = map(float32, (commit.eta, commit.decay, commit.loss))
+    return replace(commit, eta=eta, decay=decay, loss=loss, method_state=tuple(map(float32, state)))
 
 
 def _pieces(commit: Commit) -> list[bytes]:
@@ -409,7 +414,9 @@ def check_hash(data: bytes, previous: bytes) -> bytes:
     """
     if len(data) < _MIN_RECORD_SIZE or read_header(data)[0] != len(data):
         raise LedgerError(f"these {len(data)} bytes are not one whole record")
-    digest = hashlib.sha256(previous + data[:-HASH_SIZE]).digest()
+    hashing = hashlib.sha256(previous)
+    hashing.update(memoryview(data)[:-HASH_SIZE])
+    digest = hashing.digest()
     if digest != data[-HASH_SIZE:]:
         what = f"the record of step {read_header(data)[1]} has a wrong hash"
         raise LedgerError(what, advice="`zoray verify RUN` says whether the ledger is damaged, and what to do")

@@ -1,0 +1,22 @@
+"""Between two steps, a commit is written before any replica hears of it, and a report after."""
+
+from tests.support.coordinator_loop import train
+
+
+def test_the_next_request_goes_after_the_commit_and_before_the_report(tmp_path):
+    requests = []
+
+    def note_requests(coordinator):
+        assign = coordinator.fleet.assign
+
+        def noted(replica, items, *rest):
+            requests.append((items[0].step, coordinator.ledger.next_step, coordinator.journal.progress.step))
+            assign(replica, items, *rest)
+
+        coordinator.fleet.assign = noted
+
+    finish, rows = train(tmp_path, note_requests)
+    assert finish.reason == "done" and rows == list(range(finish.step))
+    assert all(step == written for step, written, _ in requests)
+    first_of_step = {step: reported for step, _, reported in reversed(requests) if step}
+    assert first_of_step and all(reported == step - 1 for step, reported in first_of_step.items())
