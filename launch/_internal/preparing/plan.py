@@ -16,6 +16,7 @@ from rich.table import Table
 from actors._internal.reporting.device_count import describe_devices, unused_gpus
 from launch._internal.policy import policy_of
 from launch._internal.preparing.kinds import compare_kinds, print_kinds
+from launch._internal.preparing.small_passes import host_notes
 from launch._internal.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
@@ -95,7 +96,7 @@ def plan(
         inside = policy_of(config).replica_groups() * memory_kind(config).moved_bytes(shapes)
     kinds = compare_kinds(config, shapes, machine.processes)
     storage = Storage.of(config, shapes)
-    notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
+    notes = [*_notes(config, shapes), *volume_notes(config, shapes), *host_notes(config, shapes, machine.processes)]
     if not config.gpus_per_replica:
         notes += unused_gpus(config, devices or (1 if device_memory else len(_gpu_sizes())))
     if as_json:

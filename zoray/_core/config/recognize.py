@@ -312,7 +312,7 @@ def fill_in_pass_size(data: dict[str, Any]) -> None:
     least = pass_for_length(config, config.task.max_length * config.task.rows_per_example)
     if least == usual:
         return
-    tokens = _example_length(config)
+    tokens = example_length(config)
     if tokens is None:
         text = "%s is not given, and the examples are not read here: it is %d. If they fill task.max_length, write %d"
         _log.warning(text, key, usual, least)
@@ -321,7 +321,7 @@ def fill_in_pass_size(data: dict[str, Any]) -> None:
         _log.warning("%s is not given: %d is the default on GPUs for examples of about %d tokens", key, size, tokens)
 
 
-def _example_length(config: RunConfig) -> float | None:
+def example_length(config: RunConfig) -> float | None:
     """Return the mean tokens of an example, or None. Remote data are read only if `max_steps` is counted from them."""
     if config.expected_examples is None and not _is_local(config.task.train):
         return None

@@ -1,0 +1,96 @@
+"""`zoray plan`'s notes on runs whose GPUs would wait for their host, and on what would give them more work.
+
+A host takes as long to launch the kernels of a few tokens as of many. benchmarks/speed/host_time.py measures that time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+
+from launch._internal.preparing.kinds import Fits
+from zoray._core.config.load import with_overrides
+from zoray._core.config.recognize import example_length
+from zoray._core.loading.memory_plan import needs
+from zoray._core.loading.shapes import ModelShapes, main_blocks, weight_counts
+from zoray._core.loading.step_cost import GPU_FLOPS, token_operations
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError
+
+_BLOCK_SECONDS = 0.00075
+"""Time in which a server's CPU launches the kernels of one block's forward."""
+
+_FAST_FLOPS = 700e12
+"""Operations a second in bfloat16 that an H100 sustains."""
+
+_MOST_GROWTH = 16
+"""Largest factor of the batch that is advised. A far larger one needs another learning rate."""
+
+
+def host_notes(config: RunConfig, shapes: ModelShapes, fits: Fits) -> Iterator[str]:
+    """Yield a note if the host would limit the speed of a run on GPUs."""
+    if not config.gpus_per_replica or config.engine_rule.has_server or config.trainable_rule.is_linear_probe:
+        return
+    if config.task.generates:
+        yield from _sampler_note(config)
+    elif not (config.compiled and config.memory.rules.is_whole):  # compiled passes are launched as a whole
+        yield from _size_note(config, shapes, fits)
+
+
+def _sampler_note(config: RunConfig) -> Iterator[str]:
+    with suppress(ConfigError):  # this run cannot have vLLM
+        with_overrides(config, ["task.engine=vllm"])
+        yield (
+            "the built-in sampler launches each token's kernels from Python, so a fast GPU mostly waits for its host. "
+            "task.engine=vllm samples with CUDA graphs (docs/reward.md)"
+        )
+
+
+def _size_note(config: RunConfig, shapes: ModelShapes, fits: Fits) -> Iterator[str]:
+    length = None if config.hides_data else example_length(config)
+    rows = max(1, config.plan.perturbed_forwards) * config.plan.rows
+    tokens = rows * (length or config.task.max_length * config.task.rows_per_example)
+    # A pass of SPSA costs the host 1.5 to 2.2 forwards. One of AdamW costs five, and computes two.
+    launching = _BLOCK_SECONDS * len(main_blocks(weight_counts(shapes)))
+    launching *= 2.5 if config.recipe_rules.backpropagates else 2.0
+    for_fast, for_usual = (launching * flops / token_operations(config, shapes) for flops in (_FAST_FLOPS, GPU_FLOPS))
+    if tokens >= for_fast / 2:
+        return
+    note = (
+        f"a pass of {'about' if length else 'at most'} {_rounded(tokens)} tokens is too small for "
+        f"{'a GPU' if tokens < for_usual / 2 else 'a fast GPU'}, which would wait for its host. "
+        f"By an estimate, an H100 needs {_rounded(for_fast)} tokens, and an L4 {_rounded(for_usual)}"
+    )
+    factor = min(_MOST_GROWTH, 2 ** round(math.log2(for_fast / tokens)))
+    while factor > 1 and not _can_have(config, _larger(config, factor), shapes, fits):
+        factor //= 2
+    if factor > 1:
+        keys = " ".join(_larger(config, factor))
+        note += f". On an H100, these keys give a step {factor} times the examples in about the same time:\n  {keys}"
+    yield note
+
+
+def _larger(config: RunConfig, factor: int) -> list[str]:
+    """Return the overrides with which a step has as many passes, each with `factor` times the examples."""
+    if config.recipe_rules.backpropagates:
+        names = ["batch_size", "per_pass_batch_size", *(["max_batch_size"] if config.max_batch_size else [])]
+    else:
+        names = ["per_direction_batch_size", *(["max_batch_size"] if config.max_batch_size else [])]
+    keys = [f"{name}={factor * getattr(config, name)}" for name in names]
+    # A file that only implies `find_rate` would get another method with a key of SPSA.
+    return [*keys, "find_rate=true"] if config.find_rate else keys
+
+
+def _can_have(config: RunConfig, keys: list[str], shapes: ModelShapes, fits: Fits) -> bool:
+    """Return whether a run fits with these keys. A schedule, a limit on tokens or a privacy budget rules them out."""
+    if config.later_sizes or config.memory.max_tokens or config.privacy:
+        return False
+    with suppress(ConfigError):
+        changed = with_overrides(config, keys)
+        return bool(fits(changed, needs(changed, shapes)))
+    return False
+
+
+def _rounded(tokens: float) -> str:
+    return f"{float(f'{tokens:.2g}'):,.0f}"
