@@ -3,7 +3,7 @@
     OMP_NUM_THREADS=1 python -m benchmarks.speed.optimizer_share DATA
 
 That is the rounding of each pass, the coordinator's arithmetic and the replica's update. It is measured on this CPU,
-and estimated for Llama-8B on an H100 as in benchmarks.speed.roofline. DATA is the folder of data sets.
+and estimated for Llama-8B on an H100 as in benchmarks.support.roofline. DATA is the folder of data sets.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks.speed.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from benchmarks.support.common import cpu_seconds, seconds
 from benchmarks.support.fake_gpu import FakeGPU
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.learning_tasks import LORA, configure
+from benchmarks.support.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from tests.support.local_run import LocalRun
 from zoray import Commit, Replica
 from zoray._core.codecs.rounding import Rounding
@@ -102,7 +102,7 @@ def gpu_seconds(layout: Layout, commit: Commit) -> float:
 
 def estimated_figures() -> Iterator[Figure]:
     """Yield the share on the GPU, and that with the coordinator's time on this machine."""
-    passes = estimate(run_backprop, "Llama-8B", verbose=False)["plain"]["H100"]
+    passes = estimate(run_backprop, "Llama-8B")["plain"]["H100"]
     layout = llama_adapter(8)
     decide = coordinator_step(layout)
     on_gpu = gpu_seconds(layout, decide())

@@ -1,35 +1,28 @@
 """A GPU that does not exist: which kernels it would run, and how long they would take.
 
-Everything in a `FakeGPU` block runs on fake CUDA tensors. Inductor fuses what is compiled as for an H100, and stops
-before it generates code. Triton's launches are counted. For that, internals of torch 2.13 are replaced.
+Everything in a `FakeGPU` block runs on fake CUDA tensors. Triton's launches are counted. For that, internals of
+torch 2.13 are replaced.
 """
 
 from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import torch
-from torch._inductor import codecache, compile_fx, config, ir, scheduler
-from torch._inductor.fx_passes import fuse_attention, misc_patterns, pad_mm
-from torch._inductor.fx_utils import count_flops_fx
-from torch._inductor.graph import GraphLowering
-from torch._inductor.runtime.hints import DeviceProperties
 from torch._subclasses import fake_impls
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.nn import functional
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
-from zoray._core.forward import compiled
 from zoray._core.update import apply as update_apply
 from zoray._core.update import gpu as update_gpu
 
@@ -105,27 +98,20 @@ class FakeGPU(TorchDispatchMode):
     """Runs everything in the block that touches the GPU on fake tensors. Values that reach the host are ones.
 
     Args:
-        autograd: backward passes run in the block, and nothing is compiled. A torch without CUDA has no streams for
+        autograd: backward passes run in the block. A torch without CUDA has no streams for
             its autograd engine, so its C++ is told that the tensors are on the meta device.
 
     Attributes:
         fake: makes fake tensors.
         kernels: what a GPU would have run so far.
-        labels_per_row: None if all tokens have a label. Fake tensors have no values that could tell.
     """
 
     def __init__(self, autograd: bool = False) -> None:
         super().__init__()
         self.fake = FakeTensorMode(allow_non_fake_inputs=True)
         self.kernels: list[Kernel] = []
-        self.labels_per_row: int | None = None
         self._autograd = autograd
         self._patches = ExitStack()
-
-    @classmethod
-    def ignore_compile_internals(cls) -> bool:
-        """Let torch.compile work in the block."""
-        return True
 
     def __enter__(self) -> FakeGPU:
         # A torch without CUDA refuses to index CUDA tensors. The guard of the meta device does nothing, as is wanted.
@@ -133,28 +119,18 @@ class FakeGPU(TorchDispatchMode):
         guards = (ctypes.c_void_p * 15).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
         guards[1] = guards[1] or guards[14]
         torch._C._set_only_lift_cpu_tensors(True)
-        h100 = DeviceProperties("cuda", 0, 132, 90, 9, 65536, 2048, 1024, 32)
+        empty = torch.empty
         for owner, name, value in (
             (torch.cuda, "_lazy_init", lambda: None),
             (torch.Tensor, "pin_memory", lambda tensor: tensor),
+            (torch, "empty", lambda *size, pin_memory=False, **options: empty(*size, **options)),
             (functional, "scaled_dot_product_attention", attention),
-            (DeviceProperties, "create", lambda device: h100),
-            (scheduler, "has_triton", lambda: True),
-            (codecache.CacheBase, "get_system", dict),
-            (compile_fx, "_check_triton_bf16_support", lambda graph: None),
-            (GraphLowering, "compile_to_module", lambda graph: self._compiled(graph)),
             (torch.cuda, "device_of", lambda tensor: nullcontext()),
             (torch.cuda, "current_stream", lambda: None),
             (torch.cuda, "get_device_capability", lambda device: (9, 0)),
             (update_apply, "has_kernel", lambda device, *_: device.type == "cuda"),
             (update_gpu, "update_tile", _Launches(self)),
             (update_gpu, "update_tile_by_sketches", _Launches(self)),
-            # Recording a pass takes a device; its kernels are the same.
-            (compiled, "_FEW_TOKENS", 0),
-            # These look for patterns that the models do not have, and need a device.
-            (fuse_attention, "_sfdp_init", lambda device: None),
-            (misc_patterns, "_misc_patterns_init", lambda device: None),
-            (pad_mm, "_pad_mm_init", lambda device: None),
         ):
             self._patches.enter_context(patch.object(owner, name, value))
         of_fake_tensors: dict[str, Any] = {"record_stream": lambda tensor, stream: None}
@@ -162,7 +138,6 @@ class FakeGPU(TorchDispatchMode):
             of_fake_tensors["is_cuda"] = property(lambda tensor: tensor.fake_device.type == "cuda")
             of_fake_tensors["data_ptr"] = lambda tensor: 0
         self._patches.enter_context(patch.multiple(FakeTensor, create=True, **of_fake_tensors))
-        self._patches.enter_context(config.patch(joint_graph_constant_folding=False, force_disable_caches=True))
         nonzero = {aten.nonzero.default: self._nonzero}
         self._patches.enter_context(patch.dict(fake_impls.op_implementations_dict, nonzero))
         super().__enter__()
@@ -174,7 +149,7 @@ class FakeGPU(TorchDispatchMode):
         torch._C._set_only_lift_cpu_tensors(False)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run one operation outside of compiled code: a kernel, unless it is a view or an allocation."""
+        """Run one operation: a kernel, unless it is a view or an allocation."""
         kwargs = dict(kwargs or {})
         if self._autograd:
             if func is torch.ops.prim.device.default:
@@ -214,31 +189,12 @@ class FakeGPU(TorchDispatchMode):
     def run(self, work: Callable[[], Any]) -> list[Kernel]:
         """The kernels of one call."""
         self.kernels = []
-        torch._dynamo.reset()
         work()
         return self.kernels
 
     def _nonzero(self, fake: Any, function: Any, tensor: torch.Tensor) -> torch.Tensor:
-        """Stands in for `nonzero`, which finds the tokens that have a label."""
-        count = tensor.numel() if self.labels_per_row is None else len(tensor) * self.labels_per_row
-        return tensor.new_empty(count, tensor.dim(), dtype=torch.int64)
-
-    def _compiled(self, graph: GraphLowering) -> Any:
-        """Stands in for code generation: the result records the fused kernels whenever it is called."""
-        graph.init_wrapper_code()
-        graph._update_scheduler()
-        kernels = [
-            Kernel(name_of(node), arithmetic(node), traffic(node))
-            for node in graph.scheduler.nodes
-            if not isinstance(node, scheduler.NopKernelSchedulerNode) and not isinstance(node.node, ir.MultiOutput)
-        ]
-
-        def call(inputs: Sequence[Any]) -> list[Any]:
-            self.kernels += kernels
-            with _disable_current_modes(), self.fake:
-                return list(graph.module(*inputs))
-
-        return SimpleNamespace(call=call, runner=None, __file__="", key="")
+        """Stands in for `nonzero`. Fake tensors have no values, so all count."""
+        return tensor.new_empty(tensor.numel(), tensor.dim(), dtype=torch.int64)
 
 
 class _Launches:
@@ -263,24 +219,6 @@ def memory(tensor: torch.Tensor) -> int:
     """Bytes of a tensor; what is expanded is read once."""
     sizes = [size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride]
     return math.prod(sizes) * tensor.element_size()
-
-
-def traffic(node: Any) -> int:
-    """Bytes that a fused kernel reads and writes; of a table of embeddings, the rows it looks up."""
-    whole, *parts = (part.get_read_write_buffer_accesses(True, True) for part in (node, *node.get_nodes()))
-    return sum(min(size, max([part[name] for part in parts if name in part] or [size])) for name, size in whole.items())
-
-
-def arithmetic(node: Any) -> int:
-    """Operations of a matrix product or of attention; those of fused kernels take less time than their traffic."""
-    external = isinstance(node, scheduler.ExternKernelSchedulerNode)
-    return sum(count_flops_fx(origin) or 0 for origin in node.node.get_origins()) if external else 0
-
-
-def name_of(node: Any) -> str:
-    """The library's kernel, or the operations that are fused."""
-    origins = dict.fromkeys(str(origin) for part in node.get_nodes() for origin in part.node.get_origins())
-    return getattr(node.node, "python_kernel_name", None) or " ".join(origins)
 
 
 def attention(query: Any, key: Any, value: Any, attn_mask: Any = None, **options: Any) -> torch.Tensor:

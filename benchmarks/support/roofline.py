@@ -1,0 +1,138 @@
+"""The kernels of backward passes on a fake GPU (`benchmarks.support.fake_gpu`), and their time on an H100.
+
+Models have one and two layers; each further layer takes the difference. The host's time is left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from benchmarks.support.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization
+from zoray._core.backward.runner import BackwardRunner
+from zoray._core.backward.selection import freeze_all_but_matrices
+from zoray._core.codecs.sketch_shapes import share_slopes
+from zoray._core.codecs.sketches import rounded_sketches
+from zoray._core.directions import Directions, make_layout, trainable_parameters
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.objective import Objective
+from zoray._core.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
+from zoray._core.memory.base import WeightStore
+from zoray._core.memory.blocks import transformer_blocks
+
+ROWS = 8
+TOKENS = 512
+
+BACKWARD_PASSES = 2
+BYTES_PER_STEP = 64_000
+"""With `ROWS`, the defaults of `estimator: backprop` on GPUs."""
+
+MODELS: dict[str, dict[str, Any]] = {
+    "Llama-8B": {
+        "model_type": "llama",
+        "num_hidden_layers": 32,
+        "hidden_size": 4096,
+        "intermediate_size": 14336,
+        "num_attention_heads": 32,
+        "num_key_value_heads": 8,
+        "vocab_size": 128256,
+    },
+}
+
+Work = dict[str, list[Kernel]]
+"""The kernels of each piece of work."""
+
+
+def make_model(name: str, layers: int, gpu: FakeGPU) -> Any:
+    """A model in bfloat16 whose weights are fake."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    shape = AutoConfig.for_model(**MODELS[name] | {"num_hidden_layers": layers})
+    with torch.device("meta"):
+        model: Any = AutoModelForCausalLM.from_config(shape).eval()
+    moved: dict[Any, Any] = {}
+    with gpu.fake:
+        for module in model.modules():
+            for tensors in (module._parameters, module._buffers):
+                for key, tensor in tensors.items():
+                    if isinstance(tensor, nn.Parameter) and tensor not in moved:
+                        moved[tensor] = nn.Parameter(torch.empty(tensor.shape, dtype=torch.bfloat16, device="cuda"))
+                    elif tensor is not None and tensor not in moved:
+                        moved[tensor] = torch.empty(tensor.shape, dtype=tensor.dtype, device="cuda")
+                    tensors[key] = moved.get(tensor)
+    return model
+
+
+def make_batch(rows: int, tokens: int = TOKENS) -> dict[str, torch.Tensor]:
+    """Rows of tokens, all of them labeled."""
+    ids = torch.ones(rows, tokens, dtype=torch.int64).to("cuda:0")
+    return {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": torch.ones_like(ids)}
+
+
+def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
+    """The kernels of a step with `estimator: backprop`, and of two kinds of plain passes over the same rows.
+
+    All of them checkpoint each block, and compute the loss in the same way. Sketches have the ranks that they have in
+    the whole model.
+    """
+    with FakeGPU(autograd=True) as gpu:
+        model = make_model(name, layers, gpu)
+        batch = make_batch(ROWS, tokens)
+        freeze_all_but_matrices(model, ())
+        memory = WeightStore(model, Directions(make_layout(trainable_parameters(model)), 0))
+        specs = memory.directions.layout.specs
+        share = BYTES_PER_STEP * layers // MODELS[name]["num_hidden_layers"] - BYTES_PER_SKETCH * len(specs)
+        by_name = share_slopes(specs, share)
+        ranks = tuple(by_name[spec.name] for spec in specs)
+        losses = ModelLoss(model, True, model.get_output_embeddings())
+        runner = BackwardRunner(model, memory, losses, Objective())
+        sketches = SketchUpdate(ranks, (1.0,) * len(ranks), bytes(sum(left * right for left, right in ranks)))
+        commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=sketches)
+        kernels = {
+            "passes": gpu.run(lambda: [sketched_pass(runner, batch, ranks) for _ in range(BACKWARD_PASSES)]),
+            "update": gpu.run(lambda: memory.apply([commit])),
+            "plain with weight gradients": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch)),
+        }
+        # The backward pass goes down to the first block's input, and computes nothing else.
+        model.requires_grad_(False)
+        model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_())
+        return kernels | {"plain": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch))}
+
+
+def sketched_pass(runner: BackwardRunner, batch: dict[str, torch.Tensor], ranks: tuple[tuple[int, int], ...]) -> None:
+    """A backward pass of Muon, with all that it copies to the host."""
+    losses, taps = runner.backward(0, batch, ranks)
+    losses.mean()
+    rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
+
+
+def plain_backward(losses: ModelLoss, batch: dict[str, torch.Tensor]) -> None:
+    """A forward and a backward pass by torch's autograd, with each block checkpointed."""
+    losses.checkpointing = True
+    options = {"use_reentrant": False, "preserve_rng_state": False}
+    blocks = {block: partial(checkpoint, block.forward, **options) for block in transformer_blocks(losses.model)}
+    with replaced_forwards(blocks):
+        losses(batch).sums.sum().backward()
+
+
+def synchronizations(kernels: list[Kernel]) -> int:
+    """How often the host waits for the GPU."""
+    return sum(isinstance(kernel, Synchronization) for kernel in kernels)
+
+
+def estimate(run: Callable[[str, int], Work], name: str) -> dict[str, dict[str, float]]:
+    """Seconds of each piece of work on each device, for all layers of a model."""
+    one, two = run(name, 1), run(name, 2)
+    seconds: dict[str, dict[str, float]] = {}
+    for work in one:
+        seconds[work] = {}
+        for device in BANDWIDTH:
+            short, long = (sum(kernel.seconds(device) for kernel in kernels[work]) for kernels in (one, two))
+            seconds[work][device] = short + (MODELS[name]["num_hidden_layers"] - 1) * (long - short)
+    return seconds
