@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from typing import Any
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
 from zoray._core.data.readers import columnar
+from zoray._core.data.readers.bad_rows import BadRow, keeping_bad_rows
 from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
     HEADER_ROWS,
@@ -74,6 +76,9 @@ READERS: dict[str, Callable[[str, Sequence[str], Warn], Iterator[Cells]]] = {
 _COLUMNAR = (".parquet", ".arrow", ".feather")
 _DOUBTFUL_STARTS = " \t\n\v\f\r\x1c\x1d\x1e\x1f[({"
 """First characters of a cell that may be blank, or a list that was written as text."""
+
+_NOT_UTF_8 = re.compile("[\udc80-\udcff]")
+"""What `surrogateescape` makes of a byte that cannot be decoded."""
 
 _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "text": ((str,), "text"),
@@ -178,7 +183,7 @@ def read_rows(
                     cell = row.get(column)
                     is_plain_text = type(cell) is str and cell and cell.isascii() and cell[0] not in _DOUBTFUL_STARTS
                     if not is_plain_text:  # most cells are, and need no further check
-                        cell = _checked(row, column, kind, where, rules)
+                        cell = checked_cell(row, column, kind, where, rules)
                         if kind == "text" and not cell.strip():
                             if not blank:
                                 warn(f"{where}: the column {column} is empty. If this is a row of totals, remove it.")
@@ -194,6 +199,43 @@ def read_rows(
         if keep_empty:
             advice = EMPTY_PROMPTS
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)
+
+
+def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, rules: int, warn: Warn) -> Iterator[Row]:
+    """Yield every row of a file with all its cells, unchecked. One that cannot be parsed is a `BadRow`.
+
+    Args:
+        wanted: Columns by which the header is found.
+        is_table: Whether a .txt file must be a table, and not one document.
+
+    Raises:
+        DataError: The file as a whole cannot be read.
+    """
+    path = file.path
+    kind = suffix(path)
+
+    def rows() -> Iterator[Row]:
+        with _reading(file):
+            if kind in _COLUMNAR:
+                of_file = with_json_values(READERS[kind](path, [], warn), path, rules)
+            elif kind == ".txt" and is_table:
+                of_file = read_delimited(path, wanted, warn)
+            else:
+                of_file = _below_header(path, list(wanted), warn)
+            for number, row in enumerate(of_file, start=1):
+                row.pop(CONTINUED, None)
+                place = f"{path}, row {number}"
+                if any(isinstance(cell, str) and _NOT_UTF_8.search(cell) for cell in row.values()):
+                    row = BadRow(DataError("The row is not UTF-8.", where=place), row)
+                yield row, place
+
+    return keeping_bad_rows(rows())
+
+
+def arrow_types(file: File) -> dict[str, Any]:
+    """Return the type that a file declares for each column whose cells `read_whole_rows` leaves as they are."""
+    schema = columnar.schema_of(file.path) if suffix(file.path) in _COLUMNAR else ()
+    return {field.name: field.type for field in schema if "arrow.json" not in str(field.type)}
 
 
 @versioned("rules", rules_2="_tables:numbered_rows")
@@ -238,6 +280,8 @@ def _below_header(path: str, wanted: list[str], warn: Warn) -> Iterator[Cells]:
     rows = reader(path, wanted, warn)
     try:
         first = list(islice(rows, 1))
+        if first and isinstance(first[0], BadRow):
+            return chain(first, rows)
     except DataError:
         guessed = guess_columns(path)
         if not guessed:
@@ -281,7 +325,7 @@ def _reading(file: File) -> Iterator[None]:
         raise DataError(f"The file cannot be read: {reason(error)}.", where=file.path, advice=advice) from error
 
 
-def _checked(row: Cells, column: str, kind: CellKind, where: str, rules: int) -> Any:
+def checked_cell(row: Cells, column: str, kind: CellKind, where: str, rules: int) -> Any:
     """Return the cell of a column.
 
     Raises:

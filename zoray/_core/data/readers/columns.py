@@ -9,6 +9,7 @@ from functools import lru_cache
 from itertools import zip_longest
 from typing import Any
 
+from zoray._core.data.readers.bad_rows import KEEPS_BAD_ROWS, BadRow, bad_row
 from zoray.errors import DataError
 
 Cells = dict[str, Any]
@@ -97,7 +98,11 @@ def warn_of_title(title: str, path: str, warn: Warn) -> None:
 
 
 def table_rows(
-    header: Sequence[str], rows: Iterable[list[str]], columns: Sequence[str], place: Callable[[], str], warn: Warn
+    header: Sequence[str],
+    rows: Iterable[list[str] | BadRow],
+    columns: Sequence[str],
+    place: Callable[[], str],
+    warn: Warn,
 ) -> Iterator[Cells]:
     """Yield the rows under a header, without blank ones (but for an `EmptyRow`) and repetitions of the header.
 
@@ -109,7 +114,8 @@ def table_rows(
         DataError: A column is there twice, or a row has more cells than the header.
     """
     names = [clean_name(name) for name in header]
-    if repeated := [name for name in columns or names if name and names.count(name) > 1]:
+    read = names if KEEPS_BAD_ROWS.get() else columns or names
+    if repeated := [name for name in read if name and names.count(name) > 1]:
         what = f"Several columns are named {repeated[0]!r}."
         raise DataError(what, where=place(), advice="Rename all but one.")
     normalized = [normalized_name(name) for name in names if name]
@@ -119,6 +125,9 @@ def table_rows(
     lowered |= {f'\ufeff"{name.lower()}"' for name in names}
     warned = False
     for row in rows:
+        if isinstance(row, BadRow):
+            yield row
+            continue
         first = row[first_named].strip() if len(row) > first_named else ""
         if not first and not any(map(str.strip, row)):
             if row == [""] and len(names) == 1:
@@ -138,13 +147,15 @@ def table_rows(
                 raise DataError(what, where=place(), advice="Put the joined files into one folder, each by itself.")
         if len(row) > len(names):
             if any(map(str.strip, row[len(names) :])):
-                raise DataError(
+                error = DataError(
                     f"The row has {len(row)} cells, and the header has {len(names)}: {short(names, 80)}. "
                     f"It ends in {short(row[len(names) :])}.",
                     where=place(),
                     advice="Begin the file with the names of all columns, and put cells that contain the separator "
                     "in double quotes.",
                 )
+                yield bad_row(error, zip(names, row, strict=False))
+                continue
             del row[len(names) :]
         yield dict(zip_longest(names, row))
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import csv
 import io
 import re
+from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
+from zoray._core.data.readers.bad_rows import BadRow, bad_row
 from zoray._core.data.readers.columns import (
     HEADER_ROWS,
     Cells,
@@ -58,24 +60,18 @@ def read_delimited(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Ce
     with open_text(path, newline="") as text:
         lines = _Lines(text, path)
         quoting: Any = csv.QUOTE_NONE if by_line else csv.QUOTE_MINIMAL
-        below_titles = islice(lines, layout.skipped, None)
+        for _ in islice(lines, layout.skipped):
+            lines.end_row()
         reader = csv.reader(
-            below_titles, delimiter=layout.delimiter, quoting=quoting, skipinitialspace=layout.spaced, strict=True
+            lines, delimiter=layout.delimiter, quoting=quoting, skipinitialspace=layout.spaced, strict=True
         )
-        lines.done = layout.skipped
         records = _records(reader, lines, layout, warn)
         if by_line:
-            records = ([_unquoted(cell) if cell[:1] == '"' else cell for cell in row] for row in records)
-        try:
-            yield from table_rows(next(records, []), records, columns, lines.place, warn)
-        except csv.Error as error:
-            unclosed = "end of data" in str(error)
-            what = "is never closed" if unclosed else "is closed before the end of the cell"
-            raise DataError(
-                f"A quotation mark at the start of a cell {what}: {short(lines.first.strip(), 60)}.",
-                where=lines.place(),
-                advice=_QUOTING_ADVICE,
-            ) from error
+            records = (row if isinstance(row, BadRow) else list(map(_unquoted, row)) for row in records)
+        header = next(records, [])
+        if isinstance(header, BadRow):
+            raise header.error
+        yield from table_rows(header, records, columns, lines.place, warn)
 
 
 class _Lines:
@@ -85,39 +81,54 @@ class _Lines:
         count: Number of lines that were read.
         done: Number of lines that belong to earlier rows.
         length: Number of characters in the current row.
-        first: First line of the current row.
+        of_row: Lines of the current row.
     """
 
     def __init__(self, text: io.TextIOWrapper, path: str) -> None:
         self._text = text
         self._path = path
+        self._again = deque[str]()
         self.count = self.done = self.length = 0
-        self.first = ""
+        self.of_row: list[str] = []
 
-    def __iter__(self) -> Iterator[str]:
-        while line := self._text.readline(MAX_ROW + 1):
-            if self.count == self.done:
-                self.first = line
-            self.count += 1
-            self.length += len(line)
-            if self.length > MAX_ROW:
-                error = row_too_long(self.place())
-                if self.count > self.done + 1:
-                    error.advice = f"A quotation mark may not be closed. {_QUOTING_ADVICE}"
-                raise error
-            yield line
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> str:
+        line = self._again.popleft() if self._again else self._text.readline(MAX_ROW + 1)
+        if not line:
+            raise StopIteration
+        self.of_row.append(line)
+        self.count += 1
+        self.length += len(line)
+        if self.length > MAX_ROW:
+            error = row_too_long(self.place())
+            if len(self.of_row) > 1:
+                error.advice = f"A quotation mark may not be closed. {_QUOTING_ADVICE}"
+            raise error
+        return line
+
+    def end_row(self) -> None:
+        self.done = self.count
+        self.length = 0
+        self.of_row.clear()
+
+    def shorten_row(self) -> None:
+        """Take back all lines of the current row but the first, so that they are read again."""
+        self._again.extendleft(reversed(self.of_row[1:]))
+        self.count = self.done + 1
 
     def place(self) -> str:
         first = self.done + 1
         return f"{self._path}, " + (f"lines {first} to {self.count}" if self.count > first else f"line {first}")
 
 
-def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: Warn) -> Iterator[list[str]]:
+def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: Warn) -> Iterator[list[str] | BadRow]:
     """Yield the cells of each row. Warns of the first one that seems to be several rows between two stray quotes."""
     # In prose, a space follows a comma.
     separator = re.compile(re.escape(layout.delimiter) + ("" if layout.spaced else "(?! )"))
     warned = False
-    for row in reader:
+    for row in _parsed(reader, lines):
         if lines.count > lines.done + 1 and len(row) > 1 and not warned:
             parts = list(filter(str.strip, layout.delimiter.join(row).splitlines()))
             if len(parts) > 1 and all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
@@ -127,8 +138,26 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
                     f"mark to the next. {_QUOTING_ADVICE}"
                 )
         yield row
-        lines.done = lines.count
-        lines.length = 0
+        lines.end_row()
+
+
+def _parsed(reader: Iterator[list[str]], lines: _Lines) -> Iterator[list[str] | BadRow]:
+    """Yield the reader's rows. A stray quotation mark spoils only the line in which it stands."""
+    while True:
+        try:
+            yield from reader
+            return
+        except csv.Error as error:
+            how = "is never closed" if "end of data" in str(error) else "is closed before the end of the cell"
+            what = f"A quotation mark at the start of a cell {how}: {short(lines.of_row[0].strip(), 60)}."
+            row = bad_row(DataError(what, where=lines.place(), advice=_QUOTING_ADVICE))
+        except DataError as error:
+            if len(lines.of_row) == 1:
+                raise
+            row = bad_row(error)
+        lines.shorten_row()
+        row.error.where = lines.place()
+        yield row
 
 
 def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
@@ -185,8 +214,7 @@ def _has_a_row_per_line(path: str, skipped: int) -> bool:
         lines = _Lines(text, path)
         expected = 0
         for line in islice(lines, skipped, None):
-            lines.done = lines.count
-            lines.length = 0
+            lines.end_row()
             if not line.isspace():
                 tabs = line.count("\t")
                 expected = expected or tabs
@@ -197,7 +225,7 @@ def _has_a_row_per_line(path: str, skipped: int) -> bool:
 
 def _unquoted(cell: str) -> str:
     """Return the text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
-    return cell[1:-1].replace('""', '"') if _QUOTED.fullmatch(cell) else cell
+    return cell[1:-1].replace('""', '"') if cell[:1] == '"' and _QUOTED.fullmatch(cell) else cell
 
 
 def read_text(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from zoray._core.data.readers.bad_rows import bad_row
 from zoray._core.data.readers.columns import REMOVE_FENCES, Cells, Warn, find_column, short
 from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW, check_depth, row_too_deep, row_too_long
 from zoray._core.data.readers.streams import open_text
@@ -57,7 +58,8 @@ def read_json(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
                 value = {}  # an empty row
             if not isinstance(value, dict):
                 advice = 'A row is an object with a key for each column: {"text": ...}.'
-                raise DataError(f"This is not an object but {short(value)}.", where=scanner.place(), advice=advice)
+                what = f"This is not an object but {short(value)}."
+                value = bad_row(DataError(what, where=scanner.place(), advice=advice))
             yield value
 
 
@@ -70,20 +72,26 @@ def _values(scanner: _Scanner, columns: Sequence[str]) -> Iterator[Any]:
         return
     try:
         first = scanner.value()
-    except DataError:
-        if not scanner.is_full() or not _WRAPPED.search(scanner.buffer):
-            raise
-        yield from _wrapped_array(scanner)
-        return
-    if isinstance(first, dict) and not scanner.peek():
+    except DataError as error:
+        if scanner.is_full() and _WRAPPED.search(scanner.buffer):
+            yield from _wrapped_array(scanner)
+            return
+        first = bad_row(error)
+        scanner.skip_line()
+    if type(first) is dict and not scanner.peek():
         yield from _rows_of_only_object(first, columns, scanner.path)
         return
     yield first
     while character := scanner.peek():
         if character == ",":  # the lines of an array without its brackets
             scanner.take(",")
-        else:
-            yield scanner.value()
+            continue
+        try:
+            value = scanner.value()
+        except DataError as error:
+            value = bad_row(error)
+            scanner.skip_line()
+        yield value
 
 
 def _array(scanner: _Scanner) -> Iterator[Any]:
@@ -173,6 +181,15 @@ class _Scanner:
         if match := pattern.match(self.buffer, self._next):
             self._next = match.end()
         return match is not None
+
+    def skip_line(self) -> None:
+        """Pass over the line in which the last value begins."""
+        self._next = self._start
+        while (end := self.buffer.find("\n", self._next)) < 0:
+            self._next = len(self.buffer)
+            if not self._read_more():
+                return
+        self._next = end
 
     def expect_end(self) -> None:
         if self.peek():

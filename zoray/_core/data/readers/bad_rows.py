@@ -1,0 +1,35 @@
+"""Lets a reader go on after a row that it cannot parse. Training refuses such a file, and a prediction only the row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextvars import ContextVar, copy_context
+from typing import Any, TypeVar
+
+from zoray.errors import DataError
+
+_T = TypeVar("_T")
+
+KEEPS_BAD_ROWS = ContextVar("keeps_bad_rows", default=False)
+
+
+class BadRow(dict[str, Any]):
+    """The cells that could be read of a row, and what is wrong with it."""
+
+    def __init__(self, error: DataError, cells: Any = ()) -> None:
+        super().__init__(cells)
+        self.error = error
+
+
+def bad_row(error: DataError, cells: Any = ()) -> BadRow:
+    """Return what a reader yields in place of an error, within `keeping_bad_rows`. Otherwise raise the error."""
+    if not KEEPS_BAD_ROWS.get():
+        raise error
+    return BadRow(error, cells)
+
+
+def keeping_bad_rows(rows: Iterator[_T]) -> Iterator[_T]:
+    """Yield the items of a generator that reads rows, among which there may then be a `BadRow`."""
+    context = copy_context()
+    context.run(KEEPS_BAD_ROWS.set, True)
+    return iter(lambda: context.run(next, rows), None)
