@@ -14,7 +14,18 @@ from rich.console import Console
 from launch._internal.commands import job
 from launch._internal.commands.cluster import download, logs, render, submit, upload
 from launch._internal.commands.prepare import doctor, init, keygen, plan, preview, tune
-from launch._internal.commands.results import answers, compact, copy, delete, evaluate, export, migrate, serve, verify
+from launch._internal.commands.results import (
+    answers,
+    compact,
+    copy,
+    delete,
+    evaluate,
+    export,
+    migrate,
+    predict,
+    serve,
+    verify,
+)
 from launch._internal.commands.train import join, resume, scale, stop, train
 from launch._internal.commands.watch import ledger, listing, monitor, plot, status, watch
 from launch._internal.kubernetes import pod_commands
@@ -26,7 +37,7 @@ _PANELS: dict[str, list[Callable[..., None]]] = {
     "Prepare a run": [init, preview, plan, doctor, tune, keygen],
     "Train": [train, join, resume, scale, stop],
     "Watch": [listing, status, watch, ledger, plot, monitor],
-    "Use the result": [evaluate, answers, export, serve, verify, compact, copy, delete, migrate],
+    "Use the result": [evaluate, answers, predict, export, serve, verify, compact, copy, delete, migrate],
     "Run on a cluster": [submit, logs, render, upload],
 }
 """The commands, as `zoray --help` groups them."""

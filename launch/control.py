@@ -209,6 +209,23 @@ class Run:
         scores: dict[str, float] = calls.call("evaluate", self.folder, keys, step=step)
         return scores
 
+    def predict(self, rows: Any, *, step: int | None = None, **keys: Unpack[RunKeys]) -> list[dict[str, Any]]:
+        """Return rows with the model's `prediction` and `probability`, or its `completion`, as `zoray predict` does.
+
+        Each call loads the model. A row that the model cannot take is named in a warning, and gets None.
+
+        Args:
+            rows: A list of dicts, or of texts if the model reads one column; a path; or any data that `train` takes.
+            step, keys: As in `evaluate`.
+
+        Example:
+            >>> (row,) = run.predict([{"id": 7, "prompt": "12 plus one is"}])
+            >>> list(row)
+            ['id', 'prompt', 'completion']
+        """
+        predicted: list[dict[str, Any]] = calls.predict(self.folder, rows, keys, step)
+        return predicted
+
     def export(
         self,
         to: str | os.PathLike[str],

@@ -13,7 +13,7 @@ from tests.support.tutorial_folder import write_tutorial_folder
 from zoray._core.run.folder import RunFolder
 
 STEPS = 4
-AFTER_THE_INSTALLATION = ("Preview", "Train", "Export")
+AFTER_THE_INSTALLATION = ("Preview", "Train", "Export", "Predict")
 
 
 @pytest.fixture
@@ -24,14 +24,14 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # five commands, beside other jobs
+@pytest.mark.timeout(900)  # six commands, beside other jobs
 def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
     shown = dict(guide_commands(DOCS / "tutorial.md"))
     printed = {}
     for line in tutorial_commands(*AFTER_THE_INSTALLATION):
         command = " ".join(line.split()[:2])
         printed[command] = shell(line, folder)
-        if command in ("zoray train", "zoray verify"):  # the others print the real model's tokens
+        if command in ("zoray train", "zoray verify", "zoray predict"):  # the others print the real model's tokens
             assert lines_not_printed(shown[line], printed[command]) == []
     assert "⟦Passed on to billing." in printed["zoray preview"]
     run = RunFolder(folder / "runs" / "tickets")
@@ -41,3 +41,4 @@ def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
     assert run.last("digests")["digest"] in printed["zoray verify"]
     assert any(name.endswith("c_attn.weight") for name in load_file(folder / "tickets-model" / "model.safetensors"))
     assert "python ask.py" in printed
+    assert (folder / "replies.csv").read_text().startswith("id,message,completion\n1,Why")

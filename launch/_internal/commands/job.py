@@ -13,6 +13,7 @@ from typing import Annotated
 import typer
 
 from launch._internal.commands.options import Json
+from zoray._upload_names import UPLOAD
 from zoray.errors import ZorayError
 
 app = typer.Typer()
@@ -113,7 +114,7 @@ def offer(link: str, arguments: list[str], result: str | None = None) -> None:
     from launch._internal.jobs import offering
 
     verb, run, *_ = arguments
-    if verb in ("eval", "answers"):
+    if verb in ("eval", "answers") or (verb == "predict" and not arguments[2].startswith(f"/{UPLOAD}/")):
         from launch._internal.policy import policy_of
         from zoray._core.run.folder import RunFolder
 

@@ -120,12 +120,14 @@ def read_on_cluster(
     words: Sequence[str] = (),
     result: tuple[str, Path | str] | None = None,
     env: Sequence[str] | None = None,
+    data: str | None = None,
 ) -> bool:
     """Run a command that reads runs on the head of a cluster if there is an address, and return whether there is.
 
     Args:
         result: The option that names what the command writes, and its value. Unless that is in a bucket, the file or
             folder is brought to this machine.
+        data: The argument after the runs, which names rows. If this machine has them, they are uploaded.
     """
     if not address:
         refuse_without_address({"--env": env})
@@ -135,6 +137,12 @@ def read_on_cluster(
 
     server = JobServer(address)
     runtime_env = environment.of_run(server, runs[0], environment.given(env or ()))
+    if data is not None:
+        from launch._internal.jobs.package import upload_rows
+
+        data, packages = upload_rows(server, data)
+        words = [data, *words]
+        runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]} if packages else {}
     arguments = [command, *(server.folder(run, output_dir) for run in runs), *words]
     if result is None or "://" in str(result[1]):
         replies.fetch(server, [*arguments, *map(str, result or ())], runtime_env)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -61,13 +62,38 @@ def answers(
     address: Address = None,
     env: Env = None,
 ) -> None:
-    """Show the model's answers to held-out examples, before and after training."""
+    """Show the model's answers to held-out rows before and after training, the wrong ones first."""
     words = as_words(overrides, count=count)
     if read_on_cluster(address, output_dir, "answers", [run], words, env=env):
         return
     from launch._internal.results import evaluate
 
     evaluate.show_answers(run, count, output_dir, overrides or [])
+
+
+def predict(
+    run: Run,
+    file: Annotated[str, typer.Argument(help="Rows in any format that training reads, with or without labels.")],
+    to: Annotated[str, typer.Option(help="File to make: .csv, .jsonl or .parquet; also in a bucket.")],
+    step: Step = None,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    address: Address = None,
+    env: Env = None,
+) -> None:
+    """Write the rows of a file with the model's prediction and its probability, or with its completion.
+
+    With --address, a file of this machine is uploaded, and the result is copied to this machine.
+    """
+    from launch._internal.stored.result_files import require_new_table
+
+    require_new_table(os.path.expanduser(to))
+    if read_on_cluster(address, output_dir, "predict", [run], as_words(overrides, step=step), ("--to", to), env, file):
+        return
+    from launch._internal.jobs.in_job import with_unpacked_paths
+    from launch._internal.results import predict
+
+    predict.predict(run, with_unpacked_paths({"file": file})["file"], to, step, output_dir, overrides or [])
 
 
 def export(

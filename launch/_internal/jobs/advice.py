@@ -15,7 +15,20 @@ _COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILIN
 """A command that a message advises: in backticks, or indented on a line of its own."""
 
 _WITH_ADDRESS = ("submit", "resume", "stop", "scale", "status", "watch", "logs")
-_READERS = ("export", "eval", "answers", "verify", "compact", "copy", "migrate", "ledger", "log", "plot", "delete")
+_READERS = (
+    "export",
+    "eval",
+    "answers",
+    "predict",
+    "verify",
+    "compact",
+    "copy",
+    "migrate",
+    "ledger",
+    "log",
+    "plot",
+    "delete",
+)
 """Commands that need no address for a run in a bucket."""
 
 WORKING_DIR_KEY = "zoray_working_dir"

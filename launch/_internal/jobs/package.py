@@ -34,6 +34,8 @@ _LARGEST_PACKAGE = 500 << 20
 
 _CHUNK = 1 << 20
 
+_USE_A_BUCKET = "add output_dir=s3://BUCKET/runs, and inputs of any size go there; or name a model of the hub"
+
 
 def describe_paths(paths: Sequence[str]) -> dict[str, Any]:
     """Return this machine's version of Zoray, and the paths that it has, with the sizes and digests of files."""
@@ -79,6 +81,19 @@ def upload_inputs(
     return with_inputs_at(config, lambda source: places.get(source.written, source.written)), [uri]
 
 
+def upload_rows(server: JobServer, path: str) -> tuple[str, list[str]]:
+    """Upload a data set if this machine has it. Return its path for a job, and the URI of its package if it has one."""
+    from zoray._core.data.source import find_files
+
+    local = Path(path).expanduser().absolute()
+    if not exists(local):
+        return path, []
+    files = {name_in_upload(Path(file.path), Path.cwd()): Path(file.path) for file in find_files(str(local))}
+    advice = "put the rows into a bucket, or name a path that only the head has"
+    uri = upload_files(server, files, path, set(), advice)
+    return str(Path("/", UPLOAD, name_in_upload(local, Path.cwd()))), [uri]
+
+
 def _paths_of(source: Input) -> list[str]:
     """Return the paths that show whether the head has an input too. The folder of code may be any home folder."""
     return list(map(str, source.files if source.is_code else [source.path]))
@@ -107,7 +122,9 @@ def _report_what_stays(config: RunConfig, local: Sequence[Input], staying: list[
             print(f"note: {path} is private, and stays here. The cluster must have it at this path", file=sys.stderr)
 
 
-def upload_files(server: JobServer, files: Mapping[str, Path], names: str, hidden: set[Path]) -> str:
+def upload_files(
+    server: JobServer, files: Mapping[str, Path], names: str, hidden: set[Path], if_large: str = _USE_A_BUCKET
+) -> str:
     """Upload files under their names, unless the head has that package. Return its URI."""
     if secret := [str(file) for file in files.values() if is_private_file(file, hidden)]:
         what = f"{shorten(secret)} would be uploaded, and lies among hidden data or in the folder of a privacy key."
@@ -124,7 +141,7 @@ def upload_files(server: JobServer, files: Mapping[str, Path], names: str, hidde
             raise ConfigError(
                 f"The head lacks {names}. With {size(total)}, that is too large to upload: Ray takes "
                 f"{size(_LARGEST_PACKAGE)}, and {size(_LARGEST_REQUEST)} after compression.",
-                advice="add output_dir=s3://BUCKET/runs, and inputs of any size go there; or name a model of the hub",
+                advice=if_large,
             )
         archive.seek(0)
         uri = f"{INPUTS_PACKAGE}{hashlib.file_digest(archive, 'sha256').hexdigest()[:32]}.zip"

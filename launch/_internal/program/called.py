@@ -180,6 +180,12 @@ def _evaluate(mailbox: Mailbox, run: str, overrides: list[str], step: int | None
     return scores | {"accuracy": result.accuracy, "score": result.score}
 
 
+def _predict(mailbox: Mailbox, run: str, overrides: list[str], rows: str | list[Any], step: int | None) -> object:
+    from launch._internal.results.predict import predict_rows
+
+    return predict_rows(run, rows, step, overrides)
+
+
 def _export(mailbox: Mailbox, run: str, overrides: list[str], **options: Any) -> None:
     from launch._internal.results.export import export
 
@@ -197,6 +203,7 @@ _FUNCTIONS: dict[str, Any] = {
     "train": _train,
     "resume": _resume,
     "evaluate": _evaluate,
+    "predict": _predict,
     "export": _export,
     "export_to_load": _export_to_load,
 }

@@ -119,6 +119,24 @@ def call(function: str, folder: RunFolder, keys: Mapping[str, Any], **arguments:
     return child.result(may_stop=False)
 
 
+def predict(folder: RunFolder, rows: object, keys: Mapping[str, Any], step: int | None) -> Any:
+    """Return the rows of a list, a path or a data set, with their predictions."""
+    from launch._internal.program.child import Mailbox
+    from launch._internal.program.rows import plain, write_rows
+
+    with Mailbox.new() as place:
+        if isinstance(rows, list | tuple):
+            rows = plain(rows)
+        elif isinstance(rows, str | os.PathLike):
+            rows = os.fspath(rows)
+        else:
+            with place.writing():
+                rows = str(write_rows(rows, place.inputs, "rows"))
+        predicted = call("predict", folder, keys, rows=rows, step=step)
+    place.delete()
+    return predicted
+
+
 @contextmanager
 def exported(folder: RunFolder, keys: Mapping[str, Any], step: int | None) -> Iterator[Any]:
     """Yield a temporary export of a run, as a `launch._internal.serving.in_program.Exported`."""

@@ -85,15 +85,15 @@ def _write_dataset(dataset: Any, path: Path, key: str) -> str:
     features = dataset.features
     items = {name: getattr(feature, "feature", feature) for name, feature in features.items()}
     classes = [name for name, item in items.items() if _is_a(item, "datasets", "ClassLabel")]
-    plain = dataset.with_format(None)
+    unformatted = dataset.with_format(None)
     if dataset.format["type"] != "custom":
         if "arrow.json" in str(features.arrow_schema) and not classes:
-            return _write_dicts(plain, path, key)
+            return _write_dicts(unformatted, path, key)
         return _write_tables(dataset.with_format("arrow").iter(_BATCH_ROWS), features.arrow_schema, path, key)
 
     # A transform may rename a column of classes. One that changes their numbers leaves the names without a meaning.
-    rows = [_plain(row) for row in dataset]
-    labels = {name: list(plain[name]) for name in classes}
+    rows = [plain(row) for row in dataset]
+    labels = {name: list(unformatted[name]) for name in classes}
     origins = {}
     for column in rows[0] if rows and classes else ():
         cells = [row.get(column) for row in rows]
@@ -151,7 +151,7 @@ def _write_dicts(given: Iterable[Any], path: Path, key: str, metadata: Mapping[b
     """
     import pyarrow as pa
 
-    rows = [_plain(row) for row in given]
+    rows = [plain(row) for row in given]
     for number, row in enumerate(rows, start=1):
         if not isinstance(row, dict):
             what = f"A row is of type {type(row).__name__}, and not a dict of its columns."
@@ -172,12 +172,12 @@ def _write_dicts(given: Iterable[Any], path: Path, key: str, metadata: Mapping[b
     return ".jsonl"
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     """Return a value with Python's own types in place of those of NumPy, torch and pandas."""
     if isinstance(value, Mapping):
-        return {name: _plain(inner) for name, inner in value.items()}
+        return {name: plain(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(inner) for inner in value]
+        return [plain(inner) for inner in value]
     if hasattr(value, "to_pydatetime"):
         return value.to_pydatetime()
-    return _plain(value.tolist()) if hasattr(value, "tolist") else value
+    return plain(value.tolist()) if hasattr(value, "tolist") else value

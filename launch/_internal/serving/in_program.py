@@ -95,7 +95,7 @@ class Generator:
     def __init__(self, exported: Exported) -> None:
         config = exported.config
         if config.task.architecture != "causal" or is_masked(config.model_keys):
-            raise RunError("This run's model is a classifier, and generates no text.", advice="use run.model()")
+            raise RunError("This run's model is a classifier, and generates no text.", advice="use run.predict(rows)")
         self._model = exported.model()
         self._tokenizer = load_tokenizer(config.model_keys)
         self._had_chats = exported.prompting is not None

@@ -1,13 +1,15 @@
-"""Which file `zoray plot` and `zoray ledger --parquet` may replace: only what one of them has written before."""
+"""Which file a command may replace: `plot` and `ledger --parquet` their own earlier result, and `predict` none."""
 
 from __future__ import annotations
 
+import os
 import struct
 from contextlib import suppress
 from pathlib import Path
 
 from zoray._core.system.deleting import start_of
-from zoray.errors import RunError
+from zoray._core.system.files import is_uri, list_names, shown
+from zoray.errors import ConfigError, RunError
 
 PICTURE_PIXELS = (1320, 840)
 
@@ -20,6 +22,16 @@ def require_replaceable(path: Path, option: str) -> None:
     if start and not (_is_picture(start) or _is_page(start) or _is_ledger_table(start, path)):
         what = f"{path} exists, and is no plot or table of Zoray's."
         raise RunError(what, where=option, advice=f"name another file with {option}, or delete that one")
+
+
+def require_new_table(path: str) -> None:
+    """Raise an error unless `zoray predict` can write a table at a path, at which there must be nothing."""
+    if not path.lower().endswith((".csv", ".jsonl", ".ndjson", ".parquet")):
+        what = f"The suffix of {shown(path)} names no format of predictions."
+        raise ConfigError(what, where="--to", advice="end it in .csv, .jsonl or .parquet")
+    parent, name = os.path.split(path)
+    if name in list_names(parent) if is_uri(path) else os.path.lexists(path):
+        raise RunError(f"{shown(path)} exists.", where="--to", advice="name another file, or delete that one")
 
 
 def _is_picture(start: bytes) -> bool:

@@ -170,15 +170,10 @@ def test_eval_reads_the_forms_that_train_reads(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_answers_shows_the_prompts_of_an_encoder_decoder(tmp_path, capsys, monkeypatch):
-    from launch._internal.results import evaluate as answers
-
+def test_answers_shows_the_prompts_of_an_encoder_decoder(tmp_path, capsys):
     task = {"prompt": "{text}", "label_words": {"bad": "dull", "good": "warm"}}
     run = build_run(tmp_path, "t5", "classification", task=task, max_steps=1)
-    show = answers._show_choices
-    # One step changes no prediction, and only those that have changed are shown.
-    monkeypatch.setattr(answers, "_show_choices", lambda *given: show(*given[:3], -given[4], *given[4:]))
     show_answers(run.name, 1, run.output_dir)
-    (line,) = [line for line in capsys.readouterr().out.splitlines() if line.endswith(" ...")]
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("wrong: '")]
     first_words = {json.loads(row)["text"].split()[0] for row in (tmp_path / "eval.jsonl").read_text().splitlines()}
-    assert line.split()[0] in first_words
+    assert line.split()[1][1:] in first_words

@@ -39,7 +39,7 @@ KEYS = {
 
 VERBS = """
     answers compact copy delete doctor download eval export init job join keygen ledger list log logs migrate monitor
-    plan plot pod preview render resume scale serve status stop submit train tune upload verify watch
+    plan plot pod predict preview render resume scale serve status stop submit train tune upload verify watch
 """
 
 

@@ -246,7 +246,7 @@ def test_answers_are_shown(trainable: str, tmp_path: Path, capsys: pytest.Captur
     run = probe_run(tmp_path, trainable=trainable, task={"prompt": "{text}", "label_words": words}, **keys)
     show_answers(run.name, 3, run.output_dir)
     shown = capsys.readouterr().out
-    assert f" of {12 if trainable == 'head' else 4} answers" in shown
+    assert " of 24 answers" in shown
 
 
 def test_what_it_cannot_do_is_refused() -> None:
