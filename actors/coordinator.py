@@ -70,6 +70,7 @@ from zoray._core.protocol.state import State
 from zoray._core.protocol.state_machine import transition
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.folder import RunFolder, storage_error
+from zoray._core.run.glances import glance_steps
 from zoray._core.run.identity import check_header
 from zoray._core.run.skipped_steps import take_back_skipped
 from zoray._core.schema import RunConfig
@@ -331,9 +332,9 @@ class Coordinator:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
             await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
-            self.state = await self._in_store(
-                self._first_state, self.ledger, first.eval_batches, handover, first.is_quantized, first.trainable
-            )
+            glance = glance_steps(self.config, first.tokens_per_example, first.eval_tokens)
+            facts = first.is_quantized, first.trainable, glance
+            self.state = await self._in_store(self._first_state, self.ledger, first.eval_batches, handover, *facts)
             self.fleet.admit(self.ledger, self.state.workers)
         except BaseException as error:
             if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
@@ -499,7 +500,13 @@ class Coordinator:
             self._handover_file.update(self.fleet.members, self.state, stopping)
 
     def _first_state(
-        self, ledger: Ledger, eval_batches: int, handover: Handover | None, is_quantized: bool = False, trained: int = 0
+        self,
+        ledger: Ledger,
+        eval_batches: int,
+        handover: Handover | None,
+        is_quantized: bool = False,
+        trained: int = 0,
+        glance: int | None = None,
     ) -> State:
         end = read_end(ledger)
         config = self.config.model_copy(update={"grow": self.grow})
@@ -510,7 +517,7 @@ class Coordinator:
         # Skipped steps that a resume cannot take back must not end the run before its first pass.
         skipped = 0 if config.privacy and handover is None else min(end.skipped, ledger.next_step - ledger.floor_step)
         state = initial_state(
-            replace(of_run, offloads=True),
+            replace(of_run, offloads=True, glance_steps=glance),
             ledger.next_step,
             ledger.head,
             skipped=skipped,

@@ -39,6 +39,7 @@ from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Paylo
 from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from zoray._core.recipe import make_recipe
 from zoray._core.records import PassResult
+from zoray._core.run.glances import has_glances
 from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.run.retention import kept_by_replica
 from zoray._core.schema import RunConfig
@@ -295,6 +296,7 @@ class ReplicaActor:
         from zoray._core.models.bnb import quantized_layers
         from zoray._core.models.bnb_layers import count_weights
         from zoray._core.replica import base_checksum
+        from zoray._core.trainables.head_start import recorded_start
 
         trainable_file = core_file or trainable_file
         with self._explained("loading the model", loading=True), self._reading_model():
@@ -313,6 +315,7 @@ class ReplicaActor:
         with self._starting("checking the loaded model"):
             expect_forwards(2)
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
+        prepared |= recorded_start(self.config, replica.model)
         weights = count_weights(self.replica.model)
         also_trained = self.task.count_also_trained(only_if_quick=self._has_run_begun)
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
@@ -336,6 +339,7 @@ class ReplicaActor:
             platform=self._platform(),
             runs_jointly=replica.memory.runs_jointly,
             also_trained=also_trained,
+            eval_tokens=self.task.eval_tokens if has_glances(self.config) else 0,
         )
 
     @property

@@ -6,7 +6,9 @@ pickled, because most errors come from another process.
 
 from __future__ import annotations
 
+import os
 import re
+import traceback
 from typing import Any, ClassVar, Self
 
 from zoray._masking import mask_addresses
@@ -52,6 +54,12 @@ class ZorayError(Exception):
         if self.advice:
             lines.append(f"  to do: {_as_sentence(self.advice)}")
         return mask_addresses("\n".join(lines))  # any part may quote what the user has typed
+
+    def _render_traceback_(self) -> list[str]:
+        """Return what a notebook shows. The message says where the fault is, and ZORAY_DEBUG=1 adds the traceback."""
+        if os.environ.get("ZORAY_DEBUG"):
+            return "".join(traceback.format_exception(self)).splitlines()
+        return f"{type(self).__name__}: {self}".splitlines()
 
     def free_of_data(self) -> Self:
         """Vouch that the error tells nothing of the data, so that it may leave a replica that hides them."""

@@ -72,7 +72,7 @@ def test_one_line_chooses_each_recipe_and_tune_finds_a_rate(tmp_path: Path) -> N
     runs = [RunFolder(folder / "runs" / name) for name in ("adamw", "calibrated", "head")]
     assert tuple(recipe_of(run.config()) for run in runs) == RECIPES
     for run in runs:
-        before, after = run.rows("evaluations")
+        before, *_, after = run.rows("evaluations")
         assert after["loss"] < before["loss"]
 
 

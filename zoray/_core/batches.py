@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import distributed
 
-from zoray._core.data.base import Task
+from zoray._core.data.base import Task, rows_at_once
 from zoray._core.data.examples import sample_ids
 from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches, upload_batch
 from zoray._core.memory.lockstep import Lockstep
@@ -61,6 +61,16 @@ class Batches:
         rows = self._config.rows_read
         parts = (ids[first : first + rows] for first in range(0, len(ids), rows))
         return [self._on_device(self.task.divisible_batch(part)) for part in parts]
+
+    def of_examples(self, ids: npt.NDArray[np.int64]) -> list[Batch]:
+        """Return training examples for forwards without gradients, the longest first, in batches of an evaluation."""
+        ids = self.task.longest_first(ids)
+        batches = []
+        while len(ids):
+            rows = rows_at_once(self._config, int(self.task.lengths(ids[:1])[0]))
+            batches.append(self._on_device(self.task.divisible_batch(ids[:rows])))
+            ids = ids[rows:]
+        return batches
 
     def _probe_examples(self) -> npt.NDArray[np.int64]:
         count = min(self.task.train_size, len(self._plan.passes) * self._config.per_direction_batch_size)

@@ -234,6 +234,10 @@ class BackpropRecipes(Recipes):
         return default_rate(vars(config), hidden_size())
 
     @classmethod
+    def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
+        return optimizer_class(vars(config)).defaults_after_probe(config)
+
+    @classmethod
     def warnings(cls, config: RunConfig) -> list[str]:
         """Warn of a learning rate that was probably chosen for another optimizer or trainable."""
         if config.privacy and config.trainable_rule.is_linear_probe and config.peak_rate < _LOWEST_PROBE_RATE:

@@ -53,9 +53,12 @@ class Worker:
         Raises:
             ModelError, ConfigError: The stages cannot train this model.
         """
+        from zoray._core.models.new_head import with_seeded_head
+
         recipe = self.recipe
-        header = recipe.codec.prepare(self.replica, recipe.estimator.unreached(self.replica))
-        header |= recipe.estimator.prepare(self.replica, self.data, header)
+        with with_seeded_head(self.replica.model, self.replica.memory):
+            header = recipe.codec.prepare(self.replica, recipe.estimator.unreached(self.replica))
+            header |= recipe.estimator.prepare(self.replica, self.data, header)
         recipe.source.start(self.replica)
         if fingerprint := self.replica.optimizer.fingerprint:
             header["optimizer"] = fingerprint

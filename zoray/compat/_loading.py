@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, cast
 
 from zoray._core.forward.score import Score
 from zoray._core.run.identity import base_as_recorded
-from zoray._core.trainables import make_trainable
 from zoray._core.user_code.functions import import_function
 
 if TYPE_CHECKING:
@@ -22,7 +21,9 @@ if TYPE_CHECKING:
 
 def attach_trainable(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
     """Return the loaded model with the parameters that the run's core.safetensors describes."""
-    return make_trainable(config).attach(model, file)
+    from zoray._core.loading.load import attach_file
+
+    return attach_file(config, model, file)
 
 
 def device_of(config: RunConfig) -> str:

@@ -20,6 +20,7 @@ from zoray._core.lookup.old_names import old_members
 from zoray._core.protocol.messages import replica_guest
 from zoray._core.run.identity import check_newcomer
 from zoray._core.schema import RunConfig
+from zoray._core.schema.head_start import head_start
 from zoray._core.system.progress import Throttle
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Stage
@@ -171,9 +172,10 @@ class Handshake:
             if not all(self._stalls and self._stalls.is_stuck(name) for name in self._makers):
                 await asyncio.wait(self._makers.values(), timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
                 continue
-            if not (config.trainable_rule.has_file or replica.round_trip.is_short):
+            has_file = config.trainable_rule.has_file or head_start(config) == "probe"
+            if not (has_file or replica.round_trip.is_short):
                 return
-            stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
+            stage = Stage.TRAINABLE if has_file else Stage.LOADING
             self._makers[replica.name] = asyncio.get_running_loop().create_future()
             try:
                 self._take_file(await self._ask(replica, stage, records.MakeTrainableFile()))

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from zoray._core.ledger.header import NewHead
 from zoray._core.run.class_report import ClassRow, f1_of
 from zoray.errors import shorten
 
@@ -32,6 +33,17 @@ class ClassTable:
     title: str
     headings: list[str]
     rows: list[list[str]]
+    is_matrix: bool = False
+
+
+def describe_new_head(classes: int, head: NewHead) -> str:
+    """Say what a run's new classification head starts from."""
+    start = {
+        "probe": f", starting from a linear probe on {head['rows']:,} rows",
+        "zero": ", starting at zero",
+        "seed": "",
+    }
+    return f"a new head for {classes:,} classes{start[head['start']]}"
 
 
 def classes_on_page(evaluations: Sequence[Report]) -> dict[str, Any] | None:
@@ -87,7 +99,7 @@ def _matrix(names: list[str], cells: Sequence[Sequence[int]]) -> ClassTable:
     rows = [[name, *["0"] * len(names)] for name in names]
     for true, predicted, count in cells:
         rows[true][1 + predicted] = f"{count:,}"
-    return ClassTable("Confusion matrix", ["true \\ predicted", *headings], rows)
+    return ClassTable("Confusion matrix", ["true \\ predicted", *headings], rows, is_matrix=True)
 
 
 def _mistakes(names: list[str], cells: Sequence[Sequence[int]]) -> ClassTable:

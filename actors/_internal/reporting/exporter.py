@@ -216,8 +216,10 @@ class Exporter:
             self._set(transfer_wait_ratio=waiting_share)
 
     @old_arguments(found="evaluation", rewards="metric")
-    def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
-        """Record a complete evaluation."""
+    def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS, step: int | None = None) -> None:
+        """Record a complete evaluation, of the weights at a step."""
+        if step is not None:
+            self._set(eval_step=step)
         for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
             # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
             if value or any(metric.samples for metric in self._metrics[name].collect()):

@@ -35,6 +35,7 @@ import ray
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
+from actors._internal.reporting.class_tables import describe_new_head
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.gpu_metrics import read_gpus
 from actors._internal.reporting.journal import Journal
@@ -54,6 +55,7 @@ from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State
 from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.glances import has_glances
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import Request
@@ -154,6 +156,11 @@ class Frontend:
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
         journal.classes = ClassReporter.of(config, ledger.header)
+        journal.glances = has_glances(config)
+        if (new_head := ledger.header.get("new_head")) is not None:
+            journal.probe_rows = new_head["rows"]
+            if not ledger.next_step:
+                journal.say(describe_new_head(ledger.header["labels"]["num_labels"] or 0, new_head))
         delay = Delay.of(config)
         rows = 0 if config.hides_data else first.rows
         journal.begin(

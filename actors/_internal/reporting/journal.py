@@ -65,6 +65,8 @@ class Journal:
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
         also_trained: Number of the evaluated examples that are trained on too, or None while it is not known.
         classes: What adds a classification's scores by class to the rows of evaluations.
+        glances: Whether the evaluations between the first and the last are glances (`zoray._core.run.glances`).
+        probe_rows: Number of rows to which a new head was fitted before step 0.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
     """
@@ -105,6 +107,8 @@ class Journal:
         self._log = file_logger(folder, private=private)
         self.ledger: Ledger | None = None
         self.classes = ClassReporter()
+        self.glances = False
+        self.probe_rows = 0
         self.reward_failure = ""
         self.also_trained: int | None = None
 
@@ -165,7 +169,7 @@ class Journal:
         for row in evaluations:
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
-                self._evaluated(evaluation_of(row))
+                self._evaluated(evaluation_of(row), row["step"])
                 if self.also_trained is None:
                     self.also_trained = row.get("also_trained")
         if eval_digest and not is_comparable:
@@ -268,8 +272,10 @@ class Journal:
             row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
             row |= self.classes.report(evaluation.class_counts)
             row |= {"also_trained": self.also_trained} if self.also_trained else {}
+            row |= {"glance": True} if self.glances and record.step and record.update else {}
+            row |= {"probe_rows": self.probe_rows} if self.probe_rows and not record.step else {}
             self.folder.append("evaluations", row | self._sites_evaluated(record))
-            self._evaluated(replace(evaluation, class_counts=None))  # a status must not grow with the classes
+            self._evaluated(replace(evaluation, class_counts=None), record.step)  # a status has no classes
             self._trackers.evaluation(record.step, evaluation, self.progress.metric)
             self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
         if record.digest is not None:
@@ -307,9 +313,11 @@ class Journal:
             recent.append(row)
             yield int(row["step"]), row["loss"]
 
-    def _evaluated(self, evaluation: Evaluation) -> None:
-        self.progress = replace(self.progress, first=self.progress.first or evaluation, last=evaluation)
-        self.exporter.evaluated(evaluation, self.progress.metric)
+    def _evaluated(self, evaluation: Evaluation, step: int) -> None:
+        if self.progress.first is None:
+            self.progress = replace(self.progress, first=evaluation, first_step=step)
+        self.progress = replace(self.progress, last=evaluation, last_step=step)
+        self.exporter.evaluated(evaluation, self.progress.metric, step)
 
     def _sites_evaluated(self, record: StepRecord) -> dict[str, Any]:
         """Report each site's evaluation, and return the columns that sites change in the row of the total."""

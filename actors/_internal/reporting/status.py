@@ -73,6 +73,7 @@ class Progress:
         activations: Bytes that the shards of pipelines have received from each other since it started.
         transfer_share: Share of the time of recent passes in which they waited for weights or activations. None for
             resident replicas, and while it is not known.
+        first_step, last_step: Steps of the evaluations `first` and `last`.
     """
 
     step: int
@@ -122,6 +123,8 @@ class Progress:
     uneven_share: float = 0.0
     activations: int = 0
     transfer_share: float | None = None
+    first_step: int | None = None
+    last_step: int | None = None
 
     @property
     def step_examples(self) -> int:

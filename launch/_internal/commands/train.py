@@ -163,6 +163,8 @@ def scale(
             "The number of replicas is missing.", where="REPLICAS", advice="Give it after the run's name."
         )
     number = [] if replicas is None else [str(replicas)]
+    if job_server(address):
+        typer.echo(f"asking the head to scale {run}: it starts a job for that, which takes some seconds", err=True)
     if not on_cluster(address, output_dir, "scale", run, *number, *words, *machines):
         from launch._internal.watching import status
 

@@ -19,8 +19,19 @@ from launch._internal.commands.options import (
 )
 
 
-def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
-    """Show all runs."""
+def listing(
+    as_json: Json = False,
+    output_dir: Runs = "runs",
+    address: Address = None,
+    runs: Annotated[list[str] | None, typer.Argument(help="Runs to compare; by default all are listed.")] = None,
+) -> None:
+    """Show all runs, or compare some: their scores, and the keys in which they differ."""
+    if runs:
+        if not read_on_cluster(job_server(address), output_dir, "list", runs, as_words(json=as_json)):
+            from launch._internal.watching import status
+
+            status.compare(runs, as_json, output_dir)
+        return
     if server := job_server(address):
         from launch._internal.jobs import remote
 

@@ -6,6 +6,7 @@
 | `machines` | finds the machines that could hold a replica, and checks their versions and storage |
 | `replicas` | checks the cluster: starts a trial replica on each machine, and takes it through the checks |
 | `hardware` | what a trial replica measures |
+| `timing` | the times of real steps and evaluations |
 | `sample` | the model and the data for a check without a run file |
 | `report` | results, and their text without secrets |
 """

@@ -13,6 +13,7 @@ from launch._internal.doctor.report import Report
 from launch._internal.doctor.sample import sample_config
 from launch._internal.jobs.job_client import NAME_KEY, SHORT_KEY, JobServer
 from launch._internal.policy import policy_of
+from launch._internal.runtime.threads import with_shared_cores
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores
@@ -37,6 +38,8 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     if address is not None:
         _run_on_head(address, None if path is None else config, overrides)
         return
+    if path is not None:
+        config, _ = with_shared_cores(config)  # as the run would, whose time depends on it
 
     import ray
 

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, chain
 from typing import Any
 
+import psutil
 import ray
 
 from actors._internal.cluster.machines import no_room
 from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.reporting.status import counted
 from actors.replica import ReplicaActor
 from launch._internal.doctor.machines import Machine, await_reply, check_machines, suitable_machines
 from launch._internal.doctor.report import Report, shareable
-from launch._internal.doctor.sample import with_local_sample
+from launch._internal.doctor.sample import is_sample, with_local_sample
+from launch._internal.terminal.run_time import RunTime
 from zoray._core.ledger.header import Header
+from zoray._core.run.glances import glance_steps
 from zoray._core.schema import RunConfig
 from zoray._core.transport.base import gpus_to_share
 from zoray._core.transport.records import HandshakeReply
@@ -26,6 +33,9 @@ _TIMEOUT = 300.0
 
 _MODEL_TIMEOUT = 3600.0
 """Seconds for a check that may download a model, or start vLLM."""
+
+_PARTS_OF_START = ("driver", "device", "model", "self-check")
+"""The checks that do what a replica's start does. The first of them waits for the process to import torch."""
 
 _NETWORK_ADVICE = (
     "let the workers reach each other on all ports; name the interface in NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME; "
@@ -51,16 +61,24 @@ class _Check:
 
 @dataclass(slots=True)
 class FirstReplica:
-    """What the first replica decides for all others, as in a run."""
+    """What the first replica decides for all others, as in a run.
+
+    Attributes:
+        start_seconds: Time that this command took to start and to reach Ray, as `zoray train` would.
+        rooms: Number of processes that fit on each machine, in descending order.
+    """
 
     dtype: str = "auto"
     trainable_files: list[bytes] = field(default_factory=list)
     reply: HandshakeReply | None = None
     machine: str = ""
+    start_seconds: float = 0.0
+    rooms: list[int] = field(default_factory=list)
 
 
 async def check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
     """Check the cluster, and return the configuration with the dtype that was checked."""
+    start_seconds = time.time() - psutil.Process().create_time()
     pool = ReplicaPool(embedded=embedded)
     needs = pool.needs_of_process(config)
     machines = suitable_machines(needs)
@@ -75,7 +93,7 @@ async def check_cluster(config: RunConfig, embedded: bool, report: Report) -> Ru
     for machine in machines:
         if placements and not machine.room:
             report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
-    first = await check_replicas(placements, config, needs, report)
+    first = await check_replicas(placements, config, needs, report, start_seconds)
     return config.with_dtype(first.dtype)
 
 
@@ -95,14 +113,20 @@ def place_replicas(machines: Sequence[Machine], shards: int) -> list[list[Machin
 
 
 async def check_replicas(
-    placements: Sequence[Sequence[Machine]], config: RunConfig, needs: Mapping[str, float], report: Report
+    placements: Sequence[Sequence[Machine]],
+    config: RunConfig,
+    needs: Mapping[str, float],
+    report: Report,
+    start_seconds: float = 0.0,
 ) -> FirstReplica:
     """Run the trial replicas at the same time, except for those that share a machine.
 
     Args:
         needs: CPUs and GPUs that each process reserves.
+        start_seconds: As in `FirstReplica`.
     """
-    first = FirstReplica(dtype=config.dtype)
+    rooms = sorted((machine.room for machine in {*chain(*placements)}), reverse=True)
+    first = FirstReplica(dtype=config.dtype, start_seconds=start_seconds, rooms=rooms)
     waiting = list(placements)
     while waiting:
         taken: set[Machine] = set()
@@ -124,7 +148,9 @@ class _TrialReplica:
     ) -> None:
         self._machines = machines
         self._name = "+".join(dict.fromkeys(machine.name for machine in machines))
+        self._run = config
         self._run_compiles = config.compiled
+        self._start_seconds = first.start_seconds
         self._config = config.model_copy(update={"max_steps": 2})  # a short run is not compiled, which takes minutes
         self._device = config.device
         self._first = first
@@ -140,7 +166,10 @@ class _TrialReplica:
                     report.not_run(check.name, self._name, why_not)
                     continue
                 try:
+                    began = time.monotonic()
                     report.passed(check.name, self._name, await check.run())
+                    if check.name in _PARTS_OF_START:
+                        self._start_seconds += time.monotonic() - began
                 except ZorayError as error:
                     report.failed(check.name, self._name, error)
                     if check.is_needed:
@@ -172,6 +201,7 @@ class _TrialReplica:
             _Check("same files", self._compare_identity, "there is one replica" if is_alone else None, is_needed=False),
             _Check("prefetch", self._check_prefetch, no_gathering, is_needed=False),
             _Check("step", self._time_step),
+            _Check("whole run", self._time_run, "the sample is no run" if is_sample(self._config) else None),
         ]
 
     async def _check_driver(self) -> str:
@@ -225,6 +255,23 @@ class _TrialReplica:
     async def _time_step(self) -> str:
         detail = (await self._call("time_step", self._reply.header, timeout=_MODEL_TIMEOUT))[0]
         return f"{detail}; the run itself will be compiled" if self._run_compiles else str(detail)
+
+    async def _time_run(self) -> str:
+        """Return the time of the run, if each of its replicas that the cluster has room for is as fast as this one."""
+        run = self._run
+        reply = self._reply
+        of_pass, update, first_batch, batch = (await self._call("time_steps", timeout=_MODEL_TIMEOUT))[0]
+        shards = run.memory.shards
+        replicas = max(1, min(run.replicas, sum(self._first.rooms) // shards))
+        lanes = replicas * run.memory.lanes
+        step = math.ceil(len(run.passes) / lanes) * of_pass + update
+        rounds = math.ceil(reply.eval_batches / lanes)
+        start = self._start_seconds + rounds * max(0.0, first_batch - batch)
+        glance = glance_steps(run, reply.tokens_per_example, reply.eval_tokens)
+        machines = sum(held < replicas * shards for held in accumulate([0, *self._first.rooms[:-1]]))
+        whole = RunTime.of(run, start, step, rounds * batch, glance, machines)
+        assumed = f"{counted(replicas, 'replica')} as fast as this one"
+        return f"{whole}, with {assumed}, and {step:.3g} s for a step's passes and update"
 
     async def _dtype(self) -> str:
         if self._first.dtype == "auto":
@@ -294,6 +341,14 @@ class TrialProcess(ReplicaActor):
         self.worker.follow(header)
         with self._explained("a pass"):
             return check_prefetch(self.worker)
+
+    def time_steps(self) -> tuple[float, ...]:
+        """Return the `Timing` of a few real steps. Call `time_step` first."""
+        from launch._internal.doctor.timing import time_steps
+
+        assert self._batches is not None
+        with self._explained("a step"):
+            return tuple(time_steps(self.worker, self._batches, self.config.peak_rate))
 
     def time_step(self, header: Header) -> str:
         """Time a step, and describe the result. `header` is that of the handshake."""

@@ -27,6 +27,11 @@ def sample_config(overrides: Sequence[str]) -> RunConfig:
     return from_document(Document("the sample run", keys), Path.cwd(), overrides, complete=not has_data)
 
 
+def is_sample(config: RunConfig) -> bool:
+    """Return whether a configuration has the sample's model."""
+    return config.model == _MODEL
+
+
 def with_local_sample(config: RunConfig) -> RunConfig:
     """Return the configuration with this machine's copy of the sample, wherever it names the sample."""
     if config.model == _MODEL:

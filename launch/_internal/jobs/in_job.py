@@ -17,14 +17,11 @@ import psutil
 from launch._internal.inputs import inputs_of, with_inputs_at
 from launch._internal.jobs.replaced_code import keep_code_in_bucket, keep_overwritten
 from launch._internal.jobs.run_code import CODE_KEY, code_of, names_code, report_changes
-from zoray._core.config.uploads import KEPT, UPLOAD, with_texts, within_upload
+from zoray._core.config.uploads import JOB_CONFIG, KEPT, UPLOAD, with_texts, within_upload
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import exists, is_uri, new_files
 from zoray.errors import ConfigError, ResourceError, ZorayError, reason
-
-JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
-"""Variable from which `ray.init` takes the job's runtime environment."""
 
 
 def lasting(path: str) -> str:

@@ -14,7 +14,7 @@ from zoray._core.config.yaml12 import in_yaml
 from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import Needs, needs
 from zoray._core.loading.shapes import ModelShapes, Shapes
-from zoray._core.loading.step_cost import GPU_FLOPS, LINKS, with_kind
+from zoray._core.loading.step_cost import GPU_FLOPS, with_kind
 from zoray._core.lookup.registry import MEMORY_KINDS
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
@@ -32,7 +32,7 @@ class KindCost:
     Attributes:
         host_bytes, device_bytes: Memory of each process, on its machine and on its GPU.
         step_bytes: Weights or activations that a step moves inside all replicas.
-        step_seconds: Estimated time of a step on GPUs, by the link between the shards.
+        step_seconds: Estimated time of a step on GPUs, by the link between the shards. Empty on CPUs.
     """
 
     memory: dict[str, str | int]
@@ -78,7 +78,7 @@ def _cost(config: RunConfig, shapes: Shapes, devices: int, fits_whole: bool) -> 
         host_bytes=sum(need.host.values()),
         device_bytes=sum(need.device.values()),
         step_bytes=moved,
-        step_seconds=kind.step_seconds(shapes, moved),
+        step_seconds=kind.step_seconds(shapes, moved) if config.gpus_per_replica else {},
     )
 
 
@@ -88,7 +88,7 @@ def print_kinds(costs: list[KindCost]) -> None:
         return
     on_gpus = any(cost.device_bytes for cost in costs)
     table = Table("memory", box=None, pad_edge=False)
-    for heading in ("replicas", "host", *(["GPU"] if on_gpus else []), "moves", *LINKS):
+    for heading in ("replicas", "host", *(["GPU"] if on_gpus else []), "moves", *costs[0].step_seconds):
         table.add_column(heading, justify="right", no_wrap=True)
     for cost in costs:
         sizes = [cost.host_bytes, *([cost.device_bytes] if on_gpus else []), cost.step_bytes]
@@ -97,8 +97,9 @@ def print_kinds(costs: list[KindCost]) -> None:
         table.add_row(in_yaml(cost.memory), str(cost.replicas), *map(size, sizes), *times)
     console = Console(highlight=False, markup=False, width=120)
     gpus = f"GPUs of {GPU_FLOPS / 1e12:g} TFLOP/s"
-    console.print("These kinds fit. Each row has a process's memory, the bytes that a step moves inside replicas,")
-    console.print(f"and its estimated time for each link, on {gpus} with rows of full length:")
+    console.print("These kinds fit. Each row has a process's memory, and the bytes that a step moves inside replicas.")
+    if costs[0].step_seconds:
+        console.print(f"Then comes a step's estimated time for each link, on {gpus} with rows of full length.")
     console.print(table)
 
 

@@ -1,8 +1,9 @@
-"""`zoray plan`: how much memory a run needs, how many replicas a machine holds, and what would fit if none does."""
+"""`zoray plan`: the memory and time of a run, how many replicas a machine holds, and what would fit if none does."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -17,9 +18,11 @@ from actors._internal.reporting.device_count import describe_devices, unused_gpu
 from launch._internal.policy import policy_of
 from launch._internal.preparing.kinds import compare_kinds, print_kinds
 from launch._internal.preparing.small_passes import host_notes
+from launch._internal.runtime.threads import with_shared_cores
 from launch._internal.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
+from launch._internal.terminal.run_time import RunTime, estimate
 from launch._internal.watching.growth import describe_plan, planned_steps
 from zoray._core.config.load import NewRunFile
 from zoray._core.config.recipe_choice import describe_training
@@ -99,6 +102,7 @@ def plan(
     notes = [*_notes(config, shapes), *volume_notes(config, shapes), *host_notes(config, shapes, machine.processes)]
     if not config.gpus_per_replica:
         notes += unused_gpus(config, devices or (1 if device_memory else len(_gpu_sizes())))
+    time, assumptions = _time(config, shapes, machine, need) if machines else (None, [])
     if as_json:
         least, most = planned_steps(config)
         facts = {
@@ -121,6 +125,8 @@ def plan(
             "replicas_per_machine": replicas,
             "changes": changes,
             "kinds": list(map(asdict, kinds)),
+            "time": time
+            and asdict(time) | {"seconds": time.seconds, "machine_hours": time.machine_hours, "assumes": assumptions},
         }
         print(json.dumps(facts | data_facts))
     else:
@@ -141,6 +147,9 @@ def plan(
             f"and the sum {size(traffic.coordinator)}."
         )
         print_kinds(kinds)
+        if time:
+            print(f"The whole run takes {time}.")
+            print(f"That is a rough estimate. It assumes {'; '.join(assumptions)}. `zoray doctor` measures it.")
         for line in [*data_lines, *(f"note: {note}" for note in notes)]:
             print(line)
     if not machines:
@@ -148,6 +157,16 @@ def plan(
         if changes and "find_rate" in run_file.implied_method(config):
             advice += ". Also add find_rate=true: without it, a key of SPSA selects method curvature"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
+
+
+def _time(config: RunConfig, shapes: ModelShapes, machine: Machine, need: Needs) -> tuple[RunTime, list[str]]:
+    """Return the time of a run on as many such machines as its replicas need, and what that assumes."""
+    config, _ = with_shared_cores(config)
+    each = machine.processes(config, need)
+    if not config.gpus_per_replica:
+        each = min(each, max(1, (os.cpu_count() or 1) // config.threads_per_replica))
+    processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
+    return estimate(config, shapes, -(-processes // each))
 
 
 def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:

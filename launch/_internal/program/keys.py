@@ -142,7 +142,7 @@ class RunKeys(TypedDict, total=False):
     """
     teacher_revision: str | None
     """As `revision`, for the teacher."""
-    model_rules: Literal[1, 2, 3, 4, 5, 6]
+    model_rules: Literal[1, 2, 3, 4, 5, 6, 7]
     """Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the
     version that it began with.
     """
@@ -343,8 +343,8 @@ class RunKeys(TypedDict, total=False):
     larger of 120 and the time of ten usual steps.
     """
     eval_steps: float | None
-    """Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: only at the
-    start and the end.
+    """Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: at the start,
+    at the end, and [up to nine times between](monitoring.md#evaluations) without a snapshot.
     """
     max_eval_samples: int | None
     """Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all."""

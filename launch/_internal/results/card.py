@@ -144,16 +144,19 @@ def _scores(folder: RunFolder, config: RunConfig, step: int) -> str:
     task = config.task
     cells = {}
     overlap = []
+    first = "before training"
     with suppress(KeyError, TypeError):  # a damaged table must not stop an export
         for row in comparable_rows(folder.rows("evaluations")):
             macro_f1 = "" if row.get("macro_f1") is None else f", macro F1 {row['macro_f1']:.4f}"
             cells[row["step"]] = f"{evaluation_of(row).text(task.metric)}{macro_f1} | {row['count']}"
+            if row.get("probe_rows"):
+                first += ": a linear probe"
             if count := row.get("also_trained"):
                 overlap = ["", overlap_sentence(count, max(count, row["count"]))]
     if step not in cells:
         return f"## Held-out scores\n\nThe run has no evaluation of this model, that of step {step}."
     lines = ["## Held-out scores", "", "| model | scores | examples |", "|---|---|---|"]
-    for number, name in {0: "before training", step: f"this one, of step {step}"}.items():
+    for number, name in {0: first, step: f"this one, of step {step}"}.items():
         if number in cells:
             lines.append(f"| {name} | {cells[number]} |")
     lines += overlap

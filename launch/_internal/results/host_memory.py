@@ -6,8 +6,8 @@ import os
 import shlex
 import socket
 
-from launch._internal.jobs.in_job import JOB_CONFIG
 from launch._internal.terminal.console import size
+from zoray._core.config.uploads import JOB_CONFIG
 from zoray._core.loading.shapes import BYTES_PER_NUMBER, parameter_bytes, quick_shapes
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig

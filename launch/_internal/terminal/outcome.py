@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+import os
+import shlex
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
+from actors._internal.reporting.class_tables import class_warnings
 from actors._internal.reporting.status import evaluation_of, in_steps
+from launch._internal.stored.code import stored_keys
 from launch._internal.terminal.class_lines import class_summary
 from launch._internal.terminal.console import plain_console
+from zoray._core.config.uploads import JOB_CONFIG
 from zoray._core.data.held_out import overlap_sentence
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
@@ -19,6 +24,7 @@ from zoray._core.lookup.old_names import old_arguments
 from zoray._core.run.folder import RunFolder, table_name
 from zoray._core.run.retention import best_of, best_step, eval_losses, left_out_steps
 from zoray._core.schema import RunConfig
+from zoray._core.store.base import CONFIG
 from zoray.errors import shorten
 
 
@@ -32,6 +38,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     first = evaluations[min(evaluations)]
     last = evaluations[max(evaluations)]
     when = f"after {in_steps(max(evaluations))}" if max(evaluations) else "before the first step"
+    probe_rows = comparable_rows(rows)[0].get("probe_rows")
     if first is last:
         lines = [f"held-out {last.text(metric)} {when}, on {last.count} examples"]
     else:
@@ -44,21 +51,50 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
                 lines.insert(0, f"{text}, on {last.count} examples")
+    if probe_rows:
+        lines.append(_beside_probe(probe_rows, first, last))
     if count := rows[-1].get("also_trained"):
         lines.append(overlap_sentence(count, max(count, last.count)))
     lines += class_summary(rows[-1], comparable_rows(rows)[0])
     for site, row in rows[-1].get("sites", {}).items():
         lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
-    if (best := better_than_last(folder, step)) is not None:
-        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
+    best = best_of({number: evaluation.loss for number, evaluation in evaluations.items() if 0 < number <= step})
+    if best not in (None, max(evaluations)) and not _weights_classes(rows[-1]):
+        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best or 0].loss)}")
     elif len(evaluations) > 2 and last.loss <= first.loss and not _weights_classes(rows[-1]):
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     lines += _setback(folder, metric, comparable_rows(rows)[0], rows[-1])
+    if class_warnings(rows[-1]) and not rows[-1].get("glance"):
+        lines += _train_longer(folder)
     if others := {row["step"] for row in rows if row["step"] not in evaluations} | set(left_out_steps(folder, step)):
         lines.append(_left_out(folder, sorted(others)))
     if max(evaluations) < step:
         lines.append(f"not evaluated after {in_steps(step)}: `zoray eval {folder.reference}` does it")
     return lines
+
+
+def _beside_probe(rows: int, first: Evaluation, last: Evaluation) -> str:
+    """Say what the linear probe of a new head had, which no step has learned, and what the steps have added."""
+    text = f"step 0 is a linear probe on {rows:,} training rows: it had accuracy {first.accuracy:.1%}"
+    if first is last:
+        return text
+    points = 100 * (last.accuracy - first.accuracy)
+    return f"{text}, and training added {points:+.1f} points, and {last.loss - first.loss:+.4f} to the loss"
+
+
+def _train_longer(folder: RunFolder) -> list[str]:
+    """Return the command for twice the steps of a run that is complete. A falling learning rate needs a new run."""
+    keys = stored_keys(folder)
+    steps = keys.get("max_steps")
+    if keys.get("privacy") or folder.read_state().get("state") != "done" or not isinstance(steps, int):
+        return []
+    if keys.get("lr_scheduler_type") == "constant":
+        return [f"to train longer: `zoray resume {shlex.quote(folder.reference)} max_steps={2 * steps}`"]
+    longer = f"max_steps={2 * steps} run_name={folder.name}-longer"
+    if folder.store.is_remote or JOB_CONFIG in os.environ:  # the reader's machine lacks the run's folder
+        return [f"to train longer, start the run file anew with {longer}"]
+    command = f"zoray train {shlex.quote(folder.store.locate(CONFIG))} {longer}"
+    return [f"to train longer, start anew, because the learning rate has fallen to 0: `{command}`"]
 
 
 def _left_out(folder: RunFolder, steps: list[int]) -> str:
@@ -86,7 +122,10 @@ def _setback(folder: RunFolder, metric: Metric, first_row: dict[str, Any], last_
     else:
         is_worse = math.isfinite(first.loss) and not last.loss <= first.loss  # also if it is NaN
         verdict = f"{metric.name}, the run ends {'no better' if _may_be_chance(first, last) else 'worse'}"
-    return [f"by its held-out {verdict} than {began}. {_remedy(folder, metric)}"] if is_worse else []
+    remedy = _remedy(folder, metric) if is_worse else ""
+    if first_row.get("probe_rows"):
+        remedy += ". With `--step 0`, `zoray export` and `zoray predict` take the probe"
+    return [f"by its held-out {verdict} than {began}. {remedy}"] if is_worse else []
 
 
 def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:

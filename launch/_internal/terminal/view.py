@@ -17,6 +17,7 @@ from actors._internal.reporting.waiting import waiting_facts
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import clock, plain_console, size
 from zoray._core.rollouts.statistics import by_function
+from zoray._core.system.progress import phase_of, share_in
 from zoray.errors import shorten
 
 _MAX_REPLICAS = 12
@@ -59,7 +60,10 @@ def view(status: RunStatus, width: int) -> RenderableType:
     progress = status.progress
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))
-    bar = ProgressBar(total=progress.max_steps, completed=progress.completed, width=60)
+    if status.state == "starting":  # no step is under way, so the bar is that of the phase
+        bar = ProgressBar(total=1, completed=share_in(doing, phase_of(doing)), width=60)
+    else:
+        bar = ProgressBar(total=progress.max_steps, completed=progress.completed, width=60)
     grid.add_row(Text("progress", "dim"), bar)
     active = status.count("active")
     replicas = describe_replicas(status.target, active, status.count("starting"), bool(progress.refusal))
@@ -81,7 +85,7 @@ def view(status: RunStatus, width: int) -> RenderableType:
     curve = [(step, progress.metric.value(loss)) for step, loss in progress.curve]
     where = position(progress.step, progress.done, progress.max_steps).replace("/", " of ")
     return Group(
-        Text(f"{status.run}: {doing}, step {where}", "bold"),
+        Text(f"{status.run}: {doing}" + ("" if status.state == "starting" else f", step {where}"), "bold"),
         grid,
         *(Text(row, "cyan", no_wrap=True) for row in chart(curve, min(width, 80))),
         _replicas(status),
@@ -93,9 +97,12 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     rows = []
     if progress.remaining is not None:
         rows.append(("time left", clock(progress.remaining)))
+    when = "" if progress.last_step is None else f", at step {progress.last_step}"
     if progress.last is not None:
-        rows.append(("held-out", progress.last.text(progress.metric)))
-    rows += [(f"  at {site}", part.text(progress.metric)) for site, part in progress.site_evaluations.items()]
+        rows.append(("held-out", progress.last.text(progress.metric) + when))
+    if progress.first is not None and progress.first_step != progress.last_step:
+        rows.append(("at first", f"{progress.first.text(progress.metric)}, at step {progress.first_step}"))
+    rows += [(f"  at {site}", part.text(progress.metric) + when) for site, part in progress.site_evaluations.items()]
     if progress.last_lost:
         rows.append(("last lost", f"{_printable(progress.last_lost):.200}"))
     if progress.sites_away:

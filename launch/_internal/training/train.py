@@ -304,7 +304,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     lock.release()
     if join_successor(supervisor, folder, current, finish, lock.term.job):
         return
-    took = clock(time.monotonic() - began)
+    took = clock(time.monotonic() - began) + (" since the resume" if resume else "")
     end = "ended by an error" if finish.reason in _ERRORS else finish.text
     if finish.reason == "storage" and folder.store.is_remote:  # there is no status to read, or it is another job's
         _raise_unless_done(finish, folder, supervisor.interrupted)

@@ -266,7 +266,7 @@ class Search:
         """Train a trial up to a step, unless that was done before."""
         # The trials of all searches have the same names, and would meet in a snapshot_dir.
         fixed = {"output_dir": str(self._study), "snapshot_dir": None, "run_name": name, "report_to": "none"}
-        schedule = {"max_steps": steps, "lr_scheduler_type": "constant", "eval_steps": None, "save_steps": None}
+        schedule = {"max_steps": steps, "lr_scheduler_type": "constant", "eval_steps": steps, "save_steps": None}
         config = RunConfig.model_validate(
             {**self._config.model_dump(exclude=_NOT_IN_TRIALS), **fixed, **schedule, **keys}
         )

@@ -10,10 +10,10 @@ from dataclasses import replace
 from actors._internal.reporting.growth import batch_unit, price_of_scaling
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
-from launch._internal.jobs.in_job import JOB_CONFIG
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.load import with_memory
+from zoray._core.config.uploads import JOB_CONFIG
 from zoray._core.config.yaml12 import in_yaml
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger

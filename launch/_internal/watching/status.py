@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from rich.table import Table
+from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts
 from actors._internal.reporting.machine_time import time_facts
@@ -29,6 +30,7 @@ from launch._internal.terminal.display import Display
 from launch._internal.terminal.outcome import better_than_last, outcome
 from launch._internal.terminal.view import show_starting, show_status
 from launch._internal.watching.client import RunClient
+from launch._internal.watching.comparison import differences, flat_keys
 from zoray._core.ledger.floor import FOLDER
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import is_complete, snapshot_steps
@@ -59,6 +61,42 @@ def listing(as_json: bool, output_dir: str) -> None:
         cells = (text or "-" for text in (about["held_out"], about["date"], model))
         table.add_row(status.run, status.state, where, loss, *cells, reason)
     plain_console().print(table)
+
+
+def compare(runs: Sequence[str], as_json: bool, output_dir: str) -> None:
+    """Show a column for each run, with its latest evaluation and its values of the keys in which the runs differ."""
+    folders = [RunFolder.find(run, output_dir) for run in runs]
+    statuses = list(map(stored_status, folders))
+    differing = differences(list(map(flat_keys, folders)))
+    if as_json:
+        keys = [{key: values[index] for key, *values in differing} for index in range(len(runs))]
+        listed = map(as_listed, folders, statuses)
+        print(to_json([row | {"differences": own} for row, own in zip(listed, keys, strict=True)]))
+        return
+    scores = [_scores(folder, status.progress) for folder, status in zip(folders, statuses, strict=True)]
+    table = Table(box=None, pad_edge=False)
+    for heading in ("", *(status.run for status in statuses)):
+        table.add_column(Text(heading), overflow="fold")
+    table.add_row("state", *(status.state for status in statuses))
+    for name in dict.fromkeys(name for own in scores for name in own):
+        table.add_row(name, *(own.get(name, "-") for own in scores))
+    table.add_row()
+    for row in differing:
+        table.add_row(*map(Text, row))
+    plain_console().print(table)
+    if not differing and len(runs) > 1:
+        plain_console().print("no key differs")
+
+
+def _scores(folder: RunFolder, progress: Progress) -> dict[str, str]:
+    scores = {"step": position(progress.step, progress.done, progress.max_steps)}
+    row = folder.last("evaluations") or {}
+    if row.get("loss") is not None:
+        scores["evaluated at step"] = str(row["step"])
+        error = f" ± {row['standard_error']:.4f}" if row.get("standard_error") else ""
+        scores[f"held-out {progress.metric.name}"] = f"{progress.metric.value(row['loss']):.4f}{error}"
+    forms = {"accuracy": ("accuracy", ".1%"), "macro_f1": ("macro F1", ".3f"), "score": ("score", ".4f")}
+    return scores | {f"held-out {name}": f"{row[key]:{form}}" for key, (name, form) in forms.items() if row.get(key)}
 
 
 def show(run: str, as_json: bool, output_dir: str) -> None:

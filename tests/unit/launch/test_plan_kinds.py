@@ -81,7 +81,8 @@ def test_the_command_prints_a_row_for_each_kind(tmp_path):
     file = str(write_config(tmp_path, trainable="lora", memory={"kind": "pipeline", "shards": 2}))
     text = CliRunner().invoke(app, ["plan", file]).output
     facts = json.loads(CliRunner().invoke(app, ["plan", file, "--json"]).stdout)
-    assert "of activations inside" in text and "gathers" not in text and "10 Gbit/s" in text
-    assert ["unused" in line for line in text.splitlines() if line.startswith("{kind")] == [False] * 3 + [True]
+    assert "of activations inside" in text and "gathers" not in text and "TFLOP" not in text
+    on_gpus = CliRunner().invoke(app, ["plan", file, "gpus_per_replica=1", "--device-memory=16GiB"]).output
+    assert ["unused" in line for line in on_gpus.splitlines() if line.startswith("{kind")] == [False] * 3 + [True]
     assert len(facts["kinds"]) == 4 and all(f"kind: {cost['memory']['kind']}" in text for cost in facts["kinds"])
     assert facts["step_bytes"]["inside_replicas"] == facts["kinds"][-1]["step_bytes"] > 0

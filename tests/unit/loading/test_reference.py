@@ -93,5 +93,5 @@ def test_weights_that_are_left_out_or_new_are_named(tmp_path: Path) -> None:
     base = str(make_model("bert", tmp_path))
     warnings = start_replica(tmp_path, base=base, kind="classification", layers=1, trainable="head").warnings
     (new,), (left_out,) = ([text for text in warnings if word in text] for word in ("newly initialized", "left out"))
-    assert "classifier" in new and "bert.pooler.dense" in new
+    assert "classifier" not in new and "bert.pooler.dense" in new
     assert "cls.predictions" in left_out and "bert.encoder.layer.1.*" in left_out and "layer.0" not in left_out

@@ -134,7 +134,8 @@ def test_a_new_head_is_always_trained(tmp_path: Path, tiny_model: Any) -> None:
     for trainable in ("bias_and_norm", "query", LORA):
         names = trained(load_model(model_config(folder, "classification", trainable=trainable), num_labels=3))
         assert any("classifier" in name and name.endswith("weight") for name in names)
-        assert any("pooler" in name and name.endswith("weight") for name in names)
+        # With LoRA, a layer below the probe stays as the probe saw it.
+        assert any("pooler" in name and name.endswith("weight") for name in names) == (trainable != LORA)
         assert not any(name.endswith("intermediate.dense.weight") for name in names)
 
 

@@ -12,14 +12,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
 from zoray._core.config.column_forms import PREFERENCES, TaskKeys
 from zoray._core.config.yaml12 import Keys
 from zoray._core.lookup.registry import TASKS
+from zoray._core.lookup.versions import Rule
 from zoray._core.schema.defaults import rules_for
+from zoray._core.schema.head_start import head_start
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths, pass_for_length
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import SCORING_KEYS, imply_distillation, imply_kind
@@ -28,6 +30,7 @@ from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray._core.system.files import File, exists
+from zoray._core.system.progress import printing_progress
 from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 
@@ -80,12 +83,15 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
         task |= {"kind": "causal_lm"} | from_keys(task) | task  # `load` reports the path, and not the kind
     elif "template" not in task:
         _fill_in_task(data, where)
+    head = _head_of(data)
+    if head is not None and head.is_new:
+        data |= {key: value for key, value in head.step.items() if data.get(key) is None}
     if data.get("max_steps") is None:
         _fill_in_steps(data, where)
     elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
         _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
     if data.get("learning_rate") is None:
-        _fill_in_rate(data, where)
+        _fill_in_rate(data, where, head)
     fill_in_pass_size(data)
 
 
@@ -269,6 +275,33 @@ def _shorter_length(data: dict[str, Any]) -> int | None:
     return None
 
 
+class _Head(NamedTuple):
+    """Whether a classifier's head is new, and the defaults of a step's size that it then has."""
+
+    is_new: bool
+    step: dict[str, Any]
+
+
+def _head_of(data: dict[str, Any]) -> _Head | None:
+    """Look at the head of a run that would start a new one from a probe. Remote data are not fetched for that."""
+    with suppress(ValidationError, DataError, ModelError):  # the run reports it
+        config = RunConfig.model_validate({**data, "max_steps": 1})
+        if head_start(config) != "probe" or (data.get("learning_rate") and data.get(str(config.plan.size_key))):
+            return None
+        from zoray._core.data.class_labels.classes import read_classes
+        from zoray._core.data.class_labels.label_counts import MAX_CLASSES
+        from zoray._core.models.heads import checkpoint_classes, choose_head
+
+        step_for = config.trainable_rule.step_for_classes
+        has_no_head = checkpoint_classes(config.model_keys) is None
+        if not _is_local(config.task.train) or (has_no_head and not step_for(MAX_CLASSES)):
+            return _Head(has_no_head, step_for(len(getattr(config.task, "labels", None) or ())))
+        with printing_progress(is_hidden=False):
+            classes = read_classes(config)
+        return _Head(not choose_head(config.model_keys, classes.count, classes.id2label).keep, step_for(classes.count))
+    return None
+
+
 def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     with suppress(ValidationError):
         if RunConfig.model_validate(data).num_train_epochs is None:
@@ -334,7 +367,7 @@ def example_length(config: RunConfig) -> float | None:
     return None
 
 
-def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
+def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> None:
     """Fill in a learning rate that follows from the model. If only the cluster has the model, that happens there."""
 
     def hidden_size() -> int:
@@ -351,9 +384,15 @@ def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
 
     with suppress(ValidationError, ModelError):  # the run reports it
         config = RunConfig.model_validate(data)
+        if head is not None and not head.is_new and config.learning_rate is not None:
+            # The schema cannot know of a checkpoint's own head, whose defaults are those from before the probe.
+            config = RunConfig.model_validate(data | {"model_rules": Rule.HEAD_START.version_before})
+            data["learning_rate"] = config.learning_rate
         if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
             data["learning_rate"] = rate
-            _log.warning("learning_rate is not given: %g is the default for this model", rate)
+            if head is not None and head.is_new:
+                data |= config.recipe_rules.defaults_after_probe(RunConfig.model_validate(data))
+            _log.warning("learning_rate is not given: %g is the default for this model", data["learning_rate"])
         elif config.method == "grouped" and config.trainable_rule.overfits_by_repeating:
             _lower_rate_for_repeats(data, config)
 

@@ -16,6 +16,9 @@ from zoray._core.system.files import exists
 from zoray._upload_names import ESCAPE, ROOT, unescaped
 from zoray._upload_names import UPLOAD as UPLOAD
 
+JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""Variable from which `ray.init` takes the job's runtime environment."""
+
 INPUTS = "inputs"
 """The folder of a run that has its uploads, and the rows and the code that `zoray.train` was given as objects."""
 

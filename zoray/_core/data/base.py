@@ -174,6 +174,14 @@ class Task(ABC, Generic[_Section]):
         return math.ceil(self.eval_size / self._eval_batch_size)
 
     @property
+    def eval_tokens(self) -> int:
+        """Return the number of tokens that an evaluation reads, and that it generates at most."""
+        if self._held_out is None:
+            return 0
+        generated = getattr(self.settings, "max_new_tokens", 0) * self.eval_size
+        return int(self._held_out.sizes("tokens", self._eval_ids).sum()) + generated
+
+    @property
     def digest(self) -> str:
         """Return the SHA-256 (hex) of the tokenized training data."""
         return self._train.digest
@@ -397,8 +405,14 @@ def _eval_batch_size(config: DataConfig, lengths: npt.NDArray[np.int64]) -> int:
     """
     if config.task.generates:
         return config.rows_read
+    most = rows_at_once(config, int(lengths.max(initial=1)))
+    return max(config.rows_read, min(most, len(lengths) // _FEWEST_EVAL_BATCHES))
+
+
+def rows_at_once(config: DataConfig, length: int) -> int:
+    """Return how many examples of at most this many tokens share a forward without gradients."""
     tokens = min(_EVAL_TOKENS, config.rows_read * config.task.max_length)  # the memory plan has room for these
-    return max(config.rows_read, min(tokens // int(lengths.max(initial=1)), len(lengths) // _FEWEST_EVAL_BATCHES))
+    return max(config.rows_read, tokens // max(1, length))
 
 
 def _append_once(warnings: list[str], text: str) -> None:

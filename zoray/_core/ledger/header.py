@@ -72,6 +72,13 @@ class RecordedSite(TypedDict):
 TreeUse = Literal["evaluations", "all"]
 
 
+class NewHead(TypedDict):
+    """What a new classification head starts from, and the number of rows to which a probe was fitted."""
+
+    start: Literal["probe", "zero", "seed"]
+    rows: int
+
+
 class Prepared(TypedDict, total=False):
     """What the stages of a step decide on the first replica, and then follow on all.
 
@@ -80,12 +87,14 @@ class Prepared(TypedDict, total=False):
         packed: Whether backward passes run the rows of a batch as one.
         prefix_tree: Which work computes a prefix once that its rows share, where that pays. Without the key, none does.
         optimizer: Digest of a few steps of an optimizer with moments.
+        new_head: The start of a classifier's head, if it is not the checkpoint's. From `model_rules: 7` on.
     """
 
     sketches: list[list[float]]
     packed: bool
     prefix_tree: TreeUse
     optimizer: str
+    new_head: NewHead
 
 
 class Header(Prepared):

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from zoray._core.loading.load import attach_file
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import WeightStore
 from zoray._core.models.placeholders import has_new_head, load_placeholders
@@ -16,6 +17,7 @@ from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.trainables import make_trainable
+from zoray._core.trainables.head_start import needs_probe
 
 _BYTES_PER_WEIGHT = 64
 """Memory of a GPU for each trained weight, with its moments and the temporaries of an update."""
@@ -47,9 +49,11 @@ def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -
     recipe = make_recipe(config)
     with torch.random.fork_rng(devices=[]), quiet():
         checkpoint = load_placeholders(keys, **labels)
+        if needs_probe(config, checkpoint.model) and hasattr(checkpoint.model.base_model, "pooler"):
+            return None  # a new pooler is frozen too
         model = trainable.select(checkpoint.model, checkpoint.new)
         recipe.estimator.narrow(model, checkpoint.new)
-    model = trainable.attach(model, file)
+    model = attach_file(config, model, file)
     move_trained(model, _device(model))
     # The default store would give each placeholder memory of its own.
     optimizer = recipe.optimizer.make_state

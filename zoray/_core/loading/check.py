@@ -16,6 +16,7 @@ from zoray._core.forward.self_check.trials import first_forward
 from zoray._core.memory.base import is_partitioned, own_part
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.models.bnb import unrounded_activations
+from zoray._core.models.new_head import with_seeded_head
 from zoray._core.models.outputs import difference, logits_of, moved, sample_batch, tolerance
 from zoray._core.rollouts.source import without_adapter
 from zoray._core.schema.replica_keys import LoadCheckKeys
@@ -74,9 +75,10 @@ class Reference:
         Raises:
             ModelError: Its loss, its logits or its weights differ.
         """
-        faults = [] if self._logits is None else self._compare_outputs(replica, self._logits)
-        replica.memory.free_copies()
-        changed = [weight.name for weight in self._weights if weight.has_changed()]
+        with with_seeded_head(replica.model, replica.memory):
+            faults = [] if self._logits is None else self._compare_outputs(replica, self._logits)
+            replica.memory.free_copies()
+            changed = [weight.name for weight in self._weights if weight.has_changed()]
         if changed:
             faults.append(f"these weights have changed: {shorten(changed)}")
         if faults:

@@ -26,6 +26,7 @@ from zoray._core.loading.kinds.base import MakeMemory as MakeMemory
 from zoray._core.loading.kinds.base import MemoryKind
 from zoray._core.memory.arrival import noting_progress, reserving_nothing
 from zoray._core.memory.base import Resident, WeightStore
+from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.adapter_source import require_no_adapter
 from zoray._core.models.bnb_layers import freeze_scales, scales_as_parameters
 from zoray._core.models.bucket import skipping_files
@@ -38,6 +39,7 @@ from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import Dtype, best_dtype, prepare_gpu
 from zoray._core.trainables import make_trainable
+from zoray._core.trainables.head_start import fit_head, join_file, needs_probe, split_file, start_head
 
 _log = logging.getLogger(__name__)
 
@@ -164,12 +166,21 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory:
     """
     engine = make_engine(config)
     trainable = make_trainable(config)
-    needs_store = trainable.needs_store and not config.memory.rules.is_whole
-    with _in_store(model, memory, config.seed) if memory and needs_store else nullcontext() as store:
+
+    def in_store(is_needed: bool) -> AbstractContextManager[WeightStore | None]:
+        is_placed = is_needed and not config.memory.rules.is_whole
+        return _in_store(model, memory, config.seed) if memory and is_placed else nullcontext()
+
+    head = {}
+    if needs_probe(config, model):
+        with in_store(True) as store:
+            head = fit_head(config, model, task, store or Sweeps())
+        start_head(config, model, head)  # a calibration measures the loss
+    with in_store(trainable.needs_store) as store:
         trainable.store = store
         if store:
             task.objective.use_store(store)
-        file = trainable.make_file(lambda: engine.runnable_model(model), task)
+        file = join_file(trainable.make_file(lambda: engine.runnable_model(model), task), head)
     if file:
         # An external engine starts next, and needs the memory.
         gc.collect()
@@ -187,6 +198,13 @@ def _in_store(model: nn.Module, memory: MakeMemory, seed: int) -> Iterator[Weigh
     store.free_copies()
 
 
+def attach_file(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
+    """Return the loaded model with the parameters and the first weights that the run's core.safetensors describes."""
+    own, head = split_file(file)
+    start_head(config, model, head)
+    return make_trainable(config).attach(model, own)
+
+
 def make_replica(
     config: RunConfig,
     model: nn.Module,
@@ -196,7 +214,7 @@ def make_replica(
 ) -> Replica:
     """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
     trainable = make_trainable(config)
-    model = trainable.attach(model, file)
+    model = attach_file(config, model, file)
     engine = make_engine(config)
     optimizer = make_recipe(config).optimizer.make_state
     replica = Replica(

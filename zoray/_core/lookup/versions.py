@@ -44,6 +44,12 @@ class Rule(Enum):
     QUANTIZED_IN_DTYPE = "model_rules", 4, "Quantized layers compute in the run's `dtype`."
     RECORDED_TOOLS = "model_rules", 6, "The header has the schemas of the tools."
     FAST_BASE_DIGEST = "model_rules", 6, "The base model's digest hashes rows and columns, and not each index."
+    HEAD_START = "model_rules", 7, "A new classification head starts from a linear probe, or at zero."
+
+    @property
+    def version_before(self) -> int:
+        """Return the last version that does not follow the rule."""
+        return int(self.value[1]) - 1
 
     def holds_in(self, run: Any) -> bool:
         """Return whether a run follows the rule.
@@ -65,8 +71,8 @@ def rules_bound_to_key(data_rules: int, looks_ahead: bool) -> int:
 
 
 def rules_of_noise(model_rules: int) -> int:
-    """Return the `model_rules` that choose a private step's noise. What 4 to 6 change, the base's digest tells."""
-    return 3 if model_rules in (4, 5, 6) else model_rules
+    """Return the `model_rules` that choose a private step's noise. What 4 to 7 change, the weights' digests tell."""
+    return 3 if model_rules in (4, 5, 6, 7) else model_rules
 
 
 def versioned(

@@ -15,7 +15,7 @@ from torch import nn
 
 from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.forward.query_blocks import attend_in_blocks
-from zoray._core.lookup.versions import versioned
+from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.adapter_embeddings import take_embeddings
@@ -30,6 +30,7 @@ from zoray._core.models.heads import HeadChoice, choose_head, default_names, out
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
 from zoray._core.models.masked import is_masked
+from zoray._core.models.new_head import new_head
 from zoray._core.models.prequantized import fit_scheme, reading_format, unpack
 from zoray._core.models.quiet import quiet
 from zoray._core.models.scales import keep_packed, stays_packed
@@ -134,7 +135,10 @@ def load_checkpoint(
     notes = [head.note] if head is not None and head.note else []
     if config.trainable == "full" and (quantized_layers(model) or packed_parameters(model)):
         notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; adamw's lora adapts them")
-    return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, left_out))
+    # The run says that its head is new. Weights that are new within the base model may come as a surprise.
+    is_announced = Rule.HEAD_START.holds_in(config) and new_head(model) is not None
+    named = {name for name in new if name.startswith(f"{model.base_model_prefix}.")} if is_announced else new
+    return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(named, left_out))
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")

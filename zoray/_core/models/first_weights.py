@@ -8,6 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
+from zoray._core.models.new_head import mark_as_trained
+
 _ATTRIBUTE = "zoray_first_weights"
 
 
@@ -19,6 +21,7 @@ def begin_with(model: nn.Module, weights: Mapping[nn.Parameter, torch.Tensor]) -
             if parameter in weights:
                 first = weights[parameter].to("cpu", parameter.dtype, copy=True).contiguous()
                 parameter.data = first.to(parameter.device, copy=True)
+                mark_as_trained(module)
                 places.append((module, name, nn.Parameter(first, requires_grad=False)))
 
 

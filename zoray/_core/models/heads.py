@@ -61,6 +61,11 @@ def choose_head(config: SourceKeys, num_labels: int | None, id2label: Mapping[in
     return HeadChoice(keep=False, note=note)
 
 
+def is_classifier(model: nn.Module) -> bool:
+    """Return whether the model has a classification head, and not a language model's."""
+    return type(model).__name__.endswith("ForSequenceClassification")
+
+
 def output_layer(model: nn.Module, classes: int) -> nn.Module | None:
     """Return the last layer with an output for each class."""
     layers = reversed(list(model.modules()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,8 @@ from torch import nn
 
 from zoray._core.directions import shape_of
 from zoray._core.memory.base import is_partitioned, own_part
+from zoray._core.models.heads import is_classifier, output_layer
+from zoray._core.models.new_head import mark_as_new
 
 _DEFAULT_STD = 0.02
 
@@ -28,11 +30,14 @@ def initialize_head(model: Any, new: Collection[str], seed: int) -> None:
     """Fill the `new` matrices with the standard deviation that the model's config gives, and zero the `new` biases."""
     settings = model.config.get_text_config()
     std = getattr(settings, "initializer_range", None) or getattr(settings, "init_std", None) or _DEFAULT_STD
+    head = output_layer(model, model.config.num_labels) if is_classifier(model) else None
     for name, parameter in model.named_parameters():
         if name not in new:
             continue
         if len(shape_of(parameter)) > 1:
             _fill_uniform(parameter, name, seed, _BOUND_PER_STD * std)
+            if isinstance(head, nn.Linear) and head.weight is parameter:
+                mark_as_new(head, _uniform(shape_of(parameter), name, seed, _BOUND_PER_STD * std))
         elif name.endswith("bias"):
             own_part(parameter).values.zero_()
 
@@ -48,17 +53,20 @@ def initialize_adapters(model: nn.Module, seed: int) -> None:
 
 
 def _fill_uniform(parameter: nn.Parameter, name: str, seed: int, bound: float) -> None:
-    """Fill a parameter with values from (-bound, bound). Each operation is exact, or one IEEE rounding."""
     if parameter.is_meta:
         return
-    shape = shape_of(parameter)
+    values = _uniform(shape_of(parameter), name, seed, bound)
+    if is_partitioned(parameter):
+        part, start = own_part(parameter)
+        part.copy_(values.flatten()[start : start + len(part)])
+    else:
+        parameter.data.copy_(values)
+
+
+def _uniform(shape: Sequence[int], name: str, seed: int, bound: float) -> torch.Tensor:
+    """Return values from (-bound, bound). Each operation is exact, or one IEEE rounding."""
     name_hash = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little")
     generator = np.random.Philox(key=np.array([seed, name_hash], dtype=np.uint64))
     top_24_bits = generator.random_raw(math.prod(shape)) >> np.uint64(40)
     uniform = (top_24_bits + 0.5) / 2**23 - 1  # in (-1, 1)
-    values = torch.from_numpy((uniform * bound).astype(np.float32))
-    if is_partitioned(parameter):
-        part, start = own_part(parameter)
-        part.copy_(values[start : start + len(part)])
-    else:
-        parameter.data.copy_(values.view(shape))
+    return torch.from_numpy((uniform * bound).astype(np.float32)).view(*shape)

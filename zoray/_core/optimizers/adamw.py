@@ -56,6 +56,13 @@ _HIGHEST_DEFAULT_RATE = 4e-3
 _WITH_A_HEAD = 0.3
 """Multiplier of the default learning rate for a classifier. At the full rate, RoBERTa collapses to a single class."""
 
+_AFTER_A_PROBE = 0.5
+"""That multiplier if the head starts from a linear probe, with a warmup."""
+
+_WARMUP_SHARE = 0.2
+_LONGEST_WARMUP = 20
+"""That warmup. Adam's first steps move every weight by the whole rate, and a probe's logits magnify that."""
+
 _STEPS_AT_FULL_RATE = 300
 """Number of steps beyond which the default rate falls with the fourth root of the run's length."""
 
@@ -174,6 +181,16 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
             rate *= _WITH_A_HEAD
         rate *= math.sqrt(noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE))
         return float(f"{rate:.2g}")
+
+    @classmethod
+    def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
+        """Return a higher rate with a warmup, unless the schedule is `constant`, or the run has a warmup of its own."""
+        has_warmup = not config.model_fields_set.isdisjoint(("warmup_steps", "warmup_ratio"))
+        warmup = min(_LONGEST_WARMUP, int(_WARMUP_SHARE * config.max_steps))
+        if config.lr_scheduler_type == "constant" or has_warmup or not warmup:
+            return {}
+        rate = config.peak_rate * _AFTER_A_PROBE / _WITH_A_HEAD
+        return {"learning_rate": float(f"{rate:.2g}"), "warmup_steps": warmup}
 
     @classmethod
     def check(cls, config: RunConfig) -> None:

@@ -109,6 +109,11 @@ class GradientOptimizer(Optimizer[StepGradient[Values]]):
         """Raise `invalid` for a run that this optimizer cannot train."""
 
     @classmethod
+    def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
+        """Return other defaults for a run whose head starts from a linear probe. `config` has the usual ones."""
+        return {}
+
+    @classmethod
     def warnings(cls, config: RunConfig) -> list[str]:
         """Return a sentence for each key that is valid, and probably not meant."""
         return []

@@ -70,7 +70,7 @@ def set_out_work(state: State, now: float) -> None:
     step = state.step
     closing = state.stopping or state.is_complete
     items: list[Item] = []
-    evaluating = not state.stopping and settings.evaluates(step, state.pace)
+    evaluating = not state.stopping and (settings.evaluates(step, state.pace) or settings.glances(step, state.pace))
     if evaluating:
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
     saving = not state.stopping and _snapshot_is_due(state, now)

@@ -84,6 +84,7 @@ class Settings:
         delay: Number of steps after the one in progress whose passes may run already.
         trusted_check_share: What replaces `check_share` while no guest takes part, if anything does.
         is_repeatable: Whether a pass gives the same bits on like machines, and repeating it costs only time.
+        glance_steps: Steps between further evaluations, which get no snapshot (`zoray._core.run.glances`).
     """
 
     max_steps: int
@@ -110,6 +111,7 @@ class Settings:
     delay: int = 0
     trusted_check_share: float | None = None
     is_repeatable: bool = False
+    glance_steps: int | None = None
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""
@@ -129,6 +131,10 @@ class Settings:
             return False
         is_due = self.eval_steps is not None and completes_interval(step, last, self.eval_steps)
         return step == 0 or is_due or progress_at(step, last) >= self.max_steps
+
+    def glances(self, step: int, last: Pace | None = None) -> bool:
+        """Return whether `glance_steps` asks for an evaluation of the weights at `step`."""
+        return self.glance_steps is not None and completes_interval(step, last, self.glance_steps)
 
     def at(self, extent: Extent) -> Settings:
         """Return the settings of a step with this extent. Each owner has equally many passes in it."""

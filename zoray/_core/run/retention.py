@@ -126,7 +126,7 @@ def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
 
 def left_out_steps(folder: RunFolder, end: int) -> list[int]:
     """Return the trained steps up to `end` that were evaluated, but are not among `eval_losses`."""
-    rows = [row for row in folder.rows("evaluations") if _has_loss(row)]
+    rows = [row for row in folder.rows("evaluations") if _may_be_best(row)]
     losses = _comparable_losses(rows, end)
     return [int(row["step"]) for row in rows if 0 < row["step"] <= end and row["step"] not in losses]
 
@@ -136,7 +136,7 @@ def best_step(folder: RunFolder, end: int, floor: Floor | None) -> tuple[int | N
 
     Up to the floor its record counts, because the table has no checksum.
     """
-    rows = [row for row in folder.rows("evaluations") if _has_loss(row) and 0 < row["step"] <= end]
+    rows = [row for row in folder.rows("evaluations") if _may_be_best(row) and 0 < row["step"] <= end]
     losses = eval_losses(folder, end)
     best = best_of(losses)
     lines = sum(1 for _ in folder.lines("evaluations"))
@@ -168,6 +168,10 @@ def _has_loss(row: dict[str, Any]) -> bool:
     return row.keys() >= {"loss_sum", "count", "part_losses"}
 
 
+def _may_be_best(row: dict[str, Any]) -> bool:
+    return _has_loss(row) and not row.get("glance")
+
+
 def _series_of(row: dict[str, Any]) -> str:
     """Return a name of what an evaluation measures: its digest, or in rows without one, the number of examples."""
     return str(row.get("data") or f"/{row['count']}")
@@ -175,13 +179,13 @@ def _series_of(row: dict[str, Any]) -> str:
 
 def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
     """Return the losses of each series of evaluations. A resume with other held-out data or scoring begins one."""
-    rows = [row for row in folder.scan("evaluations") if _has_loss(row) and row["step"] <= end]
+    rows = [row for row in folder.scan("evaluations") if _may_be_best(row) and row["step"] <= end]
     stops = {_series_of(row): stop for stop, row in enumerate(rows, 1)}
     return {series: _comparable_losses(rows[:stop], end) for series, stop in stops.items()}
 
 
 def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
-    rows = [row for row in comparable_rows(filter(_has_loss, evaluations)) if 0 < row["step"] <= end]
+    rows = [row for row in comparable_rows(filter(_may_be_best, evaluations)) if 0 < row["step"] <= end]
     comparable = [row for row in rows if rows[-1].get("data") or row["count"] == rows[-1]["count"]]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
 

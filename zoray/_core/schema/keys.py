@@ -92,8 +92,8 @@ class TopLevelKeys(Section):
         min_length=1,
     )
     teacher_revision: str | None = key(None, "As `revision`, for the teacher.", fixed="content", min_length=1)
-    model_rules: Literal[1, 2, 3, 4, 5, 6] = key(
-        6,
+    model_rules: Literal[1, 2, 3, 4, 5, 6, 7] = key(
+        7,
         "Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the "
         "version that it began with.",
         fixed=True,
@@ -396,8 +396,8 @@ class TopLevelKeys(Section):
     )
     eval_steps: int | None = key(
         None,
-        "Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: only at the "
-        "start and the end.",
+        "Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: at the start, "
+        "at the end, and [up to nine times between](monitoring.md#evaluations) without a snapshot.",
         ge=1,
     )
     max_eval_samples: int | None = key(

@@ -167,6 +167,11 @@ class RecipeRules(Generic[_Config]):
         return None
 
     @classmethod
+    def defaults_after_probe(cls, config: _Config) -> dict[str, Any]:
+        """Return other defaults for a run whose head starts from a linear probe. `config` has the usual ones."""
+        return {}
+
+    @classmethod
     def warnings(cls, config: _Config) -> list[str]:
         """Return a sentence for each key that is valid, and probably not meant."""
         return []
@@ -190,6 +195,7 @@ class TrainableRules(Generic[_Config]):
         few_shot_examples: Default of `task.examples`.
         trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
         trains_scales: Whether it changes the scales of 4-bit weights, which stay packed from checkpoint to export.
+        takes_head_start: Whether a new classification head starts from a linear probe (`schema.head_start`).
     """
 
     section: ClassVar[type[Section] | None] = None
@@ -201,6 +207,7 @@ class TrainableRules(Generic[_Config]):
     few_shot_examples: ClassVar[int] = 0
     trains_tokens: ClassVar[bool] = False
     trains_scales: ClassVar[bool] = False
+    takes_head_start: ClassVar[bool] = False
 
     def __init__(self, config: _Config) -> None:
         self.config = config
@@ -216,6 +223,10 @@ class TrainableRules(Generic[_Config]):
 
     def check(self) -> None:
         """Raise `invalid` if the run's other keys do not fit."""
+
+    def step_for_classes(self, classes: int) -> dict[str, Any]:
+        """Return the default size of a step, for a head that starts from a linear probe with this many classes."""
+        return {}
 
     @property
     def overfits_by_repeating(self) -> bool:

@@ -110,6 +110,7 @@ class WithTokenRows(Trainable):
     """A trainable that also trains the rows of new tokens, where it leaves the embeddings or the head frozen."""
 
     trains_tokens = True
+    takes_head_start = True
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         from zoray._core.trainables.new_tokens import make_token_file

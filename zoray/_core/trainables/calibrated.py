@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.lookup.versions import Rule
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.spsa import GROUPED, RATE, directions_of, is_new_run, rate_for_length
 from zoray._core.schema.tasks import section_of, with_template
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
 from zoray._core.trainables.base import Trainable
 from zoray._core.trainables.lora import add_adapters
@@ -29,7 +31,13 @@ _FLOAT16_SCALING = 64
 
 _DIRECTIONS_PER_WORD = 16
 _MOST_DIRECTIONS = 128
-"""Default size of a step with more than two label words. Each word is one more contrast of the logits to learn."""
+"""Default size of a step with more than two label words or classes. Each is one more contrast to learn."""
+
+_AFTER_A_PROBE = 0.125
+"""Multiplier of the default rate if the head starts from a linear probe, which leaves little to gain and much to lose.
+
+A step's noise then outweighs its gain, so the best rate grows in proportion to the directions.
+"""
 
 _RATE_WITH_REWARDS = 2e-2
 
@@ -45,6 +53,7 @@ class Calibrated(Trainable):
     is_adapter = True
     has_file = True
     needs_store = True
+    takes_head_start = True
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,8 +71,18 @@ class Calibrated(Trainable):
             # Between the usual size and that for the words, the rate grows so that a step adds as much noise.
             directions = min(directions_of(given, defaults), for_words)
             rate *= math.sqrt(max(1.0, directions / GROUPED["directions"]))
+        if task is ClassificationTask and Rule.HEAD_START.holds_in(given):
+            directions = min(directions_of(given, defaults), _MOST_DIRECTIONS)
+            rate *= _AFTER_A_PROBE * max(1.0, directions / GROUPED["directions"])
         rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
         return {**defaults, "learning_rate": rate}
+
+    def step_for_classes(self, classes: int) -> dict[str, Any]:
+        """Return as many directions as for that number of label words."""
+        directions = min(_DIRECTIONS_PER_WORD * classes, _MOST_DIRECTIONS)
+        is_grouped = self._is_for_spsa and self.config.method == GROUPED["method"]
+        fits = _fits_max_batch_size(directions, vars(self.config))
+        return {"directions": directions} if is_grouped and fits and classes > 2 else {}
 
     @property
     def overfits_by_repeating(self) -> bool:
@@ -114,6 +133,7 @@ class Calibrated(Trainable):
 
         from zoray._core.trainables.calibrated_layers import calibration_targets
         from zoray._core.trainables.calibration import find_factors
+        from zoray._core.trainables.head_start import needs_probe
         from zoray._core.trainables.new_tokens import warn_of_untrained
 
         model = runnable_model()
@@ -129,6 +149,7 @@ class Calibrated(Trainable):
             for_spsa=self._is_for_spsa,
             memory=self.store,
             for_classes=self._discriminates,
+            is_probed=needs_probe(self.config, model),
         )
         factors |= {name: factors[name] / self._scaling for name, (_, block) in targets.items() if block is not None}
         return save({name: factor.bfloat16() for name, factor in factors.items()})

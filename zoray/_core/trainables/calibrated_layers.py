@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -72,7 +73,10 @@ class HeadAdapter(nn.Module):
         super().__init__()
         self.A = _zero_layer(layer.in_features, rank, layer.weight).requires_grad_(False)
         self.B = _zero_layer(rank, layer.out_features, layer.weight)
+
+    def add_to(self, layer: nn.Module) -> None:
         self.hook = layer.register_forward_hook(lambda _, args, output: output + self.B(self.A(args[0])))
+        layer.calibrated = self
 
 
 def _zero_layer(in_features: int, out_features: int, like: torch.Tensor) -> nn.Linear:
@@ -87,7 +91,22 @@ def add_head_adapter(model: Any, rank: int) -> None:
     if not isinstance(layer, nn.Linear):
         what = f"The head of {type(model.get_base_model()).__name__} does not end in a linear layer."
         raise ModelError(what, where="trainable", advice="Use trainable: lora with optimizer: adamw.")
-    layer.calibrated = HeadAdapter(layer, rank)
+    HeadAdapter(layer, rank).add_to(layer)
+
+
+@contextmanager
+def without_head_adapter(model: nn.Module) -> Iterator[None]:
+    """Let a classifier end in a plain linear layer during the block."""
+    layer = adapted_head(model)
+    if layer is None:
+        yield
+        return
+    adapter = layer._modules.pop("calibrated")
+    adapter.hook.remove()
+    try:
+        yield
+    finally:
+        adapter.add_to(layer)
 
 
 def adapted_head(model: nn.Module) -> Any:

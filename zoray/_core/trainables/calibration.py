@@ -133,6 +133,7 @@ def find_factors(
     for_spsa: bool,
     memory: Sweeps | None = None,
     for_classes: bool = False,
+    is_probed: bool = False,
 ) -> Factors:
     """Return the factors for a model whose adapters are still 0.
 
@@ -141,6 +142,8 @@ def find_factors(
         for_spsa: Whether to scale them for SPSA. Otherwise their outputs are as large as those of `peft`'s random A.
         memory: The model's weight store, whose processes divide the examples.
         for_classes: Whether their rows are `class_directions`.
+        is_probed: Whether the head was fitted to the examples. Its loss is flat on them, so the slope is measured with
+            wrong labels. A step then changes the logits by about as much as it would behind any other head.
 
     Raises:
         DataError: The examples give no factors.
@@ -165,7 +168,7 @@ def find_factors(
         # The factors fit the examples that they come from, and would seem larger on those.
         count = min(max(read // 4, _FEWEST_SCALE_EXAMPLES), _MOST_SCALE_EXAMPLES)
         others = np.resize(np.roll(order, -examples), count)
-        slope = _slope(memory, loss, targets, factors, task, others)
+        slope = _slope(memory, loss, targets, factors, task, others, is_probed)
     if not 0 < slope < math.inf:
         raise _no_factors("their loss does not change, or is not finite")
     return {name: factor * (TARGET_SLOPE / max(slope, _LEAST_SLOPE)) for name, factor in factors.items()}
@@ -388,10 +391,13 @@ def _slope(
     factors: Factors,
     task: Task,
     ids: npt.NDArray[np.int64],
+    with_wrong_labels: bool,
 ) -> float:
     """Return the RMS slope of a token's loss along SPSA's directions, with another direction for each example."""
     model: Any = loss.model
     examples = [moved(batch, model.device) for batch, _ in task.gradient_batches(model, ids, 1)]
+    if with_wrong_labels:
+        examples = [_mislabeled(example, model.config.num_labels) for example in examples]
     changes = [_random_changes(targets, factors) for _ in examples]
     forwards = []
     for group in _groups(examples):
@@ -404,6 +410,14 @@ def _slope(
         tokens = plus.counts.clamp(1) if task.settings.has_targets else 1  # with rewards, a whole completion counts
         squares += float((((plus.sums - minus.sums) / (2 * _DISTANCE)).square() / tokens).mean())
     return math.sqrt(squares / len(examples))
+
+
+def _mislabeled(batch: Batch, classes: int) -> Batch:
+    """Return a classifier's batch with another class for each row, or with the opposite of several labels."""
+    labels = batch["labels"]
+    if labels.is_floating_point():
+        return {**batch, "labels": 1 - labels}
+    return {**batch, "labels": (labels + torch.randint(1, classes, labels.shape).to(labels.device)) % classes}
 
 
 def _random_changes(targets: Mapping[str, Target], factors: Factors) -> _Changes:

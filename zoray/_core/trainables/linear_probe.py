@@ -35,7 +35,7 @@ from zoray._core.forward.self_check.turns import try_turns
 from zoray._core.lookup.old_names import old_arguments
 from zoray._core.memory.process_group import processes_of
 from zoray._core.memory.sweeps import Sweeps
-from zoray._core.models.heads import output_layer
+from zoray._core.models.heads import is_classifier, output_layer
 from zoray._core.models.masked import peft_task
 from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
@@ -416,11 +416,6 @@ def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> t
 
 def _first_label_positions(batch: Batch) -> torch.Tensor:
     return (batch["labels"] != IGNORED).int().argmax(1)
-
-
-def is_classifier(model: nn.Module) -> bool:
-    """Return whether the model has a classification head, and not a language model's."""
-    return type(model).__name__.endswith("ForSequenceClassification")
 
 
 def head_of(model: Any) -> nn.Linear:

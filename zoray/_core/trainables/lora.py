@@ -50,15 +50,20 @@ class Lora(WithTokenRows):
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`."""
         from zoray._core.models.checkpoint import model_kind
-        from zoray._core.trainables.private_probe import limiting_private_head
+        from zoray._core.trainables.private_probe import limiting_head
 
         keys = self._keys
-        with limiting_private_head(model, keys):
+        with limiting_head(model, keys, self._is_probed(model)):
             model = add_adapters(model, self.settings, model_kind(keys), new, keys.model_rules)
         _initialize(model, keys)
         if self.settings.freeze_a:
             _freeze_random_factors(model)
         return model
+
+    def _is_probed(self, model: nn.Module) -> bool:
+        from zoray._core.trainables.head_start import needs_probe
+
+        return needs_probe(self.config, model)
 
     def _merged_layers(self, model: Any) -> Any:
         """Return the base model, with the adapters added to its weights."""
@@ -96,12 +101,12 @@ class _ContinuedLora(Lora):
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         from zoray._core.models.checkpoint import model_kind
-        from zoray._core.trainables.private_probe import limiting_private_head
+        from zoray._core.trainables.private_probe import limiting_head
 
         keys = self._keys
         if keys.engine_rule.has_server:
             self._require_only_factors(self._saved.beyond_factors or self._added_tokens)
-        with limiting_private_head(model, keys):
+        with limiting_head(model, keys, self._is_probed(model) and not self._saved.whole_weights):
             model = self._saved.wrap(model, _PEFT_TASKS.get(model_kind(keys)), _heads(new))
         if keys.engine_rule.has_server:  # stacking the factors of single experts doubles a rank
             self._require_only_factors(list(cast(Any, model).peft_config["default"].rank_pattern))

@@ -86,17 +86,29 @@ _TEXTS = (
 
 
 @contextmanager
-def limiting_private_head(model: nn.Module, config: TrainableKeys) -> Iterator[None]:
-    """With privacy, keep only the last layer trained of the head that `peft` copies into the model in this block."""
-    output = output_parameters(model) if config.privacy and config.task.architecture == "classifier" else ()
+def limiting_head(model: nn.Module, config: TrainableKeys, is_probed: bool) -> Iterator[None]:
+    """With privacy or a probe, train only the last layer of the head that `peft` copies into the model in this block.
+
+    Args:
+        is_probed: Whether that layer starts from a linear probe. Its weights are large, and AdamW's first step on the
+            layer below would raise the loss a hundredfold.
+    """
+    is_limited = is_probed or (config.privacy and config.task.architecture == "classifier")
+    output = output_parameters(model) if is_limited else ()
     yield
-    if output:
-        _freeze_hidden_head(model, output, config)
+    if output and config.privacy:
+        _freeze_private_head(model, output, config)
+    elif output:
+        _freeze_hidden_head(model, output)
 
 
 @versioned("config.data_rules", rules_3="_private_training:train_whole_head")
-def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
-    """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
+def _freeze_private_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
+    """Freeze a head's hidden layers. Each weight gets noise, and such a layer has more than LoRA."""
+    _freeze_hidden_head(model, output)
+
+
+def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...]) -> None:
     for name, parameter in model.named_parameters():
         if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
             parameter.requires_grad_(False)

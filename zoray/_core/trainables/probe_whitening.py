@@ -46,9 +46,14 @@ _DIRECTIONS = 1024
 """Number of directions with which a learning rate of 1 is the best first step. `bold_driver` adapts it to others."""
 
 
-@torch.no_grad()
 def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> bytes:
-    """Return the safetensors file of a `LinearProbe` that learns from these batches. The store's processes divide them.
+    """Return the safetensors file with the `probe_tensors`."""
+    return save(probe_tensors(model, task, batches, store))
+
+
+@torch.no_grad()
+def probe_tensors(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> dict[str, torch.Tensor]:
+    """Return the buffers of a `LinearProbe` that learns from these batches. The store's processes divide them.
 
     Raises:
         ZorayError: As `measure_scale` does, or a feature is not finite.
@@ -67,7 +72,7 @@ def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], stor
     tensors |= {EXAMPLES_PREFIX + name: tensor for name, tensor in examples.items()}
     if prefix is not None:
         tensors["beginning"] = prefix
-    return save({name: tensor.cpu().contiguous() for name, tensor in tensors.items()})
+    return {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
 
 
 def _whiten(features: torch.Tensor, classes: int, is_multi_label: bool) -> tuple[torch.Tensor, torch.Tensor]:

@@ -32,6 +32,7 @@ class Scales(Trainable):
 
     is_adapter = True
     trains_scales = True
+    takes_head_start = True
     compiles = False
 
     @classmethod

@@ -10,6 +10,8 @@ const TICKS = {
   bytes: { tickformat: ".3~s", ticksuffix: "B" },
 }; // by the units of metrics.toml
 
+const SHARE_AXIS = { tickformat: ".1~%", autorangeoptions: { clipmin: -0.02, clipmax: 1.02 } };
+
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 const runColor = (index) => color(PALETTE[index % PALETTE.length]);
 const known = (value) => value !== null && value !== undefined;
@@ -34,7 +36,9 @@ function smooth(values) {
 
 /** Return the lines of a run that have data, each with the title of its chart. */
 function linesOf(run, alone) {
-  const { steps = {}, evaluations } = run;
+  const { evaluations } = run;
+  // The table counts steps from 0, and the page the steps that are done: "Step 5/40" ends at 5.
+  const steps = { ...run.steps, step: run.steps?.step?.map((number) => number + 1) };
   const lines = [];
   const add = (chart, table, y, options) => {
     if (table.step && y?.some(known)) lines.push({ chart, x: table.step, y, ...options });
@@ -47,7 +51,7 @@ function linesOf(run, alone) {
     add("Reward functions", steps, smooth(steps[name]), { name: name.replace("reward/", "") });
   }
   add(`Eval ${run.metric}`, evaluations, evaluations.loss, { error: evaluations.standard_error });
-  add("Eval accuracy", evaluations, unlessZero(evaluations.accuracy), { axis: { tickformat: ".1~%" } });
+  add("Eval accuracy", evaluations, unlessZero(evaluations.accuracy), { axis: SHARE_AXIS });
   add("Eval score", evaluations, unlessZero(evaluations.score));
   for (const { title, column, unit } of run.charts ?? []) {
     add(title, steps, steps[column], { axis: { ...fromZero.axis, ...TICKS[unit] } });
@@ -111,12 +115,13 @@ function curveFigures(runs) {
       charts.set(line.chart, [...others, { ...line, ...look }]);
     }
   });
-  const isShort = [...charts.values()].flat().every(({ x }) => x.at(-1) < 6);
+  const last = Math.max(1, ...[...charts.values()].flat().map(({ x }) => x.at(-1)));
   const marks = alone ? (runs[0].marks ?? []).slice(-20) : [];
   return [...charts].map(([title, lines]) => {
-    const isThinned = alone && runs[0].stride > 1 && lines[0].x === runs[0].steps.step;
+    const isThinned = alone && runs[0].stride > 1 && lines[0].x !== runs[0].evaluations.step;
     const xaxis = { title: { text: isThinned ? `step (1 in ${runs[0].stride} is drawn)` : "step", font: { size: 11 } } };
-    if (isShort) xaxis.dtick = 1;
+    xaxis.range = [-0.02 * last, 1.02 * last]; // the same in all charts, also beside a single evaluation
+    if (last < 6) xaxis.dtick = 1;
     const more = { hovermode: "x", shapes: rules(marks.map((mark) => mark.step)) };
     return {
       title,

@@ -52,8 +52,8 @@ def run_data(
     if record is not None:
         return data | _history(record) | {"config": [(_text(key), _text(text)) for key, text in flatten(config or {})]}
     evaluations = [
-        {"loss": evaluation.loss, "accuracy": evaluation.accuracy, "score": evaluation.score}
-        for evaluation in dict.fromkeys((progress.first, progress.last))
+        {"step": step, "loss": evaluation.loss, "accuracy": evaluation.accuracy, "score": evaluation.score}
+        for step, evaluation in {progress.first_step: progress.first, progress.last_step: progress.last}.items()
         if evaluation is not None
     ]
     return data | {"evaluations": _columns(evaluations, _OF_EVALUATIONS, progress.metric)}

@@ -3,6 +3,7 @@
 
 const UPDATE_MS = 2000;
 const TIMEOUT_MS = 120000;
+const TILE_PIXELS = 150;
 const NO_REPLY =
   "No reply: this is the last known state. A run's own page ends with the run; `zoray monitor` also shows finished runs.";
 
@@ -45,10 +46,10 @@ function tiles(run) {
   const add = (label, value, note = "") =>
     all.push(element("section", element("small", label), element("b", value), element("small", note)));
   const addChange = (label, values, format) => {
-    const first = values.length > 1 ? `${format(values[0])} at first` : "";
-    if (known(values.at(-1))) add(label, format(values.at(-1)), first);
+    const first = values.length > 1 && known(values[0]) ? `; ${format(values[0])} at step ${step[0]}` : "";
+    if (known(values.at(-1))) add(label, format(values.at(-1)), `at step ${step.at(-1)}${first}`);
   };
-  const { loss = [], accuracy = [], score = [] } = run.evaluations;
+  const { step = [], loss = [], accuracy = [], score = [] } = run.evaluations;
   add("Step", run.position, bar(run.share));
   if (run.live && known(run.remaining)) add("Time left", clock(run.remaining), "without evaluations");
   if (!run.live && run.seconds) add("Running time", clock(run.seconds));
@@ -56,7 +57,7 @@ function tiles(run) {
   if (known(run.epsilon)) add("Epsilon spent", figure(run.epsilon));
   addChange(`Eval ${run.metric}`, loss, figure);
   if (accuracy.some(Boolean)) addChange("Eval accuracy", accuracy, percent);
-  addChange("Eval macro F1", (run.evaluations.macro_f1 ?? []).filter(known), figure);
+  addChange("Eval macro F1", run.evaluations.macro_f1 ?? [], figure);
   if (score.some(Boolean)) addChange("Eval score", score, figure);
   if (run.live && run.wanted) {
     add("Replicas working", `${run.working} of ${run.wanted}`, run.starting ? `${run.starting} starting` : "");
@@ -74,6 +75,13 @@ function tiles(run) {
   if (known(run.goodput)) add("Goodput", percent(run.goodput), "after the first start");
   if (known(run.transfer_share)) add("Waiting for transfers", percent(run.transfer_share), "of recent passes");
   return all;
+}
+
+/** Give all rows of a grid of tiles about equally many, so that none takes a row alone. */
+function balance(grid) {
+  const count = grid.children.length;
+  const rows = Math.ceil(count / Math.max(1, Math.floor(grid.clientWidth / TILE_PIXELS)));
+  grid.style.setProperty("--columns", Math.ceil(count / rows) || 1);
 }
 
 /** Return the heading and the bar of a run's machine-seconds by use. */
@@ -158,6 +166,7 @@ function draw() {
   const about = element("small", [run?.model, run?.date].filter(Boolean).join(" · "));
   fill("head", [element("h1", title), ...state, about, note, nav]);
   fill("tiles", run ? tiles(run) : []);
+  balance(byId("tiles"));
   const colored = (name, index) => [swatch("●", runColor(index)), name];
   fill("runs", shown.listing ? listing(shown.listing) : runTable(run ? [] : runs, colored));
   fill("differences", table(["key", ...names], differences), "Keys that differ");
