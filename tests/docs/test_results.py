@@ -25,6 +25,10 @@ NOT_MEASURED = {"learning/episodes.py": {"trl"}}
 NOT_MEASURED["speed/host_time.py"] = {".+", ".+\\-.+\\-.+"}
 NOT_MEASURED["speed/pipeline.py"] = {".+", "send", "arrival"}
 NOT_MEASURED["speed/beside_release.py"] = {"gap\\-.+", "step\\-.+"}
+NOT_MEASURED |= {
+    "learning/first_results.py": {r".+:\ .+", r".+:\ tfidf", r".+\ .+:\ peft"},
+    "size/predictions.py": {"seconds", "memory"},
+}
 
 
 def declared_figures(script: str) -> Iterator[tuple[str, set[str]]]:
