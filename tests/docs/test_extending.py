@@ -36,7 +36,7 @@ def test_a_run_trains_with_the_users_own_parts(folder, tmp_path_factory):
     )
     assert re.search(r"^\w.*⟦", previewed, re.MULTILINE) and "Lion" in trained
     run = RunFolder(elsewhere / "runs" / "endings")
-    before, after = run.rows("evaluations")
+    before, *_, after = run.rows("evaluations")
     assert after["loss"] < before["loss"]
     verify(str(run.path), "")
     for name in ("parts.py", "ending.py"):

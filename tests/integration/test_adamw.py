@@ -18,7 +18,7 @@ def alone(inputs, launch):
 
 
 def test_it_learns_and_the_metrics_count_the_real_bytes(alone):
-    first, last = alone.folder.rows("evaluations")
+    first, *_, last = alone.folder.rows("evaluations")
     assert last["loss"] < first["loss"]
     row = alone.folder.last("steps")
     slope_bytes = row["directions"] // 4 + row["directions"] // 128

@@ -16,7 +16,7 @@ def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
 
     config = inputs.config(replicas=1, **{**HYBRID, "max_steps": 8})
     undisturbed = launch(config)
-    first, last = undisturbed.folder.rows("evaluations")
+    first, *_, last = undisturbed.folder.rows("evaluations")
     assert last["loss"] < first["loss"]
     stopped = launch(config, at=after({3: grow, 6: lambda run: run.stop()}))
     assert stopped.finish.step == 6 and max(row["replicas"] for row in stopped.folder.rows("steps")) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
@@ -147,6 +148,7 @@ class Predictor:
         """Return a row's cells as training would read them, or raise DataError."""
         if isinstance(cells, BadRow):
             raise cells.error
+        cells = {name: None if isinstance(cell, float) and math.isnan(cell) else cell for name, cell in cells.items()}
         kinds = form.task.columns
         needed = {
             name: checked_cell(cells, name, kinds.get(name, "value"), place, self._rules) for name in form.columns

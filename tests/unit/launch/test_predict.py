@@ -111,7 +111,16 @@ BAD_FILES = {
     "in.jsonl": (
         None,
         GOOD_JSON,
-        [b'{"text": "cut', b"7", b'{"text": null}', b"{}", b'{"text": ["a"]}', b'{"text": "\\ud83d"}', b"{'text': 1}"],
+        [
+            b'{"text": "cut',
+            b"7",
+            b'{"text": null}',
+            b'{"text": NaN}',
+            b"{}",
+            b'{"text": ["a"]}',
+            b'{"text": "\\ud83d"}',
+            b"{'text': 1}",
+        ],
     ),
 }
 

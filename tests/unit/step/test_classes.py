@@ -128,7 +128,8 @@ def test_a_step_has_the_weighted_loss_and_an_evaluation_the_plain_one(tmp_path, 
         tokenizer = make_tokenizer(model)
         tokenizer.add_special_tokens({"mask_token": "<s>"})
         tokenizer.save_pretrained(base)
-    run = LocalRun(configure(tmp_path, task | {"class_weight": class_weight}, model=str(base), **keys))
+    # A random encoder's features hardly differ. Behind a probe on them, SPSA's perturbation alone would move the loss.
+    run = LocalRun(configure(tmp_path, task | {"class_weight": class_weight}, model=str(base), model_rules=6, **keys))
     batch = run.task.batch(range(len(LABELS)))
     outputs = run.replica.evaluate(run.model.read(batch) if keys.get("trainable") == "head" else batch).outputs
     probabilities = outputs.double().softmax(1).numpy()

@@ -286,15 +286,18 @@ def _head_of(data: dict[str, Any]) -> _Head | None:
     """Look at the head of a run that would start a new one from a probe. Remote data are not fetched for that."""
     with suppress(ValidationError, DataError, ModelError):  # the run reports it
         config = RunConfig.model_validate({**data, "max_steps": 1})
-        if head_start(config) != "probe" or (data.get("learning_rate") and data.get(str(config.plan.size_key))):
+        if head_start(config) != "probe":
             return None
         from zoray._core.data.class_labels.classes import read_classes
         from zoray._core.data.class_labels.label_counts import MAX_CLASSES
         from zoray._core.models.heads import checkpoint_classes, choose_head
 
         step_for = config.trainable_rule.step_for_classes
+        needs_classes = any(data.get(key) is None for key in step_for(MAX_CLASSES))
+        if data.get("learning_rate") is not None and not needs_classes:
+            return None  # a complete file needs no network
         has_no_head = checkpoint_classes(config.model_keys) is None
-        if not _is_local(config.task.train) or (has_no_head and not step_for(MAX_CLASSES)):
+        if not _is_local(config.task.train) or (has_no_head and not needs_classes):
             return _Head(has_no_head, step_for(len(getattr(config.task, "labels", None) or ())))
         with printing_progress(is_hidden=False):
             classes = read_classes(config)

@@ -184,10 +184,10 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
 
     @classmethod
     def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
-        """Return a higher rate with a warmup, unless the schedule is `constant`, or the run has a warmup of its own."""
+        """Return a higher rate with a warmup, unless the rate is constant, or the run has a warmup of its own."""
         has_warmup = not config.model_fields_set.isdisjoint(("warmup_steps", "warmup_ratio"))
         warmup = min(_LONGEST_WARMUP, int(_WARMUP_SHARE * config.max_steps))
-        if config.lr_scheduler_type == "constant" or has_warmup or not warmup:
+        if config.lr_scheduler_type.startswith("constant") or has_warmup or not warmup:
             return {}
         rate = config.peak_rate * _AFTER_A_PROBE / _WITH_A_HEAD
         return {"learning_rate": float(f"{rate:.2g}"), "warmup_steps": warmup}
