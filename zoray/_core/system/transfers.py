@@ -37,7 +37,8 @@ def upload_all(tensors: Sequence[torch.Tensor], device: str | torch.device) -> l
 
 def with_host_copy(tensor: torch.Tensor, copy: torch.Tensor) -> torch.Tensor:
     """Note that a tensor of the CPU has the values of one on a GPU, and return the latter."""
-    vars(tensor)[_HOST_COPY] = copy, tensor._version
+    if not tensor.is_inference():  # nothing would tell when such a tensor changes
+        vars(tensor)[_HOST_COPY] = copy, tensor._version
     return tensor
 
 
