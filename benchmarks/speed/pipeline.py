@@ -8,8 +8,8 @@ Two processes of one thread connect over gloo on loopback, without Ray.
   is gloo's `send` of the same tensor. The time until the receiver has a tensor of its own is recorded too.
 - real: eight passes of `adamw` on SmolLM2-135M, each of 2 rows of about 60 tokens. The baseline is two whole replicas,
   with four passes each. It needs two idle cores.
-- simulated: the same on a tiny model of 8 blocks, each of which sleeps for 20 ms in its forward and again in its
-  backward pass. So it measures the schedule, also on a busy machine.
+- simulated: the same on a tiny model of 16 blocks. Each block and the head sleep in their forward, and again in their
+  backward pass, in proportion to their weights. So it measures the cuts and the schedule, and needs little CPU time.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ from zoray._core.schema import RunConfig
 MESSAGE = (16, 512, 4096)
 MESSAGES = 15
 PASSES = 8
-STEPS = 5
-BLOCK_SECONDS = 0.02
+STEPS = 3
+WEIGHT_SECONDS = 2e-7
+"""Sleep for each weight: 30 ms for a block."""
 
 Times = dict[str, list[float]]
 
@@ -81,15 +82,16 @@ def send(_: Path) -> list[Figure]:
     return [Figure("send", **paired(*in_call.values())), Figure("arrival", **paired(*arrival.values()))]
 
 
-def slow_down(block: Any) -> None:
-    """Let a block sleep after its forward, and before its backward pass."""
+def slow_down(module: Any, like: Any) -> None:
+    """Let a module sleep after its forward and before its backward pass, for as long as another would compute."""
+    pause = WEIGHT_SECONDS * sum(weight.numel() for weight in like.parameters())
 
     def sleep(_: object, __: object, output: torch.Tensor) -> None:
-        time.sleep(BLOCK_SECONDS)
+        time.sleep(pause)
         if output.requires_grad:
-            output.register_hook(lambda _: time.sleep(BLOCK_SECONDS))
+            output.register_hook(lambda _: time.sleep(pause))
 
-    block.register_forward_hook(sleep)
+    module.register_forward_hook(sleep)
 
 
 def passes(name: str, folder: Path) -> list[Figure]:
@@ -108,7 +110,10 @@ def passes(name: str, folder: Path) -> list[Figure]:
         replica = actor.worker.replica
         for block in transformer_blocks(replica.model) if name == "simulated" else ():
             if replica.memory.owner_of(block) in (None, rank):
-                slow_down(block)
+                slow_down(block, block)
+        if name == "simulated" and replica.memory.has_results:
+            model: Any = replica.model
+            slow_down(model.get_decoder().norm, model.get_output_embeddings())
         parts = range(PASSES) if shards > 1 else range(rank, PASSES, 2)
         return lambda step: actor._run_items([Item(Kind.PASS, step, part) for part in parts], 0.0, None)
 
@@ -139,7 +144,7 @@ def main() -> None:
     rendezvous = Rendezvous("127.0.0.1")
     with TemporaryDirectory() as name, ProcessPoolExecutor(2, get_context("spawn")) as processes:
         folder = Path(name)
-        save_llama(folder, 8)
+        save_llama(folder, 16, 128)
         rows = (json.dumps({"text": f"{number} is a number. " * 20}) + "\n" for number in range(200))
         (folder / "rows.jsonl").write_text("".join(rows))
         figures, _ = processes.map(partial(as_rank, rendezvous.address, parts, folder), range(2))
