@@ -26,14 +26,19 @@ RESTARTS = "restarts.txt"
 _ROWS = 40_000
 """More than an hour reads."""
 
+_busy_until = 0.0
+
 
 @contextmanager
 def as_long_as_a_pass() -> Iterator[None]:
     """Sleep after the block until the time of a pass is over. So it does not matter that all machines share two cores.
 
-    That time is `PASS_SECONDS`, unless the machine's name ends with its own, as `m4@6.6` does.
+    That time is `PASS_SECONDS`, unless the machine's name ends with its own, as `m4@6.6` does. The passes of a
+    sweep are under way together, and their times add up.
     """
-    end = time.monotonic() + float(os.environ.get("SPOT_MACHINE", "").partition("@")[2] or PASS_SECONDS)
+    global _busy_until
+    seconds = float(os.environ.get("SPOT_MACHINE", "").partition("@")[2] or PASS_SECONDS)
+    end = _busy_until = max(time.monotonic(), _busy_until) + seconds
     yield
     time.sleep(max(0.0, end - time.monotonic()))
 
