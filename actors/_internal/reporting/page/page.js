@@ -10,7 +10,11 @@ const NO_REPLY =
 const USE_TINTS = { passes: "green", starting: "amber", waiting: "dim", evaluating: "blue", repeated: "red" };
 
 const byId = (id) => document.getElementById(id);
-const figure = (value) => (known(value) ? value.toLocaleString("en-US", { maximumSignificantDigits: 4 }) : "");
+const figure = (value) => {
+  if (!known(value)) return "";
+  const isTooLongForATile = value !== 0 && Math.abs(value) < 0.001;
+  return isTooLongForATile ? value.toExponential(2) : value.toLocaleString("en-US", { maximumSignificantDigits: 4 });
+};
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
 const picked = new Set(); // the runs to compare
 let shown = JSON.parse(byId("data").textContent);
