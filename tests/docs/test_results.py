@@ -22,9 +22,7 @@ SCRIPTS = [
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
 NOT_MEASURED = {"learning/episodes.py": {"trl"}}
-NOT_MEASURED["speed/host_time.py"] = {".+", ".+\\-.+\\-.+"}
-NOT_MEASURED["speed/pipeline.py"] = {".+", "send", "arrival"}
-NOT_MEASURED["speed/beside_release.py"] = {"gap\\-.+", "step\\-.+"}
+NOT_MEASURED["speed/beside_release.py"] = {"gap\\-.+"}
 NOT_MEASURED |= {
     "learning/first_results.py": {r".+:\ .+", r".+:\ tfidf", r".+\ .+:\ peft"},
     "size/predictions.py": {"seconds", "memory"},
