@@ -19,7 +19,7 @@ _PAGE = {
     "Training": {
         "zoray.train": "",
         "zoray.open": "",
-        "zoray.Run": "name status history evaluate generate model export resume wait scale stop",
+        "zoray.Run": "name status history evaluate generate predict model export resume wait scale stop",
     },
     "Training without a cluster": {
         "zoray.train_steps": "",
