@@ -131,6 +131,7 @@ def predict(folder: RunFolder, rows: object, keys: Mapping[str, Any], step: int 
             rows = os.fspath(rows)
         else:
             with place.writing():
+                place.inputs.mkdir()
                 rows = str(write_rows(rows, place.inputs, "rows"))
         predicted = call("predict", folder, keys, rows=rows, step=step)
     place.delete()
