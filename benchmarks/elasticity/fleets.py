@@ -3,7 +3,7 @@
     python -m benchmarks.elasticity.fleets [--parts speeds size faults] [--trial]
 
 The scenarios are those of tests/support/simulation/fleets.py and kubernetes.py. Only `size` measures real time: the CPU
-time of the coordinator, without Ray's calls and without the simulator. All parts together take about ten minutes.
+time of the coordinator, without Ray's calls, the simulator and garbage collection. All parts take about five minutes.
 """
 
 from __future__ import annotations

@@ -40,6 +40,11 @@ def test_a_gpu_that_sends_wrong_slopes_costs_one_rewind(machines):
     assert share >= 0.85 and world.coordinator.state.counters.rewinds == 1 and not world.spoiled
 
 
+def test_a_gpu_that_is_bad_from_the_start_spoils_few_steps():
+    _, world = fleets.one_bad_gpu(1, seconds=250.0)
+    assert 0 < world.coordinator.state.counters.steps_redone <= 10
+
+
 def test_the_other_gpus_train_and_a_takeover_and_a_resume_remember_the_bad_one():
     world = on_gpus(200, gpus=5, check_share=0.1)
     world.liars["a/gpu1"] = 0

@@ -39,6 +39,9 @@ from zoray._core.records import PassResult
 _MAX_CONVICTIONS = 3
 """Number of convictions in a row that a run survives on a machine that it cannot avoid, such as its only one."""
 
+_FIRST_GAP = 10
+"""Most rounds of passes before a job's first check. A GPU that is bad from the start then spoils few steps."""
+
 _PROBATION_FACTOR = 4
 """Factor by which the steps between the checks of a replica on probation grow."""
 
@@ -230,6 +233,7 @@ def _is_due(state: State) -> bool:
     # The n-th root of a uniform number has the mean n / (n + 1). Any gap may come up, so no step is safe for a liar.
     draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
     gap = 1.5 * draw ** (1 / (2 + 2 * state.spare_checks)) / share
+    gap = gap if state.counters.checks else min(gap, _FIRST_GAP)
     return share == 1 or state.rounds_unchecked + 1 >= gap or state.may_be_last or bool(_due_on_probation(state))
 
 
