@@ -22,7 +22,6 @@ SCRIPTS = [
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
 NOT_MEASURED = {"learning/episodes.py": {"trl"}}
-NOT_MEASURED["speed/beside_release.py"] = {"gap\\-.+"}
 
 
 def declared_figures(script: str) -> Iterator[tuple[str, set[str]]]:
