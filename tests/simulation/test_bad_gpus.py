@@ -113,8 +113,9 @@ def test_a_successor_in_the_place_of_a_wrong_result_is_checked_before_its_first_
 def test_a_run_that_keeps_going_back_ends_with_its_furthest_step(monkeypatch):
     monkeypatch.setattr(checks, "_due_on_probation", lambda state: [])
     world, rewinds = with_lying_successors()
-    world.run(until=400.0)
-    assert world.ends[0].reason == "numerics" and f"beyond step {rewinds[0]}" in world.ends[0].text
+    world.judge = lambda finish: (world.ends.append(finish), setattr(world, "finished", True))
+    (end,) = world.run(until=400.0).ends
+    assert end.reason == "numerics" and f"before step {rewinds[-4]}" in end.text
 
 
 def test_a_machine_that_is_known_to_hang_stalls_nobody_again():

@@ -247,9 +247,8 @@ def await_rewind(state: State, first: int, actions: list[Action]) -> None:
     if first >= state.step or state.phase is Phase.FINISHED:
         return
     if state.setbacks > _MAX_SETBACKS:
-        text = (
-            f"the run cannot get beyond step {state.furthest}: wrong results have sent it back {state.setbacks} times"
-        )
+        text = f"the run makes no progress: wrong results have sent it back {state.setbacks} times"
+        text += f", each time to before step {state.furthest}"
         advice = "a machine computes wrongly, and the log names its replicas: resume on another"
         state.end(Finish("numerics", first, text, advice), actions)
     else:
