@@ -32,7 +32,8 @@ def size() -> Iterator[Figure]:
     """Measure the coordinator's CPU seconds."""
     yield Figure("join", **compared(*fleets.cost_of_a_join()))
     for replicas in SIZES:
-        yield Figure(f"cost-{replicas}", **fleets.coordinators_cost(replicas))
+        start, step, join, status = fleets.coordinators_cost(replicas)
+        yield Figure(f"cost-{replicas}", start=start, step=step, join=join, status=status)
 
 
 def faults() -> Iterator[Figure]:

@@ -13,7 +13,7 @@ INTERVAL = 15.0
 """Seconds over which the curves are averaged."""
 
 _TRAINERS = {
-    "zoray": ("Zoray with grow: replicas", "#4c78a8"),
+    "zoray-delayed": ("Zoray with a fixed batch and delay: 1", "#4c78a8"),
     "zoray-fixed": ("Zoray with its default, a fixed batch", "#b279a2"),
     "torchft": ("torchft", "#54a24b"),
 }

@@ -199,7 +199,7 @@ def cost_of_a_join(replicas: int = 256, clock=time.process_time) -> tuple[float,
     return max(spent[step] for step in spent if step > 1), spent[1]
 
 
-def coordinators_cost(replicas: int) -> dict[str, float]:
+def coordinators_cost(replicas: int) -> tuple[float, float, float, float]:
     """Return the CPU seconds of the coordinator's whole loop: for a start, a plain step, one with a join, a status."""
     world = FleetSimulation([1.0] * replicas, replicas, start=12.0, spare=1)
     world.add_at(46.0, "late")
@@ -230,4 +230,4 @@ def coordinators_cost(replicas: int) -> dict[str, float]:
             world.run(until=75)
     finally:
         gc.enable()
-    return {"start": spent[0], "step": spent[2], "join": max(spent[3], spent[4], spent[5]), "status": spent["status"]}
+    return spent[0], spent[2], max(spent[3], spent[4], spent[5]), spent["status"]
