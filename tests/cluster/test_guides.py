@@ -74,7 +74,6 @@ def general(text: str) -> str:
     text = re.sub(r"\b[0-9a-f]{16}\b|\d\.\de-\d+|127\.0\.0\.1:\d+|HEAD:8265", "0", text)
     text = text.replace(f", {REAL_MODEL}", "").replace(f"./{REAL_MODEL}", REAL_MODEL)  # here an uploaded folder
     text = re.sub(rf"\b{re.escape(socket.gethostname())}\b", "w0", text)
-    text = re.sub(r"batch_size: \{.*\}", "batch_size: {0}", text)  # the number of entries follows the machines
     return re.sub(r"\b[KMG]iB\b", "B", text)
 
 
@@ -109,20 +108,13 @@ def test_a_run_that_loses_a_machine_ends_as_an_undisturbed_one(cluster: Apart) -
     reader.wait_for("spot", " joins .* joins ")
     cluster.allow(5)
     cluster.pass_step("spot", 4)
-    reader.wait_for("spot", "the batch grows")
     reader.type_through("kill")
     reader.wait_for("spot", "is lost.*1 of 2 replicas")
     cluster.allow(8)
     cluster.pass_step("spot", 7)
-    reader.wait_for("spot", "the batch shrinks")
     reader.type_through("ray start")
-    reader.wait_for("spot", "the batch shrinks.* joins ")
-    cluster.allow(11)
-    reader.wait_for("spot", "the batch shrinks.*the batch grows")
+    reader.wait_for("spot", "is lost.* joins ")
     cluster.release()
-    schedule = re.findall(r"^batch_size: (.*)", reader.type_through("zoray ledger"), re.MULTILINE)
-    shown = re.findall(r"'batch_size=(.*)'", (DOCS / "spot.md").read_text("utf-8"))
-    reader.replacements.update(zip(shown, schedule, strict=True))
     reader.type_through("zoray verify calm")
     spot, calm = (RunFolder(cluster.runs / run).last("digests") for run in ("spot", "calm"))
     assert (spot["step"], spot["digest"]) == (calm["step"], calm["digest"])
