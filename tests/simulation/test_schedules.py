@@ -37,6 +37,11 @@ def test_a_pass_that_is_not_finite_does_not_wait_for_a_machine_that_is_too_small
 
 
 @pytest.mark.slow
+def test_a_guests_wrong_steps_from_before_a_takeover_are_computed_again():
+    assert any_schedule(484010696).run().happened["rewinds"]
+
+
+@pytest.mark.slow
 def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     assert short_run(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
 

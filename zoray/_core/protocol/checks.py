@@ -469,16 +469,21 @@ def _clear(state: State) -> None:
 
     All votes must be settled first. With a delay, a replica may be right in a pass that it ran long ago, and wrong in
     the one that it has just repeated. One that has ended in this step is not marked, as a later vote may convict it.
+    Nor is one on whose device a member is still unchecked, which may be the same process.
     """
     by_device = defaultdict[str, list[set[str]]](list)
     for devices in (set(state.devices_of(name)) for name in state.cleared):
         for device in devices:
             by_device[device].append(devices)
 
+    open_members = state.unchecked.keys() & state.members.keys() - state.cleared
+    in_doubt = {device for name in open_members for device in state.devices_of(name)}
+
     def is_cleared(name: str, devices: tuple[str, ...]) -> bool:
         if name in state.machines:
             return name in state.cleared
-        return not devices or any(own.issuperset(devices) for own in by_device[devices[0]])
+        is_covered = not devices or any(own.issuperset(devices) for own in by_device[devices[0]])
+        return is_covered and in_doubt.isdisjoint(devices)
 
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if not is_cleared(name, entry.nodes)}
     state.cleared = frozenset()
@@ -488,10 +493,13 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     """Release the replicas with wrong slopes and all others on their devices, and rewind their unchecked steps."""
     trusted = {device for vote in right for device in state.devices_of(vote.replica)}
     # On a device where another replica is right, as on a run's only CPUs, only the replica is at fault.
-    avoided = {device for name in wrong for device in state.devices_of(name)} - trusted
+    devices = {device for name in wrong for device in state.devices_of(name)}
+    avoided = devices - trusted
     culprits = {*wrong, *(name for name in state.machines if avoided.intersection(state.devices_of(name)))}
     state.distrusted |= {node for name in wrong for node in state.machines.get(name, ())}
-    culprits |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
+    # One that has ended there may be the same process: a guest's replicas get new names at a takeover.
+    ended = (name for name in state.unchecked if name not in state.members)
+    culprits |= {name for name in ended if devices.intersection(state.unchecked[name].nodes)}
     first = min((state.unchecked.pop(name).since for name in culprits & state.unchecked.keys()), default=state.step)
     request_rewind(state, first, "wrong slopes", actions)
     if avoided:
