@@ -21,6 +21,11 @@ validation:
   omitted_files: warn
   unrecognized_links: warn
 
+# Pages that have moved.
+not_in_nav: |
+  docs/differences.md
+  docs/learning.md
+
 nav:
   - Home: README.md
   - Start:
@@ -46,10 +51,11 @@ nav:
   - Training:
       - What is trained: docs/trainable.md
       - AdamW: docs/adamw.md
-      - SPSA: docs/learning.md
+      - SPSA: docs/spsa.md
       - Other methods: docs/methods.md
       - Models, exports and serving: docs/models.md
       - GPUs and memory: docs/gpus.md
+      - Shards and ZeRO: docs/shards.md
   - Clusters:
       - Scaling a run: docs/scaling.md
       - Ray clusters: docs/cluster.md
@@ -66,7 +72,6 @@ nav:
       - Configuration: docs/configuration.md
       - Python API: docs/api.md
       - Metrics and alerts: docs/metrics.md
-      - Differences from TRL: docs/differences.md
       - File formats and numerics: docs/formats.md
       - Benchmark results: benchmarks/RESULTS.md
       - Benchmark scripts: benchmarks/README.md

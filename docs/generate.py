@@ -13,7 +13,7 @@ PAGES: dict[Path, Callable[[], str]] = {
     _DOCS / "api.md": api.markdown,
     _DOCS / "cli.md": cli.markdown,
     _DOCS / "configuration.md": configuration.markdown,
-    _DOCS / "differences.md": differences.markdown,
+    differences.PAGE: differences.markdown,
     _DOCS / "metrics.md": metrics.markdown,
     _DOCS.parent / "launch" / "_internal" / "program" / "keys.py": keys.source,
 }

@@ -28,7 +28,7 @@ PRIVATE_SPSA = PRIVATE | {"trainable": "lora", "learning_rate": 0.01}
 # The run that each section's table "key | default" is about.
 TABLES = {
     ("adamw.md", "LoRA with AdamW"): ADAMW,
-    ("learning.md", "The size of a step"): {"trainable": "calibrated"},
+    ("spsa.md", "The size of a step"): {"trainable": "calibrated"},
     ("methods.md", "Muon and sketches"): {"optimizer": "muon"},
     ("methods.md", "SPSA methods"): {"method": "curvature"},
     ("reward.md", "Policy gradients"): ADAMW | REWARDS,

@@ -48,7 +48,7 @@ def test_each_release_has_its_commit_highlights_and_one_list_of_actions() -> Non
 
 def test_the_readme_links_to_every_page() -> None:
     linked = set(re.findall(r"\(docs/([\w-]+\.md)\)", sections(README)["Manual"]))
-    assert linked == {page.name for page in DOCS.glob("*.md")}
+    assert linked == {page.name for page in DOCS.glob("*.md") if 'http-equiv="refresh"' not in page.read_text("utf-8")}
 
 
 def test_the_headline_figures_are_those_that_were_measured() -> None:

@@ -208,7 +208,7 @@ class _Preview:
             console.print(_printable(line))
         console.print(_printable(describe_training(self._config)))
         if differences := differences_to_show(self._config, has_chats):
-            console.print("unlike in TRL (docs/differences.md)", style="bold")
+            console.print("unlike in TRL (docs/trl.md)", style="bold")
             for difference in differences:
                 console.print(f"  {difference.zoray}")
 
