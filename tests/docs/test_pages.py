@@ -16,20 +16,10 @@ from tests.support.paths import ROOT
 from zoray import Ledger
 from zoray._core.ledger.commits import SketchUpdate, make_commit
 
-# For each row of the README's table "Measured": the values that its cells quote, as a chapter of RESULTS.md would.
-HEADLINES = [
-    "{stores/4-slow-pipeline/ours:.1f} s {stores/4-slow-pipeline/baseline:.1f} s",
-    "{shared_prefix/four-time/ours:.1f} s {shared_prefix/four-time/baseline:.1f} s",
-]
-
 
 def figures(cell: str) -> list[str]:
     """Return the numbers of a cell with their units."""
     return re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell)
-
-
-def minor_version(figure: dict[str, Any]) -> str:
-    return ".".join(figure["zoray"].split(".")[:2])
 
 
 @pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
@@ -51,29 +41,14 @@ def test_the_readme_links_to_every_page() -> None:
     assert linked == {page.name for page in DOCS.glob("*.md") if 'http-equiv="refresh"' not in page.read_text("utf-8")}
 
 
-def test_the_headline_figures_are_those_that_were_measured() -> None:
+def test_the_figures_of_the_readmes_claims_are_those_that_were_measured() -> None:
+    claims = re.sub(r"\]\(.*?\)|`.*?`|Llama-3-8B", "", README.read_text("utf-8").partition(".svg)")[2].split("\n\n")[1])
+    _, adamw, spsa, _ = table_rows(sections(README)["Three recipes"])
+    sources = [f"{{spot/hour-{name}/used:.0%}}" for name in ("zoray-delayed", "torchft", "zoray-fixed")]
+    sources += ["{simulated_hour/gpus/used:.0%}", "{spot/hour-zoray-delayed/losses}"]
     stored = results.stored_figures()
-    _, *rows = table_rows(sections(README)["Measured"])
-    assert len(rows) <= 6
-    for (headline, *cells), sources in zip(rows, HEADLINES, strict=True):
-        assert figures(" ".join(cells)) == figures(results.filled(sources, stored)), headline
-
-
-def test_the_figures_of_the_readmes_first_screen_are_those_that_were_measured() -> None:
-    lead = README.read_text("utf-8").partition("](docs/spot.svg)")[2].partition("\n## ")[0]
-    sources = [f"{{spot/hour-{name}/used:.1%}}" for name in ("zoray", "zoray-fixed", "torchft")]
-    stored = results.stored_figures()
-    sources += ["{soak/shards/steps}", "{soak/shards/faults}"]
-    with_simulated = [*sources[:2], "{simulated_hour/gpus/used:.0%}", *sources[2:]]
-    assert figures(lead.replace("EC2", "")) == [results.filled(source, stored) for source in with_simulated]
-    versions = {minor_version(stored[name]) for name in results.quoted_figures(" ".join(sources))}
-    assert versions == {figures(sections(README)["Measured"].partition("|")[0])[-1]}
-
-
-def test_the_readme_names_the_version_of_its_headline_figures() -> None:
-    stored = results.stored_figures()
-    versions = [minor_version(stored[name]) for name in results.quoted_figures(" ".join(HEADLINES)) if name in stored]
-    assert {figures(sections(README)["Measured"].partition("|")[0])[-1]} == set(versions)
+    assert figures(claims) == figures(f"{spsa[-1]} {adamw[-1]} {results.filled(' '.join(sources), stored)}")
+    assert results.filled("{spot/hour-zoray-delayed/weights}", stored) in claims
 
 
 def test_the_source_files_that_pages_name_exist() -> None:
