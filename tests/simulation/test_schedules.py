@@ -52,7 +52,8 @@ def test_schedules_with_a_replica_that_is_wrong_in_two_ways(seed):
     assert short_run(seed).run().ends
 
 
-def test_a_last_check_of_losses_that_are_not_finite_clears_nobody():
+def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
+    monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))
     world = Simulation(0, problem, Faults(3, speeds=(1.0,), longest_start=5.0), liars={"r1": 2})
     world.is_exact = False

@@ -54,7 +54,7 @@ class BrokenShards(Link):
 
 
 def test_the_machine_of_the_dead_shard_is_named_and_not_that_of_the_first_error():
-    config = SimpleNamespace(at_site=lambda _: None, memory=SimpleNamespace(kind="zero3"))
+    config = SimpleNamespace(at_site=lambda _: None, memory=SimpleNamespace(rules=SimpleNamespace(runs_jointly=False)))
     link = BrokenShards("r1", ("w1", "w2"), config, SimpleNamespace(job="job"))
     with pytest.raises(ResourceError):
         asyncio.run(link.run_items([Item(Kind.PASS, 0)], b"", None))
