@@ -31,7 +31,7 @@ def numerals(count: int) -> list[str]:
 
 
 def by_rules_2(
-    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str], rules: int
+    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str], rules: int = 6
 ) -> Numbering:
     """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
