@@ -91,6 +91,14 @@ def awaits_digest(state: State, name: str) -> bool:
     return name in awaited(state.present)
 
 
+def inherit_unproven(state: State, name: str) -> None:
+    """Let a guest's replica that joins soon after a takeover answer for what it may have done under its former name."""
+    guest = replica_guest(name)
+    if guest and state.counters.takeovers and state.step - state.started < _KEPT_STEPS:
+        earlier = (since for other, since in state.unproven.items() if replica_guest(other) == guest)
+        state.unproven[name] = min(state.step, max(0, state.started - 1), *earlier)
+
+
 def keep_digests(state: State) -> None:
     """Keep the digests of the step that ends, for replicas that give theirs late."""
     if state.comparing:

@@ -21,7 +21,7 @@ from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages, planner, speeds
 from zoray._core.protocol.checks import check_while_idle, take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
-from zoray._core.protocol.digests import compare_late_digests
+from zoray._core.protocol.digests import compare_late_digests, inherit_unproven
 from zoray._core.protocol.failures import handle_failure
 from zoray._core.protocol.growth import note_loss
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of
@@ -303,6 +303,7 @@ def _ready(state: State, event: messages.ReplicaReady, now: float, actions: list
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
     state.devices[name] = event.devices
+    inherit_unproven(state, name)
     state.platforms[name] = event.platform
     if state.failures:
         state.fresh |= {name}
