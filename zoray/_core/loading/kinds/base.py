@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray._core.loading.shapes import BYTES_PER_NUMBER, Shapes, main_blocks, parameter_bytes
 from zoray._core.loading.step_cost import GPU_FLOPS, LINKS, computing_seconds
-from zoray._core.models.schemes import BITSANDBYTES
 from zoray._core.schema import RunConfig
 from zoray._core.schema.memory import MemoryRules
 
@@ -70,6 +69,7 @@ class MemoryKind(MemoryRules, ABC):
             stored_as: The model's `loaded_format`.
         """
         from zoray._core.memory.arrival import loading_to_device
+        from zoray._core.models.schemes import BITSANDBYTES
 
         if stored_as != BITSANDBYTES:
             yield loading_to_device(self.config.device)
