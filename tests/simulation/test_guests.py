@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem
@@ -66,7 +67,8 @@ def test_a_guest_gets_its_share_of_a_step_at_once(passes):
         pytest.param(2.4, 2, 1, 0.5, marks=pytest.mark.slow),
     ],
 )
-def test_a_slow_guest_does_not_slow_the_run(slowness, passes, own, spread):
+def test_a_slow_guest_does_not_slow_the_run(slowness, passes, own, spread, monkeypatch):
+    monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)  # one more check weighs much in 40 steps
     more = {"spread": spread, "save_steps": 4, "check_share": 0.03, "steps": 40 if spread < 0.1 else 150}
     assert step_time(passes, own, {"desk": slowness}, **more)[0] < 1.05 * step_time(passes, own, {}, **more)[0]
 

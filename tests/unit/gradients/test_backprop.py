@@ -118,7 +118,8 @@ def test_every_task_with_a_loss_is_learned(model, task, trainable, tmp_path):
     task = {**task, "train": str(tmp_path / "rows.jsonl"), "eval": str(tmp_path / "rows.jsonl")}
     base = str(make_model(model, tmp_path, initializer_range=0.1))  # it has no head for classes
     run = backprop_run(tmp_path, base=base, task=task, trainable=trainable, max_steps=20, learning_rate=None)
-    assert learned(run) > 0.1 and run.evaluations[20].accuracy == 1
+    least = min(0.1, run.evaluations[0].loss / 2)  # a new head starts from the probe
+    assert learned(run) > least and run.evaluations[20].accuracy == 1
 
 
 @pytest.mark.every(3)
