@@ -174,9 +174,10 @@ def test_a_new_head_follows_its_pods_from_the_size_that_the_run_had(tmp_path, mo
 
 @pytest.mark.slow
 def test_a_log_is_downloaded_into_a_new_file(volume):
-    write({f"{volume}/runs/a/config.yaml": "", f"{volume}/runs/a/log.txt": "one\n", f"{volume}/runs/.a.error": "two\n"})
+    error = "The last start of a failed\n"
+    write({f"{volume}/runs/a/config.yaml": "", f"{volume}/runs/a/log.txt": "one\n", f"{volume}/runs/.a.error": error})
     zoray("download", "a", "--log", "--to", "a.log")
-    assert Path("a.log").read_text() == "one\ntwo\n" and not volume.with_suffix(".pod").exists()
+    assert Path("a.log").read_text() == f"one\n{error}" and not volume.with_suffix(".pod").exists()
     with pytest.raises(RunError, match="exists already"):
         zoray("download", "a", "--log", "--to", "a.log")
     assert CliRunner().invoke(app, ["download", "b", "--log", "--to", "b.log"]).exit_code == 6
