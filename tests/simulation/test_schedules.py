@@ -43,6 +43,11 @@ def test_a_guests_wrong_steps_from_before_a_takeover_are_computed_again(seed):
 
 
 @pytest.mark.slow
+def test_a_replica_on_trial_works_if_only_guests_do():
+    assert any_schedule(646098745).run().ends
+
+
+@pytest.mark.slow
 def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     assert short_run(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
 

@@ -24,7 +24,7 @@ from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, com
 from zoray._core.protocol.digests import compare_late_digests, inherit_unproven
 from zoray._core.protocol.failures import handle_failure
 from zoray._core.protocol.growth import note_loss
-from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of
+from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of, trusted
 from zoray._core.protocol.member import Member, Status
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
@@ -161,10 +161,11 @@ def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> N
 
 
 def _end_needless_trials(state: State) -> None:
-    """Let each replica on trial work, if its owner has none that does on other devices."""
+    """Let each replica on trial work, if its owner has none that does on other devices. Guests cannot do all items."""
     for name, member in [(name, member) for name, member in state.members.items() if member.is_on_trial]:
         devices = set(state.devices_of(name))
-        others = (other for other, one in state.members.items() if one.owner == member.owner and one.status.gets_work)
+        others = (other for other in trusted(state.members) if state.members[other].owner == member.owner)
+        others = (other for other in others if state.status(other).gets_work)
         if not any(devices.isdisjoint(state.devices_of(other)) for other in others):
             state.members[name] = replace(member, is_on_trial=False)
 
