@@ -48,6 +48,7 @@ def test_steps_equal_those_on_all_rows_in_one_place(size, keys, tmp_path, monkey
         path.write_text("".join(json.dumps(row) + "\n" for row in rows[site]))
     model = make_model("bert", tmp_path, num_hidden_layers=1, head="base")
     keys = {**keys, "model": str(model), "max_steps": 2, "learning_rate": 1e-4}
+    keys["model_rules"] = 6  # a random head on both sides: only pooled rows give a probe
     task = {"kind": "classification", "labels": [0, 1], "max_length": 16}
     sites = {site: {"train": str(path)} for site, path in paths.items()}
 
