@@ -48,6 +48,11 @@ def test_a_replica_on_trial_works_if_only_guests_do():
 
 
 @pytest.mark.slow
+def test_a_takeover_counts_the_skipped_steps_that_are_compacted():
+    assert any_schedule(673217340).run().ends[-1].reason == "numerics"
+
+
+@pytest.mark.slow
 def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     assert short_run(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
 
