@@ -9,17 +9,20 @@ import re
 import shutil
 import socket
 import urllib.request
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from actors._internal.cluster.fleet import Fleet
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.supervision.in_process import run_here
 from actors.coordinator import Coordinator
 from tests.support.ray_runs import Inputs, Launch, after
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
 from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.messages import Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 from zoray.errors import (
@@ -104,21 +107,30 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
     assert plain.coefficients == pytest.approx(last.coefficients, abs=2)
 
 
-def test_only_scalars_cross_the_network(inputs: Inputs, launch: Launch) -> None:
+def test_only_scalars_cross_the_network(inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pass takes 30 bytes and one per direction. Each commit travels to each replica once: a byte per direction."""
     steps = 4
     directions = 32
     passes = 4
     replicas = 2
+    assigned: Counter[Kind] = Counter()  # timing decides how many items an idle replica repeats
+    assign = Fleet.assign
+
+    def counted(fleet: Fleet, name: str, items: Any, *others: Any) -> None:
+        assigned.update(item.kind for item in items)
+        assign(fleet, name, items, *others)
+
+    monkeypatch.setattr(Fleet, "assign", counted)
     run = launch(
         inputs.config(replicas=replicas, max_steps=steps, directions=directions, directions_per_pass=8, check_share=0)
     )
     sizes = [len(commit.encode()) for commit in Ledger.open(run.folder.ledger).commits()]
     assert max(sizes) <= directions + 160
     row = list(run.folder.rows("steps"))[-1]
-    evaluation = 2 * (9 + 41)
-    work = steps * (30 * passes + directions)
-    assert work <= row["sent"] + row["received"] <= work + replicas * (sum(sizes) + 3 * 30) + evaluation
+    one_pass = 30 + directions // passes
+    items = one_pass * assigned[Kind.PASS] + 30 * assigned[Kind.DIGEST] + (9 + 41) * assigned[Kind.EVAL]
+    assert steps * passes * one_pass <= row["sent"] + row["received"] <= items + replicas * sum(sizes)
+    assert assigned[Kind.PASS] <= replicas * steps * passes
 
 
 def test_progress_says_what_a_run_is_doing(inputs: Inputs, pool: Any, monkeypatch: pytest.MonkeyPatch) -> None:
