@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from tests.support.simulation.clock import NEVER
@@ -170,10 +172,11 @@ class Cluster:
             for name, machine in self.machines.items()
         ]
 
-    def free_by_machine(self) -> dict[str, dict[str, float]]:
-        used = Counter(node for replica in self.world.replicas.values() for node in replica.nodes)
+    def free_by_machine(self, names: Iterable[str] | None = None) -> dict[str, dict[str, float]]:
+        used = Counter(itertools.chain.from_iterable(map(attrgetter("nodes"), self.world.replicas.values())))
         used.update({name: len(gpus) for name, gpus in self._held().items()})
-        return {name: self._resources(machine.slots - used[name]) for name, machine in self.machines.items()}
+        names = self.machines if names is None else self.machines.keys() & names
+        return {name: self._resources(self.machines[name].slots - used[name]) for name in names}
 
     def draining_nodes(self) -> set[str]:
         return {name for name, machine in self.machines.items() if machine.is_draining}

@@ -114,7 +114,7 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     if state.settings.delay and given.kind is Kind.DIGEST and member.held < reaches:
         # It needs the newest commit, which may still be on its way. The time of a pass includes that of a commit.
         given = replace(given, timeout=max(given.timeout, deadline(state, Kind.PASS, member.owner)))
-    state.members[name] = replace(given, sent=max(member.sent, reaches))
+    state.members[name] = replace(given, sent=reaches) if reaches > member.sent else given
     known = max(member.held, member.sent) if member.items else member.held  # its running request has brought those
     commits_from = max(0, reaches - 1) if member.round_trip.reads_ledger else min(known, reaches)
     actions.append(Assign(name, items, commits_from, state.extent_of(items[0]), step - reaches))

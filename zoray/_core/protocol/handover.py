@@ -51,6 +51,7 @@ class Handover:
         """Return a copy with the current replicas. One that has worked and is being adopted is not `joining`."""
         starting = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.STARTING]
         leaving = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.LEAVING]
+        worked = self.replicas.keys() - set(self.joining)
         return replace(
             self,
             target=members.target,
@@ -59,7 +60,7 @@ class Handover:
             failing=members.failing,
             machines=dict(members.machines),
             replicas={name: place.nodes for name, place in members.replicas.items()},
-            joining=tuple(name for name in starting if name in self.joining or name not in self.replicas),
+            joining=tuple(name for name in starting if name not in worked),
             leaving=(*leaving, *members.replaced()),
         )
 
@@ -77,7 +78,7 @@ class Handover:
             unchecked=state.unchecked,
             rounds_unchecked=state.rounds_unchecked,
             counters=state.counters,
-            devices={name: self.devices[name] for name in self.replicas if name in self.devices} | state.devices,
+            devices={name: self.devices[name] for name in self.replicas if name in self.devices} | dict(state.devices),
             distrusted=tuple(sorted(state.distrusted)),
             furthest=state.furthest,
             setbacks=state.setbacks,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from dataclasses import replace
 from statistics import median_low
 
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
@@ -36,8 +35,8 @@ _JITTER = 0.05
 """A replica is typical within these standard errors of the median time, within this ratio, and within these seconds."""
 
 
-def with_time(state: State, member: Member, kind: Kind, seconds: float) -> Member:
-    """Return a replica with one more time of a round. That of a pass also counts toward the run's `noise`."""
+def with_time(state: State, member: Member, kind: Kind, seconds: float) -> dict[Kind, tuple[float, ...]]:
+    """Return a replica's `times` with one more, of a round. That of a pass also counts toward the run's `noise`."""
     times = member.times.get(kind, ())
     if kind is Kind.PASS and times and min(times[-1], seconds) > 0:
         state.scatter = (*state.scatter, abs(math.log(seconds / times[-1])))[-_NOISE_SAMPLES:]
@@ -47,7 +46,7 @@ def with_time(state: State, member: Member, kind: Kind, seconds: float) -> Membe
     factor = _CHANGE * math.exp(noise(state))
     if min(latest) > usual * factor or max(latest) < usual / factor:
         times = latest
-    return replace(member, times={**member.times, kind: times})
+    return {**member.times, kind: times}
 
 
 def noise(state: State) -> float:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
@@ -308,7 +308,7 @@ class State:
     unproven: dict[str, int] = field(default_factory=dict)
     expected: frozenset[str] = frozenset()
     secret: str = field(default="", repr=False)
-    machines: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    machines: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     unchecked: dict[str, Unchecked] = field(default_factory=dict)
     rounds_unchecked: int = 0
     checked: bool = False
@@ -346,7 +346,7 @@ class State:
     cannot_save: frozenset[str] = frozenset()
     nonfinite: dict[Item, str] = field(default_factory=dict)
     nonfinite_at: int | None = None
-    platforms: dict[str, str] = field(default_factory=dict)
+    platforms: Mapping[str, str] = field(default_factory=dict)
     unrepeatable: frozenset[str] = frozenset()
     bits_differed_at: int | None = None
     owing: frozenset[str] = frozenset()
@@ -358,7 +358,7 @@ class State:
     unreviewed: int = 0
     scatter: tuple[float, ...] = ()
     contributions: tuple[Mapping[str, int], ...] = ()
-    devices: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    devices: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     distrusted: frozenset[str] = frozenset()
     furthest: int = 0
     setbacks: int = 0
@@ -460,9 +460,11 @@ class State:
         return cast(_T, self.computed.value)
 
     def copy(self) -> State:
-        """Return a state that can be changed without changing this one."""
+        """Return a state that can be changed without changing this one. Fields of type `Mapping` are shared."""
         # `dataclasses.replace` takes five times as long, and every event needs a copy.
-        values: list[Any] = [value.copy() if type(value) is dict else value for value in _values_of(self)]
+        values = list(_values_of(self))
+        for index in _DICTS:
+            values[index] = values[index].copy()
         return State(*values)
 
     def count(self, name: str, number: int = 1) -> None:
@@ -484,3 +486,4 @@ class State:
 
 
 _values_of = attrgetter(*(attribute.name for attribute in fields(State)))
+_DICTS = [index for index, attribute in enumerate(fields(State)) if str(attribute.type).startswith("dict[")]

@@ -187,8 +187,8 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
         assign.note_reader(state, name, item)
         _note_work(state, event, now)
     member = state.members[name]
-    held = max(member.held, item.needed_step(state.settings.delay))
-    state.members[name] = replace(member, held=held)
+    if (held := item.needed_step(state.settings.delay)) > member.held:
+        state.members[name] = replace(member, held=held)
     if item in member.assigned:
         assign.end_item(state, name, item, now, actions)
 
@@ -198,19 +198,26 @@ def _note_work(state: State, reply: messages.Reply, now: float) -> None:
     item = reply.item
     member = state.members[reply.replica]
     pass_seconds = member.pass_seconds
+    times = member.times
     # A queued digest often arrives in one message with the previous reply, and would seem to take no time.
     if member.items == (item,) and not (member.has_waited and item.kind is Kind.DIGEST):
         seconds = (now - member.since) / member.rounds
         assign.note_duration(state, item.kind, seconds, member.owner)
         if item.kind is Kind.PASS:
             pass_seconds = seconds
-        member = speeds.with_time(state, member, item.kind, seconds - _catching_up(state, member, reply, seconds))
+        times = speeds.with_time(state, member, item.kind, seconds - _catching_up(state, member, reply, seconds))
     if item.kind is Kind.SNAPSHOT:
         state.cannot_save -= {reply.replica}
     worked = max(member.worked, item.step) if item.kind is Kind.PASS else member.worked
     misses = 0 if item.kind in (Kind.PASS, member.failed_kind) else member.misses  # a digest says little of passes
-    member = replace(member, is_on_trial=False) if member.is_on_trial and item.kind is Kind.PASS else member
-    state.members[reply.replica] = replace(member, worked=worked, misses=misses, pass_seconds=pass_seconds)
+    state.members[reply.replica] = replace(
+        member,
+        times=times,
+        worked=worked,
+        misses=misses,
+        pass_seconds=pass_seconds,
+        is_on_trial=member.is_on_trial and item.kind is not Kind.PASS,
+    )
 
 
 def _catching_up(state: State, member: Member, reply: messages.Reply, seconds: float) -> float:
@@ -302,10 +309,10 @@ def _ready(state: State, event: messages.ReplicaReady, now: float, actions: list
         probation=None if state.distrusted.isdisjoint(event.nodes) else 0,
     )
     state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
-    state.machines[name] = event.nodes
-    state.devices[name] = event.devices
+    state.machines = {**state.machines, name: event.nodes}
+    state.devices = {**state.devices, name: event.devices}
     inherit_unproven(state, name)
-    state.platforms[name] = event.platform
+    state.platforms = {**state.platforms, name: event.platform}
     if state.failures:
         state.fresh |= {name}
     state.idle[name] = None
