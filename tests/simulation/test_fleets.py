@@ -43,8 +43,9 @@ def test_a_batch_that_grows_keeps_pipelines_full():
     assert fleets.spsa_on_pipelines() >= 0.87
 
 
-def test_a_delay_hides_the_round_trip_in_a_cluster():
-    assert fleets.far_away(delay=1) >= 0.95
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_delay_hides_the_round_trip_in_a_cluster(shards):
+    assert fleets.far_away(delay=1, shards=shards) >= 0.95
 
 
 @release

@@ -77,6 +77,7 @@ def test_many_schedules_do_and_every_fault_happens():
     expected = {
         "power cuts",
         "connections reset",
+        "requests out of order",
         "crashes",
         "finished: done",
         "finished: stopped",

@@ -56,9 +56,9 @@ class ClaimedReplicaActor(ReplicaServer):
         with self._watchdog.during(method):
             return super().call(epoch, method, *arguments)
 
-    def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes, number: int = 0) -> SplitReply:
+    def serve_large(self, epoch: int, request: bytes, cut: Cut | None, *commits: bytes, **order: int) -> SplitReply:
         """Serve work whose commits come from the object store. With a `cut`, its gradients stay there."""
-        return split_reply(items_of(request), self.serve(epoch, b"".join([request, *commits]), number), cut)
+        return split_reply(items_of(request), self.serve(epoch, b"".join([request, *commits]), **order), cut)
 
     def _redact_output(self) -> None:
         self._redaction.redact_output()

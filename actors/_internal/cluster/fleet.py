@@ -113,6 +113,7 @@ class Fleet:
         self._last_work: dict[str, asyncio.Task[None]] = {}
         self._under_way: dict[str, list[tuple[tuple[Item, ...], Extent | None]]] = {}
         self._ready: list[messages.ReplicaReady] = []
+        self._starting = 0  # replicas that had not joined when the first of those was ready
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
@@ -218,7 +219,8 @@ class Fleet:
         """Send items to a replica, with the commits that it lacks. Its replies become events."""
         # It may have ended a moment ago. That is among the events too.
         if name in self._replicas:
-            self._last_work[name] = self._run(self._work(self._replicas[name], items, commits, extent))
+            work = self._work(self._replicas[name], items, commits, extent, self._last_work.get(name))
+            self._last_work[name] = self._run(work)
 
     def make_summers(self, columns: Columns) -> Summers:
         """Return those that sum messages of this format. No process is started before `follow_step`."""
@@ -439,7 +441,9 @@ class Fleet:
         ready = messages.ReplicaReady(name, step, width, replica.nodes, proven, reply.swept, reply.platform, stages)
         devices = self.members.devices_of(self.members.place_of(name))
         self._ready.append(replace(ready, devices=devices, is_on_trial=self.members.has_hung(name)))
-        if len(self._ready) * _JOIN_BATCHES >= sum(one.joining is not None for one in self._replicas.values()):
+        if len(self._ready) == 1:
+            self._starting = sum(one.joining is not None for one in self._replicas.values())
+        if len(self._ready) * _JOIN_BATCHES >= self._starting:
             self._admit_ready()
 
     def _admit_ready(self) -> None:
@@ -487,8 +491,15 @@ class Fleet:
                 error.where = f"{error.where or f'replica {name}'}, on {hosts}"
             self._fail(error)
 
-    async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None) -> None:
-        """Let a replica run items, and report the results, unless it was ended meanwhile."""
+    async def _work(
+        self,
+        replica: Link,
+        items: tuple[Item, ...],
+        commits: bytes,
+        extent: Extent | None,
+        earlier: asyncio.Task[None] | None,
+    ) -> None:
+        """Let a replica run items, and report the results after its `earlier` work's, unless it was ended meanwhile."""
         name = replica.name
         kind = items[0].kind
         under_way = self._under_way.setdefault(name, []) if name in self._replicas else []
@@ -508,6 +519,8 @@ class Fleet:
                 running = shorten([f"the {item}" for item in under_way[0][0]])
                 self.end(name, f"{why}. It was running {running}", fault=True, nodes=nodes)
             return
+        if earlier is not None and not earlier.done() and replica.round_trip.is_short:
+            await asyncio.wait([earlier])  # if one shard has failed there, these results are of shards out of step
         if name not in self._replicas:
             return
         under_way.remove((items, extent))

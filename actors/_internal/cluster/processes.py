@@ -108,9 +108,10 @@ class ReplicaProcesses(Link):
         await super().claim()
 
     async def send(self, rank: int, request: bytes) -> bytes:
-        """Call one actor. Ray keeps the order of calls."""
+        """Call one actor."""
+        call = partial(self.actors[rank].serve.remote, self._term.epoch, request)
         try:
-            reply: bytes = await self.until_reached(partial(self.actors[rank].serve.remote, self._term.epoch, request))
+            reply: bytes = await self.until_reached(rank, request, call)
         except ActorUnschedulableError:
             raise RoomTaken from None
         return reply
@@ -130,7 +131,7 @@ class ReplicaProcesses(Link):
             request = encode_request(first, b"" if references else commits, extent, further)
             own_cut = cut if rank == number else None  # the results of any further process are not used
             call = partial(self.actors[rank].serve_large.remote, self._term.epoch, request, own_cut, *references)
-            data, held = await self.until_reached(lambda call_number: call(number=call_number))
+            data, held = await self.until_reached(rank, request, call)
             outcomes = read_outcomes(self.name, shares[number], data, rank)
             size = len(data) + sum(len(summary) + sum(cut.sizes if cut else ()) for summary, _ in held.values())
             return [with_handle(one, cut, *held[at]) if at in held else one for at, one in enumerate(outcomes)], size

@@ -10,6 +10,7 @@ from typing import Any
 
 from actors.replica import ReplicaActor
 from zoray._core.models.bucket import listing_once
+from zoray._core.transport.base import OutOfOrder
 from zoray._core.transport.records import Claim, is_record, read_request, write_error, write_reply
 from zoray.errors import RunError
 
@@ -43,14 +44,20 @@ class ReplicaServer(ReplicaActor):
         self._idle_seconds = 0
         self.end()
 
-    def serve(self, epoch: int, data: bytes, number: int = 0) -> bytes:
+    def serve(self, epoch: int, data: bytes, number: int = 0, after: int = 0) -> bytes:
         """Run the request in these bytes, and return the bytes of its reply or of its error.
 
         Args:
             number: Id of the call within the epoch, or 0. A call that is repeated gets the reply that it has missed.
+            after: Number of the call that must have run before this one, or 0.
+
+        Raises:
+            OutOfOrder: That call has not run.
         """
         if (epoch, number) in self._replies:
             return self._replies[epoch, number]
+        if after and epoch >= self._epoch and (epoch, after) not in self._replies:
+            raise OutOfOrder
         calls = self._calls
         reply = self._serve(epoch, data)
         if number and self._calls > calls:

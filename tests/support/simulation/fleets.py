@@ -103,9 +103,9 @@ def spsa_on_pipelines(replicas: int = 2, shards: int = 2) -> float:
     return FleetSimulation([1.0] * replicas * shards, shards=shards, memory="pipeline").busy(60) / (replicas * shards)
 
 
-def far_away(delay: int) -> float:
+def far_away(delay: int, **faults: object) -> float:
     """Return the share of the time that four machines use, 150 ms away, for 16 passes of 0.5 s."""
-    return FleetSimulation([1.0] * 4, 16, seconds=0.5, round_trip=0.15, delay=delay).busy() / 4
+    return FleetSimulation([1.0] * 4, 16, seconds=0.5, round_trip=0.15, delay=delay, **faults).busy() / 4
 
 
 def a_loss_each_minute(delay: int, machines: int = 128, seed: int = 1) -> float:

@@ -23,7 +23,7 @@ from zoray._core.protocol import messages as m
 from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from zoray._core.records import NO_SLOPE
 from zoray._core.transport import records
-from zoray._core.transport.base import ORPHAN_TIMEOUT
+from zoray._core.transport.base import ORPHAN_TIMEOUT, OutOfOrder
 from zoray.errors import ResourceError
 
 if TYPE_CHECKING:
@@ -49,12 +49,14 @@ class Snapshot(NamedTuple):
 
 @dataclass
 class Call:
-    """A request in a process's queue, and the function that takes its reply."""
+    """A request in a process's queue, and the function that takes its reply. It is the `sent`-th with work."""
 
     epoch: int
     request: bytes
-    reply: Callable[[bytes], object]
+    reply: Callable[[bytes | OutOfOrder], object]
     number: int = 0
+    after: int = 0
+    sent: int = 0
 
     @cached_property
     def items(self) -> list[m.Item]:
@@ -86,12 +88,17 @@ class Shard(ReplicaServer):
         """Return whether a call takes time, and needs the other shards."""
         is_immediate = call.phase == "claim" or call.phase in _WITHOUT_COLLECTIVES or call.phase in self._results
         is_repeated = call.number and (call.epoch, call.number) in self._served
-        return call.epoch >= self._epoch and not (is_immediate or is_repeated)
+        is_early = call.after and (call.epoch, call.after) not in self._served
+        return call.epoch >= self._epoch and not (is_immediate or is_repeated or is_early)
 
     def serve_next(self) -> None:
         call = self.queue.popleft()
         calls = self._calls
-        reply = self.serve(call.epoch, call.request, call.number)
+        try:
+            reply = self.serve(call.epoch, call.request, call.number, call.after)
+        except OutOfOrder as error:
+            self.group.world.happened["requests out of order"] += 1
+            reply = error
         if call.number and self._calls > calls:
             if (call.epoch, call.number) in self._served:
                 self.group.world.fail(f"{self.group.name} computes a repeated request again")
@@ -286,6 +293,8 @@ class Replica:
         is_in_step = len(calls) == len(self.shards) and len({call.phase for call in calls}) == 1
         if is_in_step and self._survives(calls[0].phase):
             self.is_busy = True
+            if len({(call.epoch, call.sent) for call in calls if call.items}) > 1:
+                self.world.fail(f"the shards of {self.name} run different requests together")
             seconds = self._seconds(calls[0].phase, max((call.items for call in calls), key=len))
             self.world.work.computes({item for call in calls for item in call.items})
             self.world.after(seconds, lambda: self.world.once(self._is_together, self._finish))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 from ray.exceptions import ActorUnavailableError, RayError
 
@@ -12,7 +13,8 @@ from actors._internal.cluster.processes import _RESERVE_TIMEOUT, ReplicaProcesse
 from actors._internal.cluster.ray_transport import RayTransport
 from tests.support.simulation.cluster import INBOUND, OUTBOUND
 from tests.support.simulation.replica import Call, Replica, Shard
-from zoray._core.transport.base import Link, RoomTaken
+from zoray._core.transport.base import Link, OutOfOrder, RoomTaken
+from zoray._core.transport.records import is_record
 from zoray.errors import ZorayError
 
 _LATENCY = 1e-4
@@ -56,13 +58,14 @@ class SimulatedLink(Link):
         self.world = self.process.world
         self.replica: Replica | None = None
         self._arrivals: dict[tuple[Shard, str], float] = {}
+        self._sent = Counter()
 
     def start(self):
         world = self.world
         self.process.assert_current()
         if self.name in world.named or self.process.members.forbidden.intersection(self.nodes):
             world.fail(f"{self.name} is started twice, or on a machine that is avoided")
-        free = world.cluster.free_by_machine()
+        free = world.cluster.free_by_machine(self.nodes)
         if all(node in free and free[node]["CPU"] >= count for node, count in Counter(self.nodes).items()):
             self.replica = Replica(world, self.name, [world.cluster.machines[node] for node in self.nodes])
             world.replicas[self.name] = world.named[self.name] = self.replica
@@ -81,7 +84,9 @@ class SimulatedLink(Link):
         await super().claim()
 
     async def send(self, rank, request):
-        return await self.until_reached(lambda number: self._call(self.replica.shards[rank], request, number))
+        self._sent[rank] += not is_record(request)
+        call = partial(self._call, self.replica.shards[rank], request, self._sent[rank])
+        return await self.until_reached(rank, request, call)
 
     async def pulses(self):
         return [self.replica.pulse(shard) for shard in self.replica.shards]
@@ -100,23 +105,23 @@ class SimulatedLink(Link):
             self.replica.die()
             self.world.replicas.pop(self.name, None)
 
-    def _call(self, shard: Shard, request: bytes, number: int = 0) -> asyncio.Future:
+    def _call(self, shard: Shard, request: bytes, sent: int = 0, number: int = 0, after: int = 0) -> asyncio.Future:
         future = self.process.create_future()
 
         def arrive() -> None:
             if self.replica.dead:
                 self.replica.report_death(shard)
             elif future in shard.under_way:
-                self.replica.receive(shard, Call(self._term.epoch, request, reply, number))
+                self.replica.receive(shard, Call(self._term.epoch, request, reply, number, after, sent))
 
-        def reply(data: bytes) -> None:
+        def reply(data: bytes | OutOfOrder) -> None:
             self._carry(shard, OUTBOUND, lambda: deliver(data))
 
-        def deliver(data: bytes) -> None:
+        def deliver(data: bytes | OutOfOrder) -> None:
             if future in shard.under_way:
                 shard.under_way.remove(future)
                 if not future.done():
-                    future.set_result(data)
+                    (future.set_exception if isinstance(data, OutOfOrder) else future.set_result)(data)
 
         if not self.process.is_dead:
             shard.under_way.append(future)

@@ -6,6 +6,7 @@ from actors._internal.cluster.server import ReplicaServer
 from actors._internal.worker import watchdog
 from zoray._core.system import pulse
 from zoray._core.transport import records
+from zoray._core.transport.base import OutOfOrder
 
 
 @pytest.fixture
@@ -60,7 +61,7 @@ def test_compiling_counts_for_a_limited_time_and_running_compiled_code_does_not(
     assert seen == [True, False, False]
 
 
-def test_a_repeated_call_gets_its_first_reply_and_an_equal_new_one_runs():
+def test_a_repeated_call_gets_its_first_reply_and_new_ones_run_in_order():
     class Counting(ReplicaServer):
         def __init__(self):
             self.runs = 0
@@ -74,3 +75,6 @@ def test_a_repeated_call_gets_its_first_reply_and_an_equal_new_one_runs():
     assert server.serve(1, b"\0", 1) == b"\1"
     server.serve(1, records.write_request(records.FindMissingFiles([])), 2)
     assert [server.serve(epoch, b"\0", number)[0] for epoch, number in [(1, 1), (1, 3), (2, 3)]] == [1, 2, 3]
+    with pytest.raises(OutOfOrder):
+        server.serve(2, b"\0", 5, after=4)
+    assert [server.serve(2, b"\0", number, after=number - 1)[0] for number in (4, 5)] == [4, 5]

@@ -5,12 +5,9 @@ it sooner. The plan is made anew at each review (`state_machine`), and an item s
 
 What a request costs decides only how much of its share a replica is sent at once:
 
-    replica                        a request has        the next one is sent
-    in Ray, of one process         a round or a sweep   shortly before the reply is expected
-    in Ray, sharded or a pipeline  a round or a sweep   after the reply
-    of a guest                     its share of a step  at once, if a delay lets the next step begin
-
-Shards must run their requests in the same order, and Ray may reorder two calls if it has to repeat one.
+    replica     a request has        the next one is sent
+    in Ray      a round or a sweep   shortly before the reply is expected
+    of a guest  its share of a step  at once, if a delay lets the next step begin
 
 At each tick, the plan also lets idle replicas repeat the running items that they would finish sooner. The first reply
 counts. With a delay, the passes of the next steps (`ahead`) come last in the same plan.
@@ -279,7 +276,7 @@ def _takes_request(state: State, name: str, now: float, planned: float = math.in
         return False
     if not member.round_trip.is_short:
         return bool(state.settings.delay) and Kind.PASS in state.durations_of(member.owner)
-    if member.processes > 1 or state.failures or state.settings.keeps_batches or member.kind is Kind.SNAPSHOT:
+    if state.failures or state.settings.keeps_batches or member.kind is Kind.SNAPSHOT:
         return False
     left = member.since + member.rounds * (member.round_time(member.kind) or 0.0) - now
     is_near_end = 0 < left <= _LEAD and not assign.is_catch_up(member.items[0])

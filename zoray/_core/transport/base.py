@@ -93,6 +93,10 @@ class RoomTaken(Exception):
     """Other work was faster to take a machine of the replica."""
 
 
+class OutOfOrder(Exception):
+    """A process has not run a request, because the one before it has not arrived yet."""
+
+
 class Transport(ABC):
     """The machines of one run. `zoray._core.protocol.membership` decides which of them get replicas.
 
@@ -183,6 +187,7 @@ class Link(ABC):
         self._ranks = range(len(nodes))
         self._term = term
         self._call_numbers = count(1)
+        self._last_work: dict[int, int] = {}  # by rank, the number of its last call with work, while that is under way
         self._beats: dict[int, int] = {}
         self._tenant = f"zoray-{term.job}-{name}"
 
@@ -253,19 +258,27 @@ class Link(ABC):
         silent = "says nothing: it is stopped, holds Python's interpreter lock, or does not have the request"
         return [f"stands in `{one.request}`, at {one.stacks}" if one and one.stacks else silent for one in pulses]
 
-    async def until_reached(self, call: Callable[[int], Awaitable[Result]]) -> Result:
-        """Repeat a call to a process while that cannot be reached. Its argument is the `number` for `serve`.
+    async def until_reached(self, rank: int, request: bytes, call: Callable[..., Awaitable[Result]]) -> Result:
+        """Repeat the call that brings a request to a process, while that cannot be reached.
 
-        By that number, a process runs a request only once. So shards stay in step, whichever of them it had reached.
+        The call gets the keywords `number` and `after` of `serve`. By those, a process runs each request only once, and
+        work in the order in which it was sent. So shards stay in step, whichever of them a call had reached.
         """
-        number = next(self._call_numbers)
-        while True:
-            try:
-                return await call(number)
-            except self.unreachable:
-                await asyncio.sleep(_RETRY_INTERVAL)
-                if self.has_ended:
-                    raise
+        order = {"number": next(self._call_numbers)}
+        if not records.is_record(request):
+            order |= {"after": self._last_work[rank]} if rank in self._last_work else {}
+            self._last_work[rank] = order["number"]
+        try:
+            while True:
+                try:
+                    return await call(**order)
+                except (self.unreachable, OutOfOrder):
+                    await asyncio.sleep(_RETRY_INTERVAL)
+                    if self.has_ended:
+                        raise
+        finally:
+            if self._last_work.get(rank) == order["number"]:
+                del self._last_work[rank]
 
     async def ask(self, request: Request[Result]) -> list[Result]:
         """Return the reply of each process.
@@ -409,7 +422,7 @@ class Link(ABC):
 
     def deal(self, items: Sequence[Item]) -> list[list[Item]]:
         """Return the items of each process that has any, dealt back and forth since the longest come first."""
-        if self.runs_jointly:  # all processes get the request of rank 0
+        if self.runs_jointly or len(self.nodes) == 1:  # all processes get the request of rank 0
             return [list(items)]
         shares: list[list[Item]] = [[] for _ in items[: len(self.nodes)]]
         for item, share in zip(items, cycle([*shares, *reversed(shares)]), strict=False):
