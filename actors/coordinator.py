@@ -647,9 +647,9 @@ def continue_ledger(
 
 
 def _requests_first(actions: Sequence[messages.Action]) -> list[messages.Action]:
-    """Move each report behind the requests that follow it, so that no replica waits while it is written."""
+    """Move each report behind the requests and sums that follow it, so that no replica waits while it is written."""
     ordered = list(actions)
     for at in range(len(ordered) - 1):
-        if isinstance(ordered[at], messages.Report) and isinstance(ordered[at + 1], messages.Assign):
+        if isinstance(ordered[at], messages.Report) and isinstance(ordered[at + 1], messages.Assign | messages.Compute):
             ordered[at : at + 2] = ordered[at + 1], ordered[at]
     return ordered

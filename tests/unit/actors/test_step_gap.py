@@ -1,9 +1,14 @@
 """Between two steps, a commit is written before any replica hears of it, and a report after."""
 
+import pytest
+
 from tests.support.coordinator_loop import train
+from zoray._core.step import Committer
 
 
-def test_the_next_request_goes_after_the_commit_and_before_the_report(tmp_path):
+@pytest.mark.parametrize("adds_early", [False, True])
+def test_the_next_request_goes_after_the_commit_and_before_the_report(adds_early, tmp_path, monkeypatch):
+    monkeypatch.setattr(Committer, "adds_early", adds_early)  # as with AdamW, a step then begins with a computation
     requests = []
 
     def note_requests(coordinator):
