@@ -87,18 +87,17 @@ def test_neither_the_order_of_arrival_nor_chunks_change_the_commit(bits, decades
         assert outcome(early.commit(STEP, results)) == expected
 
 
-def test_few_passes_are_decoded_as_they_arrive_and_only_once(monkeypatch):
+def test_few_passes_leave_the_thread_free_for_their_commit(monkeypatch):
     results = messages(4, 2, 4)
     expected = outcome(committer(4, 2).commit(STEP, results))
+    monkeypatch.setattr(columns, "CHUNK", 7)
     early = committer(4, 2)
-    early.add_early([messages(1, 2, 1)[0], AWAITED, AWAITED, AWAITED])  # a pass that is then discarded
-    for count in range(1, 4):
-        early.add_early([*results[:count], *[AWAITED] * (4 - count)])
-    decoded_late = []
-    levels = columns.Columns.levels
-    monkeypatch.setattr(columns.Columns, "levels", lambda *args: (decoded_late.append(args[1]), levels(*args))[1])
+    with monkeypatch.context() as patched:
+        patched.setattr(Columns, "levels", lambda *_: pytest.fail("a pass is decoded early"))
+        early.add_early([messages(1, 2, 1)[0], AWAITED, AWAITED, AWAITED])  # a pass that is then discarded
+        for count in range(1, 4):
+            early.add_early([*results[:count], *[AWAITED] * (4 - count)])
     assert outcome(early.commit(STEP, results)) == expected
-    assert decoded_late and all(sketches is results[-1].sketches for sketches in decoded_late)
 
 
 @pytest.mark.parametrize("decades", [0.5, 4])

@@ -90,9 +90,9 @@ def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[
         return list(threads.map(function, items))
 
 
-def map_chunks(function: Callable[[slice], _T], blocks: int) -> list[_T]:
-    """Return a function's value for each slice of at most `CHUNK` blocks, computed in threads."""
-    return in_threads(function, cut(blocks, CHUNK))
+def map_chunks(function: Callable[[slice], _T], blocks: int, together: int = 1) -> list[_T]:
+    """Return a function's value for each slice of at most `together` chunks, computed in threads."""
+    return in_threads(function, cut(blocks, together * CHUNK))
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,10 @@ Value = TypeVar("Value")
 _Value_co = TypeVar("_Value_co", covariant=True)
 
 FEW_PASSES = 4
-"""Most passes that are only decoded early. Their float32 sum has factors that depend on the targets of all."""
+"""Most passes that are added after the last has arrived. Their float32 factors depend on the targets of all."""
+
+_CHUNKS_TOGETHER = 2
+"""Chunks that the plain mean of few passes takes at once. With one, a third of its time is Python's, under the GIL."""
 
 
 class Job(Protocol[_Value_co]):
@@ -66,10 +69,7 @@ class Add:
     awaited: int
 
     def run(self, running: RunningSum, messages: Sequence[EncodedGradient]) -> None:
-        if len(messages) + self.awaited > FEW_PASSES:
-            running.add(list(map(Term, messages, self.targets)))
-        else:
-            running.decode(messages)
+        running.add(list(map(Term, messages, self.targets)))
 
     def is_value(self, value: object, columns: Columns) -> bool:
         return value is None
@@ -109,8 +109,7 @@ class Mean:
         if self.aggregation == "mean" and len(messages) > FEW_PASSES:
             chunks = running.mean(list(map(Term, messages, self.targets)), self.scale, rotation)
         else:
-            chunks, distances = self._in_order(running, messages, rotation)
-        running.decode(())
+            chunks, distances = self._in_order(running.columns, messages, rotation)
         scales, packed, squares = zip(*chunks, strict=True)
         return MeanBlocks(b"".join(scales), b"".join(packed), np.concatenate(squares), np.array(distances, np.float32))
 
@@ -122,20 +121,17 @@ class Mean:
         return set(sizes) == {columns.blocks} and (has_distances or not self.is_robust)
 
     def _in_order(
-        self, running: RunningSum, messages: Sequence[EncodedGradient], rotation: Rotation
+        self, columns: Columns, messages: Sequence[EncodedGradient], rotation: Rotation
     ) -> tuple[list[Encoded], list[Floats]]:
         """Return the chunks of a mean in float32, and for each chunk the passes' distances from a robust mean."""
-        columns = running.columns
         scale = self.scale
         whole = sum(self.targets)
         units = [columns.units(sketches) for sketches in messages]
+        factors = [unit * np.float32(scale * count / whole) for unit, count in zip(units, self.targets, strict=True)]
 
         def combine(chunk: slice) -> tuple[Encoded, Floats]:
-            levels = [running.levels(sketches, chunk) for sketches in messages]
-            terms = (
-                times(integers, unit[chunk] * np.float32(scale * targets / whole))
-                for targets, integers, unit in zip(self.targets, levels, units, strict=True)
-            )
+            levels = [columns.levels(sketches, chunk) for sketches in messages]
+            terms = (times(integers, factor[chunk]) for integers, factor in zip(levels, factors, strict=True))
             plain = reduce(iadd, terms) if messages else np.zeros((SLOPE_BLOCK, chunk.stop - chunk.start), np.float32)
             if not self.is_robust:
                 return columns.encode(plain, rotation), np.zeros(0, np.float32)
@@ -146,7 +142,8 @@ class Mean:
             of_plain = column_sums(np.square(plain))  # the noise scale is that of the plain mean
             return columns.encode(center, rotation)._replace(squares=of_plain), distances
 
-        chunks, distances = zip(*map_chunks(combine, columns.blocks), strict=True)
+        together = 1 if self.is_robust else _CHUNKS_TOGETHER  # distances are sums over a chunk
+        chunks, distances = zip(*map_chunks(combine, columns.blocks, together), strict=True)
         return list(chunks), list(distances)
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Integers, Sums, in_threads, map_chunks
+from zoray._core.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Sums, in_threads, map_chunks
 from zoray._core.codecs.rounding import GRIDS, Floats, Rotation
 from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.records import EncodedGradient
@@ -40,17 +40,10 @@ class _Added(NamedTuple):
     weights: Floats
 
 
-class _Decoded(NamedTuple):
-    """A message, which keeps its id from being reused, and its levels by the first block of each chunk."""
-
-    sketches: EncodedGradient
-    levels: dict[int, Integers]
-
-
 class RunningSum:
     """Keeps the sum of the passes that it was given last, so that the next call adds only the new ones.
 
-    One thread at a time may use it. It takes 4 bytes for each slope. With few passes, it keeps their levels instead.
+    One thread at a time may use it. It takes 4 bytes for each slope.
     """
 
     def __init__(self, columns: Columns) -> None:
@@ -60,21 +53,6 @@ class RunningSum:
         self._largest = np.zeros(columns.blocks, np.float32)
         self._powers = np.ones(columns.blocks, np.float32)
         self._is_valid = False
-        self._decoded: dict[int, _Decoded] = {}  # by the id of the message
-
-    def decode(self, messages: Sequence[EncodedGradient]) -> None:
-        """Keep the levels of these messages for `levels`, and forget those of others."""
-
-        def decoded(sketches: EncodedGradient) -> _Decoded:
-            chunks = map_chunks(lambda chunk: (chunk.start, self.columns.levels(sketches, chunk)), self.columns.blocks)
-            return _Decoded(sketches, dict(chunks))
-
-        self._decoded = {id(one): self._decoded.get(id(one)) or decoded(one) for one in messages}
-
-    def levels(self, sketches: EncodedGradient, chunk: slice) -> Integers:
-        """Return a message's levels in a chunk of `map_chunks`. They must not be changed."""
-        known = self._decoded.get(id(sketches))
-        return known.levels[chunk.start] if known else self.columns.levels(sketches, chunk)
 
     def add(self, passes: Sequence[Term]) -> None:
         """Make this the sum of these passes. If one that it has is not among them, it begins again."""

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from zoray._core.codecs import base
 from zoray._core.codecs.base import GradientCodec, Shapes, Weighted
 from zoray._core.codecs.columns import Columns, in_threads
-from zoray._core.codecs.jobs import Add, Compare, Mean, OneSummer, Summers
+from zoray._core.codecs.jobs import FEW_PASSES, Add, Compare, Mean, OneSummer, Summers
 from zoray._core.codecs.rounding import GRIDS, LARGEST, Rounding, rotations
 from zoray._core.codecs.signal import Squares, ordered_sum
 from zoray._core.codecs.slices import sampled
@@ -103,7 +103,8 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         messages = [weighted.sketches for weighted in passes]
         awaited = sum(result is AWAITED for result in results)
         self._squared_norms(messages)
-        self._summers.run(Add([weighted.targets for weighted in passes], awaited), messages)
+        if len(messages) + awaited > FEW_PASSES:
+            self._summers.run(Add([weighted.targets for weighted in passes], awaited), messages)
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[MeanSlopes, int]:
         """Average the passes' slopes, then rotate and quantize the result for the commit.

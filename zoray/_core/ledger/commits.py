@@ -170,11 +170,11 @@ class RoundedSlopes:
         return [bytes([self.bits]), self.scales, self.packed]
 
     @staticmethod
-    def decode(data: bytes) -> RoundedSlopes:
+    def decode(data: bytes | memoryview) -> RoundedSlopes:
         """Return the slopes that `encode` has written. They are not checked yet."""
         bits = int.from_bytes(data[:1])
         blocks = (len(data) - 1) // (1 + SLOPE_BLOCK * bits // 8)
-        return RoundedSlopes(bits, data[1 : 1 + blocks], data[1 + blocks :])
+        return RoundedSlopes(bits, bytes(data[1 : 1 + blocks]), bytes(data[1 + blocks :]))
 
     def columns(self) -> dict[str, object]:
         """Return what `zoray ledger` shows besides the integers."""
@@ -267,7 +267,7 @@ class Commit:
         if state_end > len(data) - HASH_SIZE:
             raise LedgerError(f"the record of step {step} is too short for its method's state")
         state = struct.unpack(f"<{state_length}f", data[state_start:state_end])
-        rest = data[state_end:-HASH_SIZE]
+        rest: bytes | memoryview = memoryview(data)[state_end:-HASH_SIZE]
         sketches = None
         slopes = None
         pace = None
@@ -280,7 +280,7 @@ class Commit:
                 slopes = RoundedSlopes.decode(rest)
                 rest = b""
             elif flags & _HAS_SKETCHES:
-                sketches, rest = SketchUpdate.decode(rest)
+                sketches, rest = SketchUpdate.decode(bytes(rest))
         except struct.error:
             raise LedgerError(f"the record of step {step} is too short for its pace or its sketches") from None
         coefficients = struct.unpack(f"<{len(rest)}b", rest)
