@@ -216,7 +216,10 @@ def _as_scalar(number: float) -> torch.Tensor:
 
 def _as_rows(x: torch.Tensor) -> torch.Tensor:
     """Return a tensor (..., features) as (tokens, features)."""
-    return x.flatten(0, -2) if x.dim() > 1 else x.unsqueeze(0)
+    shape = x.shape
+    if len(shape) == 3 and shape[0] == 1:  # packed rows, for which this is faster
+        return x.squeeze(0)
+    return x.flatten(0, -2) if len(shape) > 1 else x.unsqueeze(0)
 
 
 def _unflatten(rows: torch.Tensor, like: torch.Size) -> torch.Tensor:
@@ -374,7 +377,7 @@ class _Gated(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         gate, up = ctx.saved_tensors
-        return torch.ops.aten.silu_backward(delta * up, gate), _gated(gate, delta)
+        return torch.ops.aten.silu_backward.default(delta * up, gate), _gated(gate, delta)
 
 
 _gate = _direct(_Gated)

@@ -241,7 +241,8 @@ class BackwardRunner:
 
     @contextmanager
     def _entered(self, part: _Part, taps: Taps | None) -> Iterator[None]:
-        tapping = nullcontext() if taps is None else tapped_parameters(self._unfused(part.modules), taps)
+        empties = self._memory.empties_parameters
+        tapping = nullcontext() if taps is None else tapped_parameters(self._unfused(part.modules), taps, empties)
         with self._memory.held(part.parameters), tapping:
             yield
 

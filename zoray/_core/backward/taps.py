@@ -220,10 +220,11 @@ class _Tapped(torch.autograd.Function):
 
 
 @contextmanager
-def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None]:
+def tapped_parameters(modules: Sequence[nn.Module], taps: Taps, may_be_emptied: bool) -> Iterator[None]:
     """Sketch the gradient of every read of these modules' trained parameters during the block.
 
-    The other parameters are detached. Autograd would save the parameter itself, which a weight store empties.
+    The others are detached. Frozen ones need that only if they `may_be_emptied` by a weight store, because autograd
+    would save the parameter itself.
     """
     # peft adapts a tensor of experts by registering that parameter anew in each call, so it must find the real one.
     adapted = {getattr(module, "base_layer", None) for module in modules if hasattr(type(module), "get_param")}
@@ -232,7 +233,8 @@ def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None
         for module in modules
         if module not in adapted
         for name, parameter in module._parameters.items()
-        if type(parameter) is nn.Parameter or (parameter is not None and parameter in taps)  # not quantized ones
+        if parameter is not None and (may_be_emptied or parameter.requires_grad or parameter in taps)
+        if type(parameter) is nn.Parameter or parameter in taps  # not quantized ones
     ]
 
     def read(parameter: nn.Parameter) -> Any:

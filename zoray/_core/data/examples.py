@@ -141,9 +141,10 @@ class Examples:
             return
         if ids.min() < 0 or ids.max() >= len(self):
             raise IndexError(f"examples {ids.min()} to {ids.max()} of {len(self)}")
-        numbers = np.searchsorted(self._firsts, ids, side="right") - 1
-        order = np.argsort(numbers, kind="stable")
-        groups = np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1)
+        numbers = self._firsts.searchsorted(ids, side="right") - 1
+        order = numbers.argsort(kind="stable")
+        is_one_part = numbers[order[0]] == numbers[order[-1]]  # the split would take half of the time
+        groups = [order] if is_one_part else np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1)
         self._check(int(numbers[places[0]]) for places in groups)
         for places in groups:
             number = int(numbers[places[0]])

@@ -11,16 +11,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
-from zoray._core.directions import Address, Directions, ParamSpec
+from zoray._core.directions import Address, Directions, ParamSpec, unpack_signs
 from zoray._core.forward.rows import RowsUnclear
 from zoray._core.memory.turns import is_taking_turns, own_attributes, own_state
 from zoray._core.system.transfers import upload_all
 
 Point = tuple[Address, int]
 """The weights theta + sign * epsilon * z: the address of the direction z, and the sign, which may be 0."""
+
+_SIGNS_OF_BYTE = unpack_signs(np.arange(256, dtype=np.uint8), 8 * 256).view(np.int64)
+"""The eight int8 signs of each value of a byte, as one number."""
 
 
 class _Buffers(NamedTuple):
@@ -74,13 +78,13 @@ class Slots:
         self._factors = buffers.factors
         addresses = list(dict.fromkeys(address for address, _ in points))
         inputs = [
+            torch.from_numpy(_SIGNS_OF_BYTE),
             torch.from_numpy(self._directions.read(addresses, 0, size)),
             torch.tensor([addresses.index(address) for address, _ in points], device="cpu"),
             torch.tensor([[sign * epsilon] for _, sign in points], device="cpu"),
         ]
-        packed, direction_of_slot, steps = upload_all(inputs, device)
-        bits = packed[:, :, None].bitwise_right_shift(torch.arange(8, dtype=torch.uint8, device=device)).bitwise_and_(1)
-        signs = bits.view(torch.int8).mul_(-2).add_(1).view(len(addresses), -1)
+        table, packed, direction_of_slot, steps = upload_all(inputs, device)
+        signs = table.index_select(0, packed.int().reshape(-1)).view(torch.int8).view(len(addresses), -1)
         torch.index_select(signs, 0, direction_of_slot, out=buffers.signs)
         self._steps.copy_(steps)
 

@@ -39,8 +39,10 @@ class WeightStore(Sweeps):
         activation_bytes: Likewise, bytes of hidden states and of gradients.
         waited_seconds: Time for which this process has waited for weights or hidden states so far.
         link_seconds: In a pipeline, the part of that time in which the awaited bytes were on their way.
+        empties_parameters: Whether a parameter may lose its values between a forward and its backward pass.
     """
 
+    empties_parameters = True
     gathered_bytes = 0
     activation_bytes = 0
     waited_seconds = 0.0
@@ -114,6 +116,8 @@ class Resident(WeightStore):
     The model's parameters and buffers are moved to aligned, contiguous memory. The rounding of a matrix product can
     depend on the alignment of its operands, so it must not depend on how a file was read.
     """
+
+    empties_parameters = False
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
         for tensor in [*model.parameters(), *model.buffers()]:

@@ -41,6 +41,7 @@ class Streamed(Resident):
     """
 
     takes_turns = None
+    empties_parameters = True
 
     def __init__(self, model: nn.Module, directions: Directions, device: str | torch.device = "cpu") -> None:
         super().__init__(model, directions)

@@ -499,19 +499,19 @@ class Moments(OptimizerState):
         """Return a `_Window` for each chunk.
 
         Args:
-            buffer: The memory that all chunks share, (blocks, 128).
+            buffer: The memory that all chunks share, (blocks, 128). It must not be a view.
             places: Flat tensors, each with the index of its first element among all padded weights.
         """
-        flat = buffer.view(-1)
-        size = len(flat)
+        size = buffer.numel()
         windows = [_Window(chunk, buffer[: chunk.stop - chunk.start], [], []) for chunk in self._chunks]
         for start, values in places:
             done = 0
-            while done < values.numel():
+            length = values.numel()
+            while done < length:
                 index, offset = divmod(start + done, size)
-                count = min(values.numel() - done, size - offset)
-                windows[index].views.append(flat.narrow(0, offset, count))
-                windows[index].parts.append(values if count == values.numel() else values.narrow(0, done, count))
+                count = min(length - done, size - offset)
+                windows[index].views.append(buffer.as_strided((count,), (1,), offset))  # `narrow` takes twice as long
+                windows[index].parts.append(values if count == length else values.narrow(0, done, count))
                 done += count
         return windows
 
