@@ -77,6 +77,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
+from zoray._core.system.devices import reuse_freed_memory
 from zoray._core.transport.records import HandshakeReply
 from zoray._core.transport.split_sum import SplitSum
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
@@ -151,6 +152,7 @@ class Coordinator:
     async def run(self) -> Finish:
         """Train every step from the ledger's end to `max_steps`, and close the run. `prepare` comes first."""
         ticking = asyncio.create_task(self._tick())
+        reuse_freed_memory()  # new pages for each copy of a message would take longer than the copy
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
         was_frozen = gc.get_freeze_count() > 0

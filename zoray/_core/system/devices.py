@@ -160,23 +160,29 @@ def merges(weights: int, in_float32: bool) -> bool:
 @cache
 def keep_freed_memory() -> None:
     """Let glibc keep what a pass has freed for the next. The kernel would have to clear each page again."""
-    with suppress(AttributeError):  # another C library
-        library = ctypes.CDLL(None)
-        library.mallopt(_MMAP_THRESHOLD, 32 << 20)  # the most that it takes
-        library.mallopt(_TRIM_THRESHOLD, -1)
+    reuse_freed_memory()
+    _mallopt(_TRIM_THRESHOLD, -1)
+
+
+def reuse_freed_memory() -> None:
+    """Let glibc keep 64 MiB of freed memory. These are the largest thresholds to which it would adapt by itself."""
+    _mallopt(_MMAP_THRESHOLD, 32 << 20)
+    _mallopt(_TRIM_THRESHOLD, 64 << 20)
 
 
 @contextmanager
 def returning_freed_memory() -> Iterator[None]:
     """Let glibc map each allocation of 1 MiB or more by itself during the block, and unmap it when freed."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", lambda *_: 0)  # another C library has none
-    mallopt(_MMAP_THRESHOLD, 1 << 20)
+    _mallopt(_MMAP_THRESHOLD, 1 << 20)
     try:
         yield
     finally:
-        # glibc has stopped adapting them. These are the values at which it would end up.
-        mallopt(_MMAP_THRESHOLD, 32 << 20)
-        mallopt(_TRIM_THRESHOLD, 64 << 20)
+        reuse_freed_memory()  # glibc has stopped adapting its thresholds
+
+
+def _mallopt(parameter: int, value: int) -> None:
+    with suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def trim_heap(*_: object) -> None:
