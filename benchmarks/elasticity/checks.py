@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.support.common import small_run
+from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -54,6 +54,7 @@ def run_passes(folder: Path, threads: int) -> None:
     for name, (keys, steps) in CASES.items():
         run = LocalRun(load(path, [*data, *keys]))
         passes = [(step, part) for step in range(steps) for part in range(len(run.config.passes))]
+        passes = sized(passes, passes[:4])
         measured = [run.worker.run_pass(*place) for place in passes]
         results[name] = protocol_settings(run.config, 0, run.header).tolerance, measured
     (folder / f"{threads}.pickle").write_bytes(pickle.dumps(results))
@@ -82,7 +83,7 @@ def false_alarm_figures() -> list[Figure]:
 
 def cost_figure() -> Figure:
     """Four replicas with one pass each: the worst case, since a check then doubles its step."""
-    steps, share = 20_000, 0.03
+    steps, share = sized(20_000, 200), 0.03
     state = initial_state(
         Settings(steps, Committer(plain_recipe(None, 4, 0)), lambda step: 0.01, check_share=share), 0, bytes(32)
     )

@@ -29,17 +29,17 @@ import psutil
 
 from benchmarks.elasticity.faults import settings, usual_step
 from benchmarks.support.commands import rows
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.raylets import Job, Raylets
 from benchmarks.support.sleeping import sleeping_replicas, train
 from launch._internal.runtime.cluster import connect
 
-SECONDS_TO_SETTLE = 25
+SECONDS_TO_SETTLE = sized(25, 0)
 """Time for the third raylet's fork server and the standby coordinator to start. Here they share the replicas' CPUs."""
 
-SECONDS_WITHOUT_KILLS = 20
-SECONDS_PER_KILL = 60
+SECONDS_WITHOUT_KILLS = sized(20, 2)
+SECONDS_PER_KILL = sized(60, 8)
 VICTIMS = ("replica", "machine", "coordinator")
 
 BLOCK = 10
@@ -94,7 +94,7 @@ def measure_uneven(folder: Path, steps: int, delays: list[int]) -> list[Figure]:
     os.environ.pop("RAY_ADDRESS", None)
     os.environ["PYTHONPATH"] = str(ROOT)
     connect()
-    with sleeping_replicas(rank=2, least_seconds=1.0, most_seconds=4.0):
+    with sleeping_replicas(rank=2, least_seconds=sized(1.0, 0.05), most_seconds=sized(4.0, 0.2)):
         runs = asyncio.run(train_all())
     return [uneven_figure(delay, rows(run)[BLOCK - 1 : BLOCK + steps]) for delay, run in zip(delays, runs, strict=True)]
 

@@ -22,7 +22,7 @@ import torch
 
 from benchmarks.learning import reward
 from benchmarks.support import learning_tasks
-from benchmarks.support.common import SUPPORT
+from benchmarks.support.common import SUPPORT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun, run_steps
 from zoray._core.codecs.base import Codec, WrappingCodec
@@ -33,11 +33,12 @@ from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, Worker
 
-E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
+_SHORT = sized([], ["max_steps=8"])
+E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4", *_SHORT]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
-RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8"]
+RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8", *_SHORT]
 SPSA = ["model=distilbert/distilgpt2", "trainable=full", "task.template=sst2", "max_eval_samples=300"]
-SPSA_STEPS = 160
+SPSA_STEPS = sized(160, 16)
 PARTS = ["e2e", "rules", "reward", "spsa"]
 
 
@@ -133,7 +134,7 @@ def rules(data: Path) -> list[Figure]:
 
 def rewards() -> list[Figure]:
     """Grow the batch of the quickstart 4 times, with each seed."""
-    families = [Family(reward.configure("quickstart", f"seed={seed}", "grow=null")) for seed in reward.SEEDS]
+    families = [Family(reward.configure("quickstart", f"seed={seed}", "grow=null", *_SHORT)) for seed in reward.SEEDS]
     pairs = [(family.train(1), family.train(4)) for family in families]
     gains = [fixed.loss - grown.loss for fixed, grown in pairs]
     fixed_reward, grown_reward = (-fmean(outcome.loss for outcome in side) for side in zip(*pairs, strict=True))

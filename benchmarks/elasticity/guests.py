@@ -37,7 +37,7 @@ from typing import Any
 from actors._internal.cluster.server import ReplicaServer
 from actors._internal.guests.host import GuestHost
 from actors._internal.joining.terms import Offer, accept, on_machines
-from benchmarks.support.common import small_run
+from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
 from launch._internal.results.copy import copy
 from launch.control import Run
@@ -53,10 +53,11 @@ from zoray._core.transport.base import Link, Transport
 from zoray.errors import ZorayError
 
 RUNS = f"s3://{seaweed.BUCKET}/guests"
-PASS_SECONDS = 5.0
-MEASURED_STEPS = 10
-WARM_STEPS = 5
-SHORT_PASS_SECONDS = 2.0
+PASS_SECONDS = sized(5.0, 1.0)
+MEASURED_STEPS = sized(10, 2)
+WARM_STEPS = sized(5, 1)
+SHORT_PASS_SECONDS = sized(2.0, 0.5)
+MANY = sized(32, 3)
 
 SLEEPING_LOSS = """
 import os
@@ -254,7 +255,7 @@ def simulate(address: str, count: int) -> None:
 def many(store: int, work: Path, options: argparse.Namespace) -> list[Figure]:
     """Compare the lead's steps with 32 guests and with 2, each with one pass."""
     times = {}
-    for count in (2, 32):
+    for count in (2, MANY):
         with World(store, work, f"many-{count}", passes=1 + count) as world, serving(Proxy(store)) as proxy:
             proxy.rule = delayed
             lead = world.lead("check_share=0")  # a repeated result would be found wrong
@@ -264,7 +265,7 @@ def many(store: int, work: Path, options: argparse.Namespace) -> list[Figure]:
             guests = world.enter_context(subprocess.Popen([sys.executable, "-c", call], env=environment))
             world.callback(guests.kill)
             times[count] = step_times(world.steady_steps(1 + count))
-    return [mean_steps("many", times[32], times[2])]
+    return [mean_steps("many", times[MANY], times[2])]
 
 
 class Storm:

@@ -21,9 +21,9 @@ import time
 from pathlib import Path
 
 from benchmarks.size.long_run import CONFIG
+from benchmarks.support.common import write_rows
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.raylets import Job, Raylets
-from benchmarks.support.tiny import write_rows
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.run.folder import RunFolder
 

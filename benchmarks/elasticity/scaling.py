@@ -16,13 +16,14 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.support.commands import rows, zoray
-from benchmarks.support.common import small_run
+from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.raylets import Job
 
 FIRST_REPLICAS = 2
 WARM_STEPS = 2
-STEPS = 10
+STEPS = sized(10, 2)
+PASS_SECONDS = sized(2.0, 0.3)
 
 KEYS = [
     "optimizer=adamw",
@@ -33,23 +34,23 @@ KEYS = [
     f"replicas={FIRST_REPLICAS}",
 ]
 
-SLOW_LOSS = """
+SLOW_LOSS = f"""
 import time
 from zoray._core.gradients.losses import Likelihood
 
 class Slow(Likelihood):
     def compute(self, forward, batch):
-        time.sleep(2.0)
+        time.sleep({PASS_SECONDS})
         return super().compute(forward, batch)
 """
 
-PADDED_LOSS = """
+PADDED_LOSS = f"""
 import time
 from zoray._core.gradients.losses import Likelihood as Slow
 from zoray._core.step import Worker
 
 def padded(self, *arguments, run_pass=Worker.run_pass):
-    end = time.monotonic() + 2.0
+    end = time.monotonic() + {PASS_SECONDS}
     result = run_pass(self, *arguments)
     time.sleep(max(0.0, end - time.monotonic()))
     return result

@@ -20,19 +20,19 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.support.common import small_run
+from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, record
 from tests.support.simulation.trace import healthy_and_sick
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 
 SPSA = ["trainable=lora", "directions=100", "directions_per_pass=1", "per_direction_batch_size=1", "dtype=bfloat16"]
-PLACES = [(step, part) for step in range(100) for part in range(100)]
+PLACES = [(step, part) for step in range(sized(100, 1)) for part in range(100)]
 
 
 def throughput() -> Figure:
     """Compare the committed passes."""
-    healthy, sick = healthy_and_sick(hours=2)
+    healthy, sick = healthy_and_sick(hours=sized(2, 0.1))
     return Figure("throughput", share=sum(sick.sizes) / sum(healthy.sizes), lost=sick.happened["replicas lost"])
 
 

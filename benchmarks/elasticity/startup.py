@@ -19,10 +19,11 @@ import psutil
 
 from benchmarks.elasticity.faults import settings, usual_step
 from benchmarks.support.commands import rows
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record, repeated
 from benchmarks.support.raylets import Job
 
-KILLS = 3
+KILLS = sized(3, 1)
 
 HEALTHY_AFTER = 11.0
 """Seconds of work before a replica is killed. Sooner, its successor would wait as on a machine that is failing."""

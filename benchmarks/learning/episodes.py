@@ -22,9 +22,8 @@ from unittest.mock import patch
 import torch
 from transformers import AutoTokenizer, TrainerCallback
 
-from benchmarks.support import tiny
 from benchmarks.support.commands import zoray
-from benchmarks.support.common import MODEL, seconds
+from benchmarks.support.common import FEW_STEPS, MODEL, seconds, sized
 from benchmarks.support.episode_tools import ORDERS, brevity, find_order
 from benchmarks.support.figures import Figure, paired, record
 from launch._internal.results.stored import open_run
@@ -36,21 +35,21 @@ from zoray._core.schema import RunConfig
 from zoray._core.system.cpus import physical_cores
 from zoray._core.system.devices import keep_freed_memory
 
-SEEDS = (0, 1)
+SEEDS = sized((0, 1), (0,))
 PARTS = ("look-up", "trl")
-PAIRS = 3
+PAIRS = sized(3, 1)
 SAMPLES = 8
 OPENINGS = ("Let me see.", "I will check.", "One moment.", "Sure.", "Checking now.", "Of course.", "Hold on.", "Well.")
 ANSWERS = ("{}", "It is in {}.", "In {}.", "Your order is in {}.", "{} now.", "It has reached {}.", "Gone.", "Near {}.")
 TURN_TOKENS = 64
 
 
-def train(seed: int, keys: Sequence[str]) -> tuple[float, float, float]:
+def train(seed: int) -> tuple[float, float, float]:
     """Return the example's held-out reward before and after training, and the minutes of the whole command."""
     with TemporaryDirectory() as name:
         folder = Path(name)
         zoray("init", "agent", folder=folder).check_returncode()
-        command = ("train", "run.yaml", "run_name=agent", f"seed={seed}", *keys)
+        command = ("train", "run.yaml", "run_name=agent", f"seed={seed}", *FEW_STEPS)
         started = perf_counter()
         done = zoray(*command, folder=folder)
         spent = perf_counter() - started
@@ -60,11 +59,11 @@ def train(seed: int, keys: Sequence[str]) -> tuple[float, float, float]:
     return 0 - first["loss"], 0 - last["loss"], spent / 60
 
 
-def look_up(keys: Sequence[str]) -> list[Figure]:
-    """Train the example with each seed, and with these overrides."""
+def look_up() -> list[Figure]:
+    """Train the example with each seed."""
     figures = []
     for seed in SEEDS:
-        before, after, minutes = train(seed, keys)
+        before, after, minutes = train(seed)
         figures.append(Figure(f"agent-{seed}", before=before, after=after, minutes=minutes))
     return figures
 
@@ -204,14 +203,8 @@ def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    tiny.add_option(parser)
-    args = parser.parse_args()
-    with TemporaryDirectory() as name:
-        model = tiny.chat_model(Path(name)) if args.tiny else MODEL
-        keys = [f"model={model}", *tiny.KEYS] if args.tiny else []
-        for part in args.parts:
-            figures = look_up(keys) if part == "look-up" else trl(model, 1 if args.tiny else PAIRS)
-            record(__file__, figures, is_trial=args.tiny)
+    for part in parser.parse_args().parts:
+        record(__file__, look_up() if part == "look-up" else trl(MODEL, PAIRS))
 
 
 if __name__ == "__main__":

@@ -31,12 +31,13 @@ from unittest.mock import patch
 import torch
 
 from benchmarks.learning.reward import SEEDS, configure, held_out
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.results import stored_figures
 from tests.support.local_run import LocalRun, run_steps
 from zoray._core.pacing.pace import Pacing
 
-TASKS = {"one-word": ("quickstart", 200.0), "people": ("people", 450.0)}
+TASKS = {"one-word": ("quickstart", sized(200.0, 1.0)), "people": ("people", sized(450.0, 1.0))}
 """The example of each task, and the CPU seconds of a run."""
 
 
@@ -154,7 +155,7 @@ def main() -> None:
     if arguments.lengths:
         record(__file__, [completion_lengths(task)])
         return
-    with ProcessPoolExecutor(initializer=torch.set_num_threads, initargs=(1,)) as pool:
+    with ProcessPoolExecutor(sized(None, 1), initializer=torch.set_num_threads, initargs=(1,)) as pool:
         best = tune(pool) if task == TUNED_ON else {trainer: recorded_setting(trainer) for trainer in TRAINERS}
         record(__file__, measure(task, best, pool))
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import resource
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,16 +18,15 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.learning.reward import configure, held_out
-from benchmarks.support import tiny
 from benchmarks.support.commands import evaluate, load_adapter, trl_adapter
-from benchmarks.support.common import cpu_seconds
+from benchmarks.support.common import FEW_STEPS, cpu_seconds, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.schema import RunConfig
 
 PARTS = ("judge", "distill")
-SEEDS = (0, 1)
+SEEDS = sized((0, 1), (0,))
 JUDGE = "benchmarks.support.comparisons:closer"
 
 TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
@@ -43,14 +41,14 @@ DISTILLATION = [
 """A run that asks open questions about the quickstart's reviews."""
 
 
-def judge(keys: Sequence[str]) -> list[Figure]:
+def judge() -> list[Figure]:
     """Train the quickstart with a judge that only says which of two completions has more of its reward."""
     figures = []
     for seed in SEEDS:
-        run = LocalRun(configure("quickstart", *keys, f"seed={seed}", "task.reward=null", f"task.judge={JUDGE}"))
+        run = LocalRun(configure("quickstart", f"seed={seed}", "task.reward=null", f"task.judge={JUDGE}"))
         list(run.steps())
         win_rate = -evaluate(run).loss
-        rewarded = LocalRun(configure("quickstart", *keys, f"seed={seed}"))
+        rewarded = LocalRun(configure("quickstart", f"seed={seed}"))
         rewarded.model.load_state_dict(run.model.state_dict())
         figures.append(Figure(f"judge-{seed}", reward=held_out(rewarded)[0], win_rate=win_rate))
     return figures
@@ -79,13 +77,13 @@ def exact_kl(run: LocalRun, teacher: Any) -> tuple[float, float]:
     return result
 
 
-def distill(teacher_name: str, keys: Sequence[str]) -> list[Figure]:
+def distill() -> list[Figure]:
     """Distill with each seed. TRL gets the same adapter, rate, steps and number of completions."""
 
     def distillation(seed: int) -> RunConfig:
-        return configure("quickstart", *DISTILLATION, f"teacher={teacher_name}", *keys, f"seed={seed}")
+        return configure("quickstart", *DISTILLATION, f"teacher={TEACHER}", *FEW_STEPS, f"seed={seed}")
 
-    teacher = AutoModelForCausalLM.from_pretrained(teacher_name, dtype=torch.float32)
+    teacher = AutoModelForCausalLM.from_pretrained(TEACHER, dtype=torch.float32)
     # One run measures all adapters, so they get the same prompts and random numbers.
     measured = LocalRun(distillation(0))
     before, _ = exact_kl(measured, teacher)
@@ -115,28 +113,14 @@ def _children_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def tiny_keys(folder: Path) -> list[str]:
-    """Write a tiny model and made-up reviews, and return the overrides that give them to the quickstart."""
-    data = folder / "reviews.jsonl"
-    answers = {"good": "positive", "fine": "positive", "bad": "negative", "dull": "negative"}
-    tiny.write_rows(data, ({"review": f"a {word} film", "answer": answer} for word, answer in answers.items()))
-    model = tiny.chat_model(folder / "model")
-    return [f"model={model}", f"task.prompts={data}", f"task.eval={data}", "task.max_length=256", *tiny.KEYS]
-
-
 def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    tiny.add_option(parser)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    with TemporaryDirectory() as name:
-        keys = tiny_keys(Path(name)) if args.tiny else []
-        teacher = tiny.chat_model(Path(name, "teacher"), seed=1) if args.tiny else TEACHER
-        for part in args.parts:
-            figures = judge(keys) if part == "judge" else distill(teacher, keys)
-            record(__file__, figures, is_trial=args.tiny)
+    for part in args.parts:
+        record(__file__, judge() if part == "judge" else distill())
 
 
 if __name__ == "__main__":

@@ -16,13 +16,11 @@ import argparse
 import json
 import random
 import re
-from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.support import tiny
 from benchmarks.support.commands import evaluate, load_adapter, trl_adapter
-from benchmarks.support.common import MODEL, SUPPORT
+from benchmarks.support.common import FEW_STEPS, MODEL, SUPPORT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -31,7 +29,7 @@ from zoray._core.schema import RunConfig
 STEPS = {"polite": 40, "gsm8k": 20}
 BATCH_SIZE = 8
 HELD_OUT = 200
-RATES = (3e-4, 1e-3, 3e-3)
+RATES = sized((3e-4, 1e-3, 3e-3), (1e-3,))
 
 
 def with_a_slip(row: dict[str, str], rng: random.Random) -> dict[str, str] | None:
@@ -59,12 +57,12 @@ def write_gsm8k(data: Path, folder: Path) -> None:
     (folder / "train.jsonl").write_text("".join(shortest[HELD_OUT:]))
 
 
-def configure(pairs: Path, rate: float | None, overrides: Sequence[str]) -> RunConfig:
+def configure(pairs: Path, rate: float | None) -> RunConfig:
     """Return the run on a folder of pairs. Without a rate it has the default."""
     files = [f"task.train={pairs / 'train.jsonl'}", f"task.eval={pairs / 'validation.jsonl'}"]
     sizes = [f"max_steps={STEPS[pairs.name]}", f"batch_size={BATCH_SIZE}", f"max_eval_samples={HELD_OUT}"]
     keys = [f"model={MODEL}", "optimizer=adamw", "loss=dpo", *files, *sizes, f"learning_rate={json.dumps(rate)}"]
-    return load(SUPPORT / "learning.yaml", [*keys, *overrides])
+    return load(SUPPORT / "learning.yaml", [*keys, *FEW_STEPS])
 
 
 def held_out(config: RunConfig, adapter: Path | None = None) -> tuple[float, float]:
@@ -81,10 +79,10 @@ def held_out(config: RunConfig, adapter: Path | None = None) -> tuple[float, flo
     return accuracy, total.loss
 
 
-def compare(pairs: Path, folder: Path, overrides: Sequence[str]) -> Figure:
+def compare(pairs: Path, folder: Path) -> Figure:
     """Train at Zoray's default rate, and let TRL train at each of its rates."""
-    ours, loss = held_out(configure(pairs, None, overrides))
-    configs = [configure(pairs, rate, overrides) for rate in RATES]
+    ours, loss = held_out(configure(pairs, None))
+    configs = [configure(pairs, rate) for rate in RATES]
     theirs = [
         held_out(config, trl_adapter(config, folder / f"{pairs.name}-{config.peak_rate:g}")) for config in configs
     ]
@@ -92,50 +90,30 @@ def compare(pairs: Path, folder: Path, overrides: Sequence[str]) -> Figure:
     return Figure(pairs.name, ours=ours, ours_loss=loss, rates=RATES, baseline=accuracies, baseline_losses=losses)
 
 
-def at_rates(pairs: Path, rates: list[float], overrides: Sequence[str]) -> Figure:
+def at_rates(pairs: Path, rates: list[float]) -> Figure:
     """Train at other rates than the default."""
-    accuracies, losses = zip(*(held_out(configure(pairs, rate, overrides)) for rate in rates), strict=True)
+    accuracies, losses = zip(*(held_out(configure(pairs, rate)) for rate in rates), strict=True)
     return Figure(f"{pairs.name}-rates", rates=rates, accuracies=accuracies, losses=losses)
-
-
-def write_tiny_data(data: Path) -> None:
-    """Write made-up rows in the form of DATA."""
-    problems = (
-        {"question": f"What is {number} and 2?", "answer": f"{number}+2=<<{number}+2={number + 2}>>{number + 2}"}
-        for number in range(HELD_OUT + 2 * BATCH_SIZE)
-    )
-    tiny.write_rows(data / "gsm8k" / "train.jsonl", problems)
-    pairs = [{"prompt": f"Return {number}.", "chosen": " Gladly.", "rejected": " No."} for number in range(BATCH_SIZE)]
-    for split in ("train", "validation"):
-        tiny.write_rows(data / "polite" / f"{split}.jsonl", pairs)
 
 
 def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=Path, nargs="?")
+    parser.add_argument("data", type=Path)
     parser.add_argument("--keep", type=Path, help="folder in which TRL's adapters are kept for the next time")
     parser.add_argument("--tasks", nargs="+", choices=STEPS, default=list(STEPS))
     parser.add_argument("--rates", nargs="+", type=float, help="let Zoray alone train, at these rates")
-    tiny.add_option(parser)
     args = parser.parse_args()
-    if args.tiny == bool(args.data) or (args.tiny and args.keep):
-        parser.error("give either DATA, perhaps with --keep, or --tiny")
     with TemporaryDirectory() as name:
         folder = (args.keep or Path(name)).resolve()
         folder.mkdir(exist_ok=True)
-        data = (args.data or folder / "data").resolve()
-        overrides = []
-        if args.tiny:
-            write_tiny_data(data)
-            overrides = [f"model={tiny.chat_model(folder / 'model')}", *tiny.KEYS]
+        data = args.data.resolve()
         write_gsm8k(data, folder / "gsm8k")
         pairs = {"polite": data / "polite", "gsm8k": folder / "gsm8k"}
         figures = [
-            at_rates(pairs[task], args.rates, overrides) if args.rates else compare(pairs[task], folder, overrides)
-            for task in args.tasks
+            at_rates(pairs[task], args.rates) if args.rates else compare(pairs[task], folder) for task in args.tasks
         ]
-    record(__file__, figures, is_trial=args.tiny)
+    record(__file__, figures)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -29,7 +29,7 @@ from zoray._core.forward.batch import Batch, join_batches
 from zoray._core.privacy.key import make_key
 from zoray._core.schema import RunConfig
 
-KEYS = 3
+KEYS = sized(3, 2)
 
 
 def configure(data: Path, folder: Path, overrides: Sequence[str]) -> RunConfig:

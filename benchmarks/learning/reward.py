@@ -27,7 +27,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 from benchmarks.support.commands import load_adapter, trl_adapter, zoray
-from benchmarks.support.common import ROOT, cpu_seconds, seconds
+from benchmarks.support.common import FEW_STEPS, ROOT, cpu_seconds, seconds, sized
 from benchmarks.support.figures import Figure, compared, record
 from launch._internal.results.stored import open_run
 from tests.support.local_run import LocalRun
@@ -37,15 +37,15 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.schema import RunConfig
 
-SEEDS = (0, 1, 2)
-FIRST_STEPS = 16
+SEEDS = sized((0, 1, 2), (0, 1))
+FIRST_STEPS = sized(16, 2)
 SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
 SPSA_STEPS = 6
 
 
 def configure(example: str, *keys: str) -> RunConfig:
     """Return the configuration of an example, without its delay, which benchmarks.elasticity.delay measures."""
-    keys = ("delay=0", *keys)
+    keys = ("delay=0", *FEW_STEPS, *keys)
     if example == "quickstart":
         return load(ROOT / "configs" / "quickstart" / "one-word.yaml", ["max_eval_samples=200", *keys])
     return load(ROOT / "configs" / "reward" / f"{example}.yaml", keys)

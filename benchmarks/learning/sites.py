@@ -17,6 +17,7 @@ from typing import Any
 
 import yaml
 
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -24,7 +25,7 @@ from zoray._core.config.load import load
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLASSES = {"a": (0, 1), "b": (2, 3), "c": (4, 5)}
 SEEDS = (0, 1, 2)
-STEPS = 300
+STEPS = sized(300, 2)
 PER_SITE = 8
 
 

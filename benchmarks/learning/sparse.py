@@ -15,13 +15,13 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from benchmarks.support.common import MODEL
+from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import lora_steps
 from tests.support.local_run import LocalRun
 from zoray._core.schema import RunConfig
 
-STEPS = 30
+STEPS = sized(30, 3)
 BATCH_SIZE = 4
 RATE = 0.0003
 """A tenth of the default, which is too high for embeddings: with it the loss rises on both sides."""

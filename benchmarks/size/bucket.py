@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import psutil
 
-from benchmarks.support.common import small_run
+from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, paired, record
 from launch._internal.results.copy import copy
 from tests.support.bucket import seaweed
@@ -33,9 +33,10 @@ from zoray._core.ledger.commits import make_commit
 from zoray._core.run.folder import RunFolder
 
 RUNS = f"s3://{seaweed.BUCKET}/benchmark"
-STEPS = 16
-WARM_STEPS = 4
-PAIRS = 3
+STEPS = sized(16, 3)
+WARM_STEPS = sized(4, 1)
+PAIRS = sized(3, 1)
+LENGTHS = sized((10_000, 100_000), (20, 200))
 
 SLOW_LOSS = """
 import time
@@ -138,11 +139,11 @@ def lengthened(short: RunFolder, steps: int, address: str) -> str:
 def length(proxy: Proxy, work: Path) -> list[Figure]:
     """Compare commands on runs of 10,000 and 100,000 steps."""
     short_run = one_step(proxy, work)
-    runs = {steps: lengthened(short_run, steps, f"{RUNS}/{steps}/run") for steps in (10_000, 100_000)}
-    status = zoray(proxy, "status", runs[100_000]).requests
+    runs = {steps: lengthened(short_run, steps, f"{RUNS}/{steps}/run") for steps in LENGTHS}
+    status = zoray(proxy, "status", runs[LENGTHS[-1]]).requests
     costs = {
-        "list": [zoray(proxy, "list", "--output-dir", f"{RUNS}/{steps}") for steps in (10_000, 100_000)],
-        "verify": [zoray(proxy, "verify", runs[steps]) for steps in (10_000, 100_000)],
+        "list": [zoray(proxy, "list", "--output-dir", f"{RUNS}/{steps}") for steps in LENGTHS],
+        "verify": [zoray(proxy, "verify", runs[steps]) for steps in LENGTHS],
         "resume": [zoray(proxy, "resume", run, f"max_steps={steps + 1}") for steps, run in runs.items()],
     }
     figures = [Figure("status", requests=status)]

@@ -25,7 +25,7 @@ from urllib.request import ProxyHandler, build_opener
 import psutil
 
 from benchmarks.support.commands import rows
-from benchmarks.support.common import ROOT, small_run
+from benchmarks.support.common import ROOT, sized, small_run
 from benchmarks.support.dashboards import empty_panels
 from benchmarks.support.figures import Figure, record, repeated
 from benchmarks.support.raylets import Job
@@ -37,11 +37,11 @@ from tests.support.browser import chromium, opened
 from zoray._core.config.load import load
 from zoray._core.run.folder import RunFolder, table_name
 
-STEPS = 100_000
+STEPS = sized(100_000, 3000)
 REPLICAS = 256
 PAGES = 5
-ROUNDS = 7
-UPDATE_SECONDS = 2.0
+ROUNDS = sized(7, 2)
+UPDATE_SECONDS = sized(2.0, 0.2)
 
 _COLUMNS = (
     "learning_rate gradient_rms gradient_noise step_factor nonfinite directions seconds probe_seconds commit_seconds "
@@ -83,7 +83,7 @@ def large(folder: Path) -> Iterator[Figure]:
     write_large_run(folder)
     times = []
     with chromium() as browser:
-        for _ in range(5):
+        for _ in range(sized(5, 1)):
             with serving(Pages(str(folder)).load) as url, opened(browser, f"{url}?run=large") as page:
                 painted = "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))"
                 times.append(page.evaluate(painted) / 1000)

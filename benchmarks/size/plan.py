@@ -25,6 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
 
 CASES: dict[str, dict[str, Any]] = {
@@ -36,10 +37,11 @@ CASES: dict[str, dict[str, Any]] = {
     "zero3, 2 processes": {"memory": {"kind": "zero3", "shards": 2}},
 }
 
+_LONG = sized(8192, 256)
 _LONG_ROW = {"optimizer": "adamw", "learning_rate": 1e-4, "per_pass_batch_size": 1, "gradient_checkpointing": True}
 LONG_CASES: dict[str, dict[str, Any]] = {
-    "float32, a row of 8,192 tokens": {**_LONG_ROW, "task.max_length": 8192},
-    "4 bits, a row of 8,192 tokens": {**_LONG_ROW, "task.max_length": 8192, "quantization": {"bits": 4}},
+    "float32, a row of 8,192 tokens": {**_LONG_ROW, "task.max_length": _LONG},
+    "4 bits, a row of 8,192 tokens": {**_LONG_ROW, "task.max_length": _LONG, "quantization": {"bits": 4}},
 }
 _NARROW = {"vocab_size": 2048, "num_hidden_layers": 2, "num_key_value_heads": 1, "head_dim": 16}
 EXPERTS: dict[str, tuple[str, dict[str, Any]]] = {

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.tables import labeled_rows, table_run, write_csv
 
@@ -31,7 +32,7 @@ def main() -> None:
     with TemporaryDirectory() as folder:
         # In another process, because a child's peak starts at the memory of its parent.
         subprocess.run([sys.executable, "-m", "zoray", "train", table_run(Path(folder), optimizer="adamw")], check=True)
-        few, many = (measure(Path(folder), rows) for rows in (10_000, 100_000))
+        few, many = (measure(Path(folder), rows) for rows in sized((10_000, 100_000), (10, 100)))
     record(__file__, [Figure("seconds", **compared(many[0], few[0])), Figure("memory", **compared(many[1], few[1]))])
 
 

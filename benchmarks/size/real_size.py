@@ -33,11 +33,12 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.support.commands import start, zoray
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, record
 
 GIB = 2**30
-STEPS = 3
+STEPS = sized(3, 30)
+KILLED_AFTER = 2
 
 _SHARD_BYTES = 1 << 29
 _SET_CHILD_SUBREAPER = 36
@@ -201,7 +202,7 @@ def resident(folder: Path) -> list[Figure]:
     for old in (run, folder / "killed"):
         shutil.rmtree(old, ignore_errors=True)
     planned = planned_bytes(folder)
-    usage = measure(folder, "train", "run.yaml", kill_when=lambda: commits(run) >= STEPS - 1)
+    usage = measure(folder, "train", "run.yaml", kill_when=lambda: commits(run) >= KILLED_AFTER)
     shutil.copytree(run, folder / "killed")
     return [usage.figure("resident", planned)]
 

@@ -36,7 +36,7 @@ from actors._internal.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors._internal.cluster.ray_transport import RayTransport
 from actors.coordinator import Coordinator
 from benchmarks.size.throughput import IdleReplicas
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.raylets import Raylets
 from zoray import __version__
@@ -51,7 +51,7 @@ from zoray._core.transport.records import HandshakeReply, is_record
 
 MACHINES = 4
 WARM_UP = 2
-PASS_SECONDS = 2.0
+PASS_SECONDS = sized(2.0, 0.5)
 BLOCK_BYTES = 33
 
 BLOCKS_PER_RANK = 32 * (9 * 4096 + 2 * 1024 + 3 * 14336) // SLOPE_BLOCK

@@ -20,16 +20,15 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.speed.whole_command import RUN_FILE, read_e2e, train_trl, train_zoray, watch, write_data
-from benchmarks.support import tiny
 from benchmarks.support.commands import rows, start
-from benchmarks.support.common import LARGER_MODEL
+from benchmarks.support.common import LARGER_MODEL, sized, write_rows
 from benchmarks.support.figures import Figure, compared, record
 from zoray._core.run.folder import RunFolder
 
 BATCH_SIZE = 2
 TIMED_HELD_OUT = 8
 
-TOOL_STEPS = 8
+TOOL_STEPS = sized(8, 2)
 TOOL_HELD_OUT = 16
 SYSTEM_PROMPT = 'You can call a function: <tool_call>[{"name": "multiply", "arguments": {"a": A, "b": B}}]</tool_call>'
 
@@ -61,8 +60,8 @@ def questions(count: int) -> list[dict[str, Any]]:
 def tool_figures(folder: Path, model: str, data: Path) -> list[Figure]:
     """Train with the default rate, on one prompt a step."""
     asked = questions(TOOL_STEPS + TOOL_HELD_OUT)
-    tiny.write_rows(folder / "train.jsonl", asked[:TOOL_STEPS])
-    tiny.write_rows(folder / "eval.jsonl", asked[TOOL_STEPS:])
+    write_rows(folder / "train.jsonl", asked[:TOOL_STEPS])
+    write_rows(folder / "eval.jsonl", asked[TOOL_STEPS:])
     task = {
         "prompts": "train.jsonl",
         "eval": "eval.jsonl",

@@ -22,13 +22,13 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.support.common import MODEL
+from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, compared, paired, record
 from benchmarks.support.long_work import WORK, write_run
 from benchmarks.support.stepper import stepper
 from zoray._core.system.cpus import physical_cores
 
-PAIRS = 2
+PAIRS = sized(2, 1)
 
 
 def prepare(name: str, folder: Path, model: str, keys: Sequence[str] = ()) -> Path:

@@ -28,7 +28,7 @@ import psutil
 import torch
 
 from benchmarks.support.commands import evaluate, load_adapter, rows, start
-from benchmarks.support.common import MODEL, ROOT
+from benchmarks.support.common import MODEL, ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.stepper import ProductTime
 from tests.support.local_run import LocalRun
@@ -37,7 +37,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.system.cpus import physical_cores
 
 HELD_OUT = 96
-RUN_FILE = {"optimizer": "adamw", "max_steps": 20, "batch_size": 8, "learning_rate": 3e-3}
+RUN_FILE = {"optimizer": "adamw", "max_steps": sized(20, 2), "batch_size": 8, "learning_rate": 3e-3}
 
 TRL_SETTINGS = {
     "padded": {},

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.spsa.zeroth_order import BACKPROP, TASKS, Comparison
-from benchmarks.support.common import MODEL, ROOT
+from benchmarks.support.common import FEW_STEPS, MODEL, ROOT, sized
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
@@ -25,7 +25,7 @@ from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
 
 HELD_OUT = 200
-LONG_BUDGET = 20_000
+LONG_BUDGET = sized(20_000, 600)
 LONG_MARKS = (500, 1000, 2000, 4000, 8000, 12_000, 16_000)
 
 
@@ -88,9 +88,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         configure = partial(on_first_rows, args.data, Path(temporary))
         if "classes" in args.parts:
-            record(__file__, [train("classes", configure("trec", 480, "max_steps=30"))])
+            record(__file__, [train("classes", configure("trec", 480, "max_steps=30", *FEW_STEPS))])
         if "few" in args.parts:
-            record(__file__, [train("few", configure("sst2", 36, "max_steps=30", "dtype=bfloat16"), 15)])
+            record(__file__, [train("few", configure("sst2", 36, "max_steps=30", "dtype=bfloat16", *FEW_STEPS), 15)])
 
 
 if __name__ == "__main__":

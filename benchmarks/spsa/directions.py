@@ -22,7 +22,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.spsa.calibrated import on_first_rows
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.local_run import LocalRun
 from zoray._core.pacing.pace import Pacing
@@ -32,7 +32,7 @@ SIZES = (8, 32, 128, 512)
 GROWN_FROM = (8, 32)
 REPLICAS = 8
 
-LOSS = 1.0
+LOSS = sized(1.0, 100.0)
 RATE_PER_DIRECTION = 3.5e-4
 DIRECTIONS_PER_EVALUATION = 64
 MOST_DIRECTIONS = 2048

@@ -11,19 +11,20 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.support.commands import zoray
+from benchmarks.support.common import FEW_STEPS, sized
 from benchmarks.support.figures import Figure, record
 from zoray._core.config.load import load
 from zoray._core.models.source import weight_files
 from zoray._core.run.folder import RunFolder
 
-SEEDS = (0, 1, 2)
+SEEDS = sized((0, 1, 2), (0,))
 
 
 def train(folder: Path, seed: int) -> Figure:
     """Return the time of one run, and its accuracy at each evaluation."""
     name = f"seed-{seed}"
     began = time.monotonic()
-    ended = zoray("train", "run.yaml", f"seed={seed}", f"run_name={name}", folder=folder)
+    ended = zoray("train", "run.yaml", f"seed={seed}", f"run_name={name}", *FEW_STEPS, folder=folder)
     seconds = time.monotonic() - began
     if ended.returncode:
         raise ChildProcessError(ended.stdout + ended.stderr)

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from benchmarks.support.common import MODEL
+from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import LORA, lora_steps
 from tests.support.local_run import LocalRun
@@ -40,7 +40,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "trec": {"template": "trec", "prompt": "Question: {text}\nType:"},
     "polite": {"kind": "classification", "prompt": "{text}\nTone:", "label_words": {0: "neutral", 1: "polite"}},
 }
-ROWS = {"trec": 480, "polite": 160}
+ROWS = sized({"trec": 480, "polite": 160}, {"trec": 48, "polite": 32})
 HELD_OUT = 200
 
 WEIGHT_DECAYS = (0.01, 0.1)

@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from benchmarks.support.common import SUPPORT
+from benchmarks.support.common import SUPPORT, sized
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from zoray._core.config.load import load
@@ -38,7 +38,7 @@ RECIPE = ["trainable=calibrated"]
 PROMPTS = {"sst2": "{sentence.strip()} It was <mask>.", "trec": "<mask>: {text.strip()}"}
 
 EXAMPLES_PER_CLASS = 16
-SPLITS = (13, 21, 42)
+SPLITS = sized((13, 21, 42), (13, 21))
 MOST_PASSES = 20_000
 
 

@@ -33,13 +33,14 @@ import psutil
 
 from benchmarks.speed.whole_command import read_e2e, write_data
 from benchmarks.support.commands import start
-from benchmarks.support.common import LARGER_MODEL, MODEL, ROOT
+from benchmarks.support.common import LARGER_MODEL, MODEL, ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.ports import free_ports
 from zoray._core.run.folder import RunFolder
 
 TWO_SHARDS = {"kind": "zero3", "shards": 2}
-TRAINER_STEPS = 8
+PAIRS = sized(2, 1)
+TRAINER_STEPS = sized(8, 3)
 WARM_UP = 2
 
 TRAINER_SETTINGS = {
@@ -104,7 +105,7 @@ def speed(work: Path, data: Path, with_ledgers: bool) -> list[Figure]:
     """Time two shards beside two resident replicas, and compare the ledgers."""
     sharded: list[Ran] = []
     resident: list[Ran] = []
-    for number in range(2):
+    for number in range(PAIRS):
         sharded.append(train(work, f"sharded-{number}", **sst2(data), memory=TWO_SHARDS))
         resident.append(train(work, f"resident-{number}", **sst2(data), replicas=2))
     steps = [[seconds for ran in side for seconds in ran.steps[1:]] for side in (sharded, resident)]

@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from benchmarks.support.common import MODEL, ROOT, SUPPORT
+from benchmarks.support.common import MODEL, ROOT, SUPPORT, sized
 from benchmarks.support.curves import Curve, MezoTrainer, Point, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from zoray._core.config.load import load
@@ -86,6 +86,7 @@ BACKPROP_SHARE = 1 / 10
 """The share of the budget that `adamw` gets."""
 
 GOAL = 1 / 5
+SIZE = sized(1.0, 0.05)
 
 
 @dataclass(frozen=True)
@@ -241,13 +242,15 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=list(TASKS), help="the tasks to train")
     parser.add_argument("--trainers", nargs="*", choices=[MEZO, *TRAINERS], default=[MEZO, *TRAINERS])
     parser.add_argument("--without", nargs="*", choices=TRAINERS, default=[], help="leave these out of the report too")
-    parser.add_argument("--size", type=float, default=1.0, help="factor of budgets and held-out rows, for a trial")
+    parser.add_argument("--size", type=float, default=SIZE, help="factor of budgets and held-out rows, for a trial")
     parser.add_argument("--model", default=MODEL, help="another model, for a trial in another FOLDER")
     args = parser.parse_args()
     comparisons = {}
     for task, setting in TASKS.items():
-        sized = replace(setting, budget=round(args.size * setting.budget), held_out=round(args.size * setting.held_out))
-        comparisons[task] = Comparison(task, sized, args.data, args.folder, args.model)
+        scaled = replace(
+            setting, budget=round(args.size * setting.budget), held_out=round(args.size * setting.held_out)
+        )
+        comparisons[task] = Comparison(task, scaled, args.data, args.folder, args.model)
     reported = [trainer for trainer in TRAINERS if trainer not in args.without]
     for task in args.tasks:
         if MEZO in args.trainers:
@@ -258,7 +261,7 @@ def main() -> None:
     if len(complete) < len(TASKS):
         print("RESULTS.md is written once every task has the curves of all trainers.")
         return
-    is_trial = args.size != 1 or args.model != MODEL
+    is_trial = args.size != SIZE or args.model != MODEL
     record(__file__, (figure for comparison in complete for figure in figures(comparison, reported)), is_trial=is_trial)
     if not is_trial:
         draw(complete, reported, ROOT / "docs" / "zeroth-order.svg")

@@ -9,11 +9,11 @@ import re
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "benchmarks" / "support"
@@ -22,6 +22,27 @@ LARGER_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 
 _OUTPUTS = ("benchmarks/*.md", "benchmarks/*.json", "benchmarks/*.jsonl", "docs/*.svg", "docs/*.png")
 """What benchmarks write. A change of these does not make a commit dirty."""
+
+TINY_MARK = "tiny-benchmarks"
+IS_TINY = (ROOT / TINY_MARK).exists()
+"""Whether this is the copy of the checkout in which tests/benchmarks runs the scripts."""
+
+T = TypeVar("T")
+
+
+def sized(real: T, tiny: T) -> T:
+    """Return a size of the real measurement, or the one with which the tests only show that its script runs."""
+    return tiny if IS_TINY else real
+
+
+FEW_STEPS: list[str] = sized([], ["max_steps=2"])
+"""Overrides that shorten a run at the tiny size."""
+
+
+def write_rows(path: Path, rows: Iterable[Mapping[str, object]]) -> None:
+    """Write a JSONL file, and make its folder."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def seconds(work: Callable[[], Any]) -> float:

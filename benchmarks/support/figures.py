@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support import results
-from benchmarks.support.common import commit, cpu_name, versions
+from benchmarks.support.common import IS_TINY, commit, cpu_name, versions
 
 
 def current_origin() -> dict[str, Any]:
@@ -63,7 +63,7 @@ def record(script: str, figures: Iterable[Figure], *, is_trial: bool = False) ->
         values = {name: _rounded(value) for name, value in figure.values.items()}
         print(f"figure {figure.key}: {json.dumps(values)}", flush=True)
         measured[figure.key] = {"values": values, **(figure.origin or current_origin())}
-    if is_trial:
+    if is_trial or IS_TINY:
         print("These figures are not recorded: RESULTS.md describes other options.")
         return
     path = Path(script).parent / "figures" / f"{Path(script).stem}.json"

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support.common import LARGER_MODEL, MODEL
+from benchmarks.support.common import FEW_STEPS, LARGER_MODEL, MODEL
 from zoray._core.config.load import load
 from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
@@ -51,7 +51,7 @@ def configure(data: Path, task: str, keys: Sequence[str] = ()) -> RunConfig:
     """The run of a task, whose folder under `data` has train.jsonl and validation.jsonl."""
     folder = (data / task.partition("-")[0]).resolve()
     files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
-    return load(Path(__file__).with_name("learning.yaml"), [f"model={MODEL}", *files, *TASKS[task], *keys])
+    return load(Path(__file__).with_name("learning.yaml"), [f"model={MODEL}", *files, *TASKS[task], *FEW_STEPS, *keys])
 
 
 def unrelated_loss(data: Path, model: Any, tokenizer: Any) -> float:

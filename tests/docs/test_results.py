@@ -5,8 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -102,14 +100,3 @@ def test_a_measurement_is_kept_if_the_page_lacks_a_value(copy: Path, capsys: pyt
     record(str(copy / "spsa" / "step.py"), [Figure("mezo", seconds=2)])
     assert results.stored_figures()["step/mezo"]["values"] == {"seconds": 2}
     assert "step/mezo/ratio" in capsys.readouterr().err
-
-
-@pytest.mark.release
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "count"), [("episodes", 3), ("judges", 4), ("preferences", 2)])
-def test_a_benchmark_runs_to_its_end_on_the_tiny_model(name: str, count: int) -> None:
-    command = [sys.executable, "-m", f"benchmarks.learning.{name}", "--tiny"]
-    done = subprocess.run(command, cwd=FOLDER.parent, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert len(re.findall(r"^figure ", done.stdout, re.MULTILINE)) == count
-    assert results.stored_figures() == STORED

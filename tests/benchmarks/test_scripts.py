@@ -1,0 +1,166 @@
+"""Each benchmark still runs to its end, at a tiny size. Its figures then mean nothing."""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import os
+import re
+import subprocess
+from contextlib import suppress
+from unittest.mock import patch
+
+import psutil
+import pytest
+
+from actors._internal.worker.fork_server import server_for_children
+from tests.support.bucket import machine, seaweed
+from tests.support.commands import PYTHON
+from tests.support.paths import ROOT
+
+SCRIPTS = [
+    ".".join(path.relative_to(ROOT / "benchmarks").with_suffix("").parts)
+    for path in sorted((ROOT / "benchmarks").rglob("[a-z]*.py"))
+    if path.parent.name != "support"
+]
+
+ARGUMENTS = {
+    "elasticity.checks": [""],
+    "elasticity.delay": ["FOLDER DATA --steps 3 --seeds 0"],
+    "elasticity.faults": ["picture", "takeover", "pause", "liar", "shards"],
+    "elasticity.first_commit": ["--pairs 1 max_steps=2"],
+    "elasticity.fleets": [""],
+    "elasticity.goodput": ["", "--uneven --steps 20 --delays 1"],
+    "elasticity.growth": ["DATA"],
+    "elasticity.guests": ["step", "delay --steps 2", "many", "soak --minutes 0.01"],
+    "elasticity.late_join": ["--steps 300 --repeats 1"],
+    "elasticity.new_machine": ["shards --pairs 1"],
+    "elasticity.scaling": ["--replicas 3 --padded"],
+    "elasticity.sick": [""],
+    "elasticity.simulated_hour": ["TRACE"],
+    "elasticity.simulated_trace": ["TRACE"],
+    "elasticity.startup": [""],
+    "learning.episodes": [""],
+    "learning.evolution": ["one-word", "people --lengths"],
+    "learning.first_results": ["DATA --cases decoder/banking8-32 encoder/trec-32"],
+    "learning.judges": [""],
+    "learning.preferences": ["DATA"],
+    "learning.privacy": ["DATA max_steps=2"],
+    "learning.reward": [""],
+    "learning.scales": ["DATA FOLDER --adamw-steps 2 --spsa-steps 2"],
+    "learning.sites": ["DATA/trec"],
+    "learning.sparse": [""],
+    "learning.supervised": ["DATA --again"],
+    "report": ["--parts command ledger"],  # the other parts are those of real_length
+    "size.bucket": ["step", "length", "resume"],
+    "size.large_data": ["FOLDER --rows 2000"],
+    "size.long_run": ["FOLDER --steps 100 --repeats 1"],
+    "size.page": [""],
+    "size.plan": ["models/llama --experts"],
+    "size.predictions": [""],
+    "size.real_size": ["FOLDER --layers 1 --narrow 8"],
+    "size.summers": ["--rank 1 --replicas 8 4 --steps 1"],
+    "size.summing": ["--rounds 1"],
+    "size.throughput": [""],
+    "speed.beside_release": [f"{ROOT} gap", f"{ROOT} steps DATA"],
+    "speed.host_time": [""],
+    "speed.larger_model": ["DATA"],
+    "speed.optimizer_share": ["DATA"],
+    "speed.pipeline": [""],
+    "speed.real_length": [""],
+    "speed.shared_prefix": [""],
+    "speed.whole_command": ["DATA"],
+    "spsa.calibrated": ["DATA FOLDER"],
+    "spsa.directions": ["DATA"],
+    "spsa.example": [""],
+    "spsa.head": ["DATA"],
+    "spsa.memory": ["DATA --trainable subspace --rounds 1"],
+    "spsa.mezo_table": ["DATA FOLDER --passes 600"],
+    "spsa.noise": ["DATA --directions 32"],
+    "spsa.shards": ["DATA ledgers", "DATA memory", "DATA trainer"],
+    "spsa.step": [""],
+    "spsa.zeroth_order": ["DATA FOLDER"],
+}
+"""The arguments of each command. FOLDER is a new one, and other paths are in the tree of `make_tree`."""
+
+NEEDS_ROOT = {
+    "elasticity.kubernetes": "a Kubernetes node",
+    "elasticity.overload": "network namespaces",
+    "elasticity.slurm": "Slurm's daemons",
+    "elasticity.soak": "network namespaces and nftables",
+    "elasticity.spot": "network namespaces",
+    "elasticity.unlike": "network namespaces",
+    "speed.slow_link": "network namespaces with slow links",
+    "spsa.stores": "a network namespace with a slow link",
+}
+
+_SET_CHILD_SUBREAPER = 36
+
+
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory):
+    """The tiny checkout, and a fork server that has imported the hub's client with its cache."""
+    from tests.support.tiny_benchmarks import make_tree
+
+    folder = tmp_path_factory.mktemp("tree")
+    with patch.dict(os.environ):
+        os.environ.update(make_tree(folder))
+        os.environ.pop("ZORAY_FORK_SERVER", None)
+        with server_for_children(with_worker=()):
+            yield folder
+
+
+@pytest.fixture
+def no_orphans(tree):
+    """End what a failed script has left, such as a run without an end."""
+    before = set(psutil.Process().children(recursive=True))
+    ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1)
+    yield
+    left = set(psutil.Process().children(recursive=True)) - before
+    for process in left:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    psutil.wait_procs(left, 10)
+    ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 0)
+
+
+def skip_without_tools(script):
+    if script in ("elasticity.guests", "elasticity.late_join") and not machine.is_allowed():
+        pytest.skip(f"{script} needs user namespaces")
+    if script in ("elasticity.guests", "size.bucket"):
+        seaweed.program()
+    if script == "size.page":
+        from tests.support import browser, prometheus
+
+        browser.find()
+        prometheus.find()
+
+
+def test_every_script_has_its_arguments_or_needs_root():
+    assert sorted([*ARGUMENTS, *NEEDS_ROOT]) == sorted(SCRIPTS)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("script", NEEDS_ROOT)
+def test_a_script_that_needs_root_is_only_imported(script):
+    importlib.import_module(f"benchmarks.{script}")
+    pytest.skip(f"{script} is not run: it needs root, for {NEEDS_ROOT[script]}")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("no_orphans")
+@pytest.mark.parametrize(("script", "arguments"), [(name, line) for name in ARGUMENTS for line in ARGUMENTS[name]])
+def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch):
+    skip_without_tools(script)
+    if script.startswith("elasticity"):  # these kill machines, and fork servers with them
+        monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
+    words = [str(tmp_path / "work") if word == "FOLDER" else word for word in arguments.split()]
+    log = tmp_path / "output.txt"
+    with log.open("w") as output:
+        status = subprocess.call(
+            [*PYTHON, "-m", f"benchmarks.{script}", *words], cwd=tree, stdout=output, stderr=output
+        )
+    text = log.read_text()
+    assert status == 0, text[-6000:]
+    assert re.search(r"^(\| )?figure ", text, re.MULTILINE), text[-6000:]
