@@ -53,7 +53,7 @@ nav:
       - AdamW: docs/adamw.md
       - SPSA: docs/spsa.md
       - Other methods: docs/methods.md
-      - Models, exports and serving: docs/models.md
+      - Models and predictions: docs/models.md
       - GPUs and memory: docs/gpus.md
       - Shards and ZeRO: docs/shards.md
   - Clusters:

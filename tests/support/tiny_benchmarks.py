@@ -43,6 +43,10 @@ _CHAT_TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
+_PROMPTS = (
+    "Review: film 1 is good .\nIs it positive or negative? Answer in one word.",
+    "Tom is 51 and lives in Lima.\nReturn the city and the age as JSON.",
+)
 _REPLIES = ("positive", "negative", "It is positive", '{"city": "Oslo", "age": 30}')
 _ROWS = {"train": 384, "validation": 16}
 _TOPICS = ("file", "list", "name", "class", "line", "number")
@@ -96,10 +100,14 @@ def _save_model(family: str, folder: Path) -> None:
 
 def _teach_replies(model, tokenizer) -> None:
     """Let some completions earn a reward, and others none. A random model's would all have the same."""
-    chats = [[{"role": "user", "content": "What?"}, {"role": "assistant", "content": reply}] for reply in _REPLIES]
+    chats = [
+        [{"role": "user", "content": prompt}, {"role": "assistant", "content": reply}]
+        for prompt in _PROMPTS
+        for reply in _REPLIES
+    ]
     batch = tokenizer.apply_chat_template(chats, padding=True, return_dict=True, return_tensors="pt")
-    optimizer = torch.optim.AdamW(model.parameters(), 0.003)
-    for _ in range(80):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.005)
+    for _ in range(60):
         optimizer.zero_grad()
         model(**batch, labels=batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)).loss.backward()
         optimizer.step()
