@@ -202,10 +202,11 @@ class RoomyRaylets(Raylets):
         super().__init__()
         self._stores = {True: head_store, False: store}
 
-    def _start(self, *words: str) -> psutil.Process:
+    def _start(self, *words: str, hidden: Path | None = None) -> psutil.Process:
         # Raylets that choose ports from one range give two workers the same.
         ports = ("--min-worker-port=0", "--max-worker-port=0")
-        return super()._start(*words, *ports, f"--object-store-memory={max(10**8, self._stores['--head' in words])}")
+        store = max(10**8, self._stores["--head" in words])
+        return super()._start(*words, *ports, f"--object-store-memory={store}", hidden=hidden)
 
 
 def on_head(cost: Cost) -> float:

@@ -10,11 +10,13 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import NamedTuple
 
+from benchmarks.support.common import sized
 from zoray._core.config.load import dump, load
 
 ROWS = 16
 """Rows of each data set."""
 
+_NEW_TOKENS = sized(128, 8)
 _STORIES = ("a lighthouse", "a train", "a garden", "a winter", "a market", "a river", "a library", "a storm")
 
 
@@ -32,7 +34,7 @@ WORK = {
     ),
     "completions": Work(
         "a step of 8 completions of up to 128 tokens",
-        ["task.kind=reward", "task.reward=zoray.rewards:overlap", "task.max_new_tokens=128", "batch_size=1"],
+        ["task.kind=reward", "task.reward=zoray.rewards:overlap", f"task.max_new_tokens={_NEW_TOKENS}", "batch_size=1"],
     ),
     "pairs": Work(
         "a step of DPO on 2 pairs, with rows of 512 tokens, half of them prompt",
@@ -59,7 +61,7 @@ def _rows(name: str, model: str) -> list[dict[str, str]]:
     if name == "completions":
         answer = "once upon a time there was a small town and the people of it"
         return [{"prompt": f"Write a long story about {topic}.", "answer": answer} for topic in _STORIES]
-    texts = passages(model, 2047 if name == "row" else 255)  # the end token follows
+    texts = passages(model, sized(2047 if name == "row" else 255, 31))  # the end token follows
     columns = ["text"] if name == "row" else ["prompt", "chosen", "rejected"]
     return [{column: next(texts) for column in columns} for _ in range(ROWS)]
 

@@ -68,7 +68,12 @@ def make_tree(tree: Path) -> dict[str, str]:
     changes = [(0, "add", f"node{number}") for number in range(8)]
     changes += [(200_000, "remove", "node3"), (300_000, "add", "node8"), (600_000, "remove", "node0")]
     _write_csv(tree / "TRACE", changes)
-    return {"PYTHONPATH": str(tree), "HF_HUB_CACHE": str(tree / "hub"), "HF_HUB_OFFLINE": "1"}
+    return {
+        "PYTHONPATH": str(tree),
+        "HF_HUB_CACHE": str(tree / "hub"),
+        "HF_HUB_OFFLINE": "1",
+        "OMP_WAIT_POLICY": "passive",  # some scripts take all cores, and spinning threads crawl beside other tests
+    }
 
 
 def _save_model(family: str, folder: Path) -> None:
@@ -106,10 +111,12 @@ def _teach_replies(model, tokenizer) -> None:
         for reply in _REPLIES
     ]
     batch = tokenizer.apply_chat_template(chats, padding=True, return_dict=True, return_tensors="pt")
-    optimizer = torch.optim.AdamW(model.parameters(), 0.005)
-    for _ in range(60):
+    turns = (batch["input_ids"] == tokenizer.convert_tokens_to_ids("<|im_start|>")).cumsum(1)
+    labels = batch["input_ids"].masked_fill((turns < 2) | (batch["attention_mask"] == 0), -100)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.002, betas=(0.9, 0.95))
+    for _ in range(100):
         optimizer.zero_grad()
-        model(**batch, labels=batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)).loss.backward()
+        model(**batch, labels=labels).loss.backward()
         optimizer.step()
 
 
