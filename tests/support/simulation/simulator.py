@@ -29,7 +29,8 @@ from zoray._core.protocol.state import Settings, State
 from zoray._core.run.folder import table_name
 
 PASS_SECONDS = 10.0
-LATEST_END = 200_000.0
+LATEST_END = 300_000.0
+"""Seconds by which a run must end. The longest, on a single replica of the slowest kind, takes about 235,000."""
 
 _ALERT_SECONDS = 2.0
 _ALERT_SLACK = 0.25
