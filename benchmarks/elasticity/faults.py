@@ -52,8 +52,9 @@ def beside_undisturbed(job: Job, keys: list[str]) -> str:
     with Ledger.open(job.path / "ledger") as ledger:
         steps = ledger.next_step
     name = f"{job.path.name}-alone"
-    folder = job.path.parents[2]
-    done = zoray("train", *keys, f"run_name={name}", f"max_steps={steps}", "replicas=1", folder=folder)
+    runs = job.path.parent
+    own = [f"output_dir={runs}", f"run_name={name}", f"max_steps={steps}", "replicas=1"]
+    done = zoray("train", *keys, *own, folder=runs)
     assert done.returncode == 0, done.stderr
     mine, other = ((path / "ledger" / "commits.bin").read_bytes() for path in (job.path, job.path.with_name(name)))
     return "identical" if mine == other else "different"
