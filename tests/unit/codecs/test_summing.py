@@ -90,7 +90,7 @@ def test_neither_the_order_of_arrival_nor_chunks_change_the_commit(bits, decades
 def test_few_passes_leave_the_thread_free_for_their_commit(monkeypatch):
     results = messages(4, 2, 4)
     expected = outcome(committer(4, 2).commit(STEP, results))
-    monkeypatch.setattr(columns, "CHUNK", 7)
+    monkeypatch.setattr(columns, "CHUNK", 1)
     early = committer(4, 2)
     with monkeypatch.context() as patched:
         patched.setattr(Columns, "levels", lambda *_: pytest.fail("a pass is decoded early"))

@@ -26,8 +26,8 @@ _Value_co = TypeVar("_Value_co", covariant=True)
 FEW_PASSES = 4
 """Most passes that are added after the last has arrived. Their float32 factors depend on the targets of all."""
 
-_CHUNKS_TOGETHER = 2
-"""Chunks that the plain mean of few passes takes at once. With one, a third of its time is Python's, under the GIL."""
+_CHUNKS_TOGETHER = 7
+"""Chunks that the plain mean of few passes takes at once. With fewer, its threads mostly wait for the GIL."""
 
 
 class Job(Protocol[_Value_co]):
