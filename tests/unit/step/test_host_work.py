@@ -22,8 +22,8 @@ def counts(tmp_path_factory):
 @pytest.mark.parametrize(
     ("work", "peer", "more_kernels", "more_waits"),
     [
-        ("calibrated", "forward", 352, -1),
-        ("all weights", "forward", 1150, -1),
+        ("calibrated", "forward", 349, -1),
+        ("all weights", "forward", 1147, -1),
         ("adamw", "peft", -311, 1),
         ("sampler", "generate", -631, -1),
     ],
