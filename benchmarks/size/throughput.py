@@ -45,7 +45,7 @@ class IdleReplicas:
         self._pass = encode_reply(Reply("", None, PassResult((100,), 0.1, 2.0)))
         self._digest = encode_reply(Reply("", None, DigestValue(1)))
 
-    def serve(self, epoch: int, data: bytes, number: int = 0) -> bytes:
+    def serve(self, epoch: int, data: bytes, number: int = 0, after: int = 0) -> bytes:
         """See `ReplicaServer`."""
         if not is_record(data):
             return self._pass if decode_request(data)[0].kind is Kind.PASS else self._digest
