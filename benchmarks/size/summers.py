@@ -74,18 +74,18 @@ class SleepingReplicas(IdleReplicas):
         self._copying = threading.Lock()  # one at a time, or their copies would fill the memory
         self._awake = SimpleNamespace(serve=self._reply)
 
-    def serve(self, epoch: int, data: bytes, number: int = 0) -> bytes:
+    def serve(self, epoch: int, data: bytes, **order: int) -> bytes:
         """See `ReplicaServer`."""
         _sleep(data)
         return self._reply(epoch, data)
 
-    def serve_large(self, epoch: int, request: bytes, *arguments: Any, number: int = 0) -> Any:
+    def serve_large(self, epoch: int, request: bytes, *arguments: Any, **order: int) -> Any:
         """See `ClaimedReplicaActor`."""
         _sleep(request)
         with self._copying:
             return ClaimedReplicaActor.serve_large(self._awake, epoch, request, *arguments)
 
-    def _reply(self, epoch: int, data: bytes, number: int = 0) -> bytes:
+    def _reply(self, epoch: int, data: bytes) -> bytes:
         if _is_pass(data):
             return self._passes[decode_request(data[:32])[0].part % len(self._passes)]
         return super().serve(epoch, data if is_record(data) else data[:32])

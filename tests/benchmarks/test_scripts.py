@@ -163,4 +163,5 @@ def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch
         )
     text = log.read_text()
     assert status == 0, text[-6000:]
+    assert "Traceback" not in text, text[-6000:]  # a run survives the errors of an outdated stand-in for a replica
     assert re.search(r"^(\| )?figure ", text, re.MULTILINE), text[-6000:]
