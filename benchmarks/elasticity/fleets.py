@@ -11,11 +11,15 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.simulation import fleets
 from tests.support.simulation.kubernetes import a_gpu_that_fails_its_loads
 
-SIZES = (64, 256, 1024)
+SIZES = sized((64, 256, 1024), (8,))
+MACHINES = sized(128, 8)
+JOINED_REPLICAS = sized(256, 8)
+BAD_GPU_SECONDS = sized(7200.0, 120.0)
 
 
 def speeds() -> Iterator[Figure]:
@@ -25,12 +29,12 @@ def speeds() -> Iterator[Figure]:
     yield Figure("unlike", share=fleets.unlike_speeds())
     yield Figure("pipelines", step=fleets.backprop_on_pipelines(), busy=fleets.spsa_on_pipelines())
     yield Figure("far", plain=fleets.far_away(0), delayed=fleets.far_away(1))
-    yield Figure("losses", plain=fleets.a_loss_each_minute(0), delayed=fleets.a_loss_each_minute(1))
+    yield Figure("losses", plain=fleets.a_loss_each_minute(0, MACHINES), delayed=fleets.a_loss_each_minute(1, MACHINES))
 
 
 def size() -> Iterator[Figure]:
     """Measure the coordinator's CPU seconds."""
-    yield Figure("join", **compared(*fleets.cost_of_a_join()))
+    yield Figure("join", **compared(*fleets.cost_of_a_join(JOINED_REPLICAS)))
     for replicas in SIZES:
         start, step, join, status = fleets.coordinators_cost(replicas)
         yield Figure(f"cost-{replicas}", start=start, step=step, join=join, status=status)
@@ -39,7 +43,7 @@ def size() -> Iterator[Figure]:
 def faults() -> Iterator[Figure]:
     """Measure what one bad GPU costs in two hours."""
     for machines in (1, 2):
-        share, world = fleets.one_bad_gpu(machines)
+        share, world = fleets.one_bad_gpu(machines, seconds=BAD_GPU_SECONDS)
         yield Figure(f"bad-gpu-{machines}", share=share, rewinds=world.coordinator.state.counters.rewinds)
     job = a_gpu_that_fails_its_loads()
     healthy = sum(pod.node not in job.cluster.bad_nodes for pod in job.cluster.deleted)

@@ -18,6 +18,7 @@ import ray
 
 from actors._internal.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors.coordinator import Coordinator
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
 from launch._internal.runtime.cluster import connect
 from zoray import __version__
@@ -29,10 +30,10 @@ from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig
 from zoray._core.transport.records import HandshakeReply, Join, is_record, read_request, write_reply
 
-REPLICAS = 256
-PASSES = 512
+REPLICAS = sized(256, 8)
+PASSES = 2 * REPLICAS
 WARM_UP = 10
-STEPS = 30
+STEPS = sized(30, 2)
 _BARE_CALLS = 40
 
 

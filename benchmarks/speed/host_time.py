@@ -30,13 +30,13 @@ import torch
 from torch.nn import functional
 
 from benchmarks.support import host_works
-from benchmarks.support.common import ROOT, sampled_load
+from benchmarks.support.common import ROOT, sampled_load, sized
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.host_works import LAYERS, PEERS, Work, readings
 from zoray._core.forward import packing, prefix_tree
 from zoray._core.memory.blocks import transformer_blocks
 
-ROUNDS = 21
+ROUNDS = sized(21, 1)
 
 HOST_FORWARD = 0.024
 """Seconds in which a GPU's host launches a forward of 32 layers. Qwen2's 50 tokens/s on an A100 imply 0.027."""

@@ -30,7 +30,7 @@ import torch
 from torch import distributed
 
 from actors.replica import ReplicaActor
-from benchmarks.support.common import MODEL, sampled_load, seconds
+from benchmarks.support.common import MODEL, sampled_load, seconds, sized
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.host_works import save_llama
 from zoray._core.memory.blocks import transformer_blocks
@@ -40,10 +40,10 @@ from zoray._core.protocol.messages import Item, Kind
 from zoray._core.schema import RunConfig
 
 MESSAGE = (16, 512, 4096)
-MESSAGES = 15
+MESSAGES = sized(15, 1)
 PASSES = 8
-STEPS = 3
-WEIGHT_SECONDS = 2e-7
+STEPS = sized(3, 1)
+WEIGHT_SECONDS = sized(2e-7, 1e-8)
 """Sleep for each weight: 30 ms for a block."""
 
 Times = dict[str, list[float]]
