@@ -17,7 +17,7 @@ from tests.support.simulation import fleets
 from tests.support.simulation.kubernetes import a_gpu_that_fails_its_loads
 
 SIZES = sized((64, 256, 1024), (8,))
-MACHINES = sized(128, 8)
+MACHINES = sized(128, 16)
 JOINED_REPLICAS = sized(256, 8)
 BAD_GPU_SECONDS = sized(7200.0, 120.0)
 

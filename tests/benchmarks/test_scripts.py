@@ -62,7 +62,7 @@ ARGUMENTS = {
     "size.summers": ["--rank 1 --replicas 8 4 --steps 1"],
     "size.summing": ["--rounds 1"],
     "size.throughput": [""],
-    "speed.beside_release": [f"{ROOT} gap", f"{ROOT} steps DATA"],
+    "speed.beside_release": ["TREE gap", "TREE steps DATA"],
     "speed.host_time": [""],
     "speed.larger_model": ["DATA"],
     "speed.optimizer_share": ["DATA"],
@@ -81,7 +81,7 @@ ARGUMENTS = {
     "spsa.step": [""],
     "spsa.zeroth_order": ["DATA FOLDER"],
 }
-"""The arguments of each command. FOLDER is a new one, and other paths are in the tree of `make_tree`."""
+"""The arguments of each command. FOLDER is a new one, TREE the checkout, and the rest is made by `make_tree`."""
 
 NEEDS_ROOT = {
     "elasticity.kubernetes": "a Kubernetes node",
@@ -155,7 +155,8 @@ def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch
     skip_without_tools(script)
     if script.startswith("elasticity"):  # these kill machines, and fork servers with them
         monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
-    words = [str(tmp_path / "work") if word == "FOLDER" else word for word in arguments.split()]
+    places = {"FOLDER": tmp_path / "work", "TREE": ROOT}
+    words = [places.get(word, word) for word in arguments.split()]
     log = tmp_path / "output.txt"
     with log.open("w") as output:
         status = subprocess.call(
