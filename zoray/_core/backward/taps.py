@@ -220,7 +220,7 @@ class _Tapped(torch.autograd.Function):
 
 
 @contextmanager
-def tapped_parameters(modules: Sequence[nn.Module], taps: Taps, may_be_emptied: bool) -> Iterator[None]:
+def tapped_parameters(modules: Sequence[nn.Module], taps: Taps, may_be_emptied: bool = True) -> Iterator[None]:
     """Sketch the gradient of every read of these modules' trained parameters during the block.
 
     The others are detached. Frozen ones need that only if they `may_be_emptied` by a weight store, because autograd
