@@ -151,6 +151,14 @@ def test_the_error_about_a_bad_row_names_its_pass_and_its_examples(defect):
     assert end.step == 5 and "pass 1 of step 6" in end.text and "examples 501" in end.text
 
 
+@pytest.mark.parametrize("defect", ["dies in load", "dies in pass", "raises in pass"])
+def test_a_single_replica_moves_off_a_bad_gpu(defect):
+    world = steady(2, 5, Faults(1, machines="a", slots=4, gpus=1))
+    world.cluster.machines["a"].gpu_defects = {0: defect}
+    (end,) = world.run().ends
+    assert end.reason == "done" and world.happened["replicas lost"] == 2
+
+
 @pytest.mark.parametrize("seconds", [900.0, pytest.param(7200.0, marks=release)])
 def test_a_rendered_job_replaces_a_pod_whose_gpu_fails_its_loads(seconds):
     world = a_gpu_that_fails_its_loads(seconds)

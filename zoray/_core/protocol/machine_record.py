@@ -60,10 +60,10 @@ class FailingMachine:
         """Return the seconds for which its faults leave it out, or 0 if they are too few."""
         return _doubled(_FIRST_BAN, self.faults - _TOO_MANY, _LONGEST_BAN)
 
-    def with_failure(self, now: float, steps: int, is_proven: bool) -> FailingMachine:
-        """Return the record after a failure. Wrong numbers that other replicas have proven count as two faults."""
+    def with_failure(self, now: float, steps: int, counts_twice: bool) -> FailingMachine:
+        """Return the record after a failure. Wrong numbers that other replicas have proven count twice, for example."""
         delay = _doubled(_FIRST_DELAY, self.failures - 1, _LONGEST_DELAY)
-        faults = self.faults + (2 if is_proven else steps != self.counted_at)
+        faults = self.faults + (2 if counts_twice else steps != self.counted_at)
         return replace(self, failures=self.failures + 1, retry_at=now + delay, faults=faults, counted_at=steps)
 
     def aged(self, now: float, worked: float) -> FailingMachine | None:

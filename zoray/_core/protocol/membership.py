@@ -475,7 +475,8 @@ def _blame(
     # Replicas that were started before the last failure may have had the same cause, and count as one.
     if device in state.failing and place.started < before.retry_at and not event.is_proven:
         return
-    record = replace(before.with_failure(now, state.steps, event.is_proven), has_hung=bool(place.stuck_in))
+    counts_twice = event.is_proven or _blocks_other_gpus(state, device, place, event.name)
+    record = replace(before.with_failure(now, state.steps, counts_twice), has_hung=bool(place.stuck_in))
     name = state.describe(device)
     if record.faults > before.faults and record.ban and state.has_other_machine(event.name, [device]):
         record = replace(record, left_out_until=now + record.ban)
@@ -487,6 +488,16 @@ def _blame(
         text = f"{record.failures} replicas in a row failed on {name}, the last one with: {event.reason}"
         actions.append(Note(f"{text}; the next one is started there in {record.retry_at - now:.0f} s"))
     state.failing[device] = record
+
+
+def _blocks_other_gpus(state: Membership, device: str, place: Placement, name: str) -> bool:
+    """Return whether a GPU fails again within a step in which no other replica's has, and there is another.
+
+    Ray would give it to each successor, so only leaving it out shows whether the GPU or the work is at fault.
+    """
+    failed = {other for other, record in state.failing.items() if record.counted_at == state.steps}
+    is_alone = device in failed and failed.issubset(state.devices_of(place))
+    return bool(gpu_of(device)) and is_alone and state.has_other_machine(name, [device])
 
 
 def _devices_at_fault(state: Membership, place: Placement, event: ReplicaGone) -> list[str]:
