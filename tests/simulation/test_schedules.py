@@ -63,6 +63,11 @@ def test_schedules_with_a_replica_that_is_wrong_in_two_ways(seed):
     assert short_run(seed).run().ends
 
 
+@pytest.mark.slow
+def test_the_last_check_finds_a_liar_on_the_machine_of_the_only_author():
+    assert any_schedule(212970658).run().happened["wrong_slopes"] == 1
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
     monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))

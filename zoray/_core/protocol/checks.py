@@ -98,6 +98,8 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
         _clear(state)
     if is_last and state.phase is Phase.PROBING and not state.votes:
         _check_remaining(state, now, actions)
+        if not state.votes:
+            _check_neighbors(state, now, actions)
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
 
 
@@ -150,6 +152,21 @@ def _check_remaining(state: State, now: float, actions: list[Action]) -> None:
         state.asked[item] = ()
         if not _ask_another(state, item, now, actions):
             del state.votes[item]
+
+
+def _check_neighbors(state: State, now: float, actions: list[Action]) -> None:
+    """Let replicas that share a machine with all authors repeat one of their passes, beside a witness from another."""
+    asked = set(chain(*state.asked.values()))
+    unpaired = {name for name in state.owing - asked - _authors(state) if _is_awaited(state, name, now)}
+    passes = {replica_owner(result.replica): item for item, result in state.results.items() if item.kind is Kind.PASS}
+    for owner, item in passes.items():
+        if names := [name for name in sorted(_ready_to_repeat(state, unpaired)) if replica_owner(name) == owner]:
+            state.votes[item] = (state.results[item],)
+            state.asked[item] = tuple(name for name in state.asked.get(item, ()) if name in state.owing)
+            _ask_another(state, item, now, actions)
+            for name in names:
+                if name not in state.repeating:
+                    _ask(state, name, item, now, actions)
 
 
 def _is_awaited(state: State, name: str, now: float) -> bool:
