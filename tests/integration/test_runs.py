@@ -121,9 +121,8 @@ def test_only_scalars_cross_the_network(inputs: Inputs, launch: Launch, monkeypa
         assign(fleet, name, items, *others)
 
     monkeypatch.setattr(Fleet, "assign", counted)
-    run = launch(
-        inputs.config(replicas=replicas, max_steps=steps, directions=directions, directions_per_pass=8, check_share=0)
-    )
+    keys = {"directions": directions, "directions_per_pass": 8, "check_share": 0, "eval_steps": steps}
+    run = launch(inputs.config(replicas=replicas, max_steps=steps, **keys))
     sizes = [len(commit.encode()) for commit in Ledger.open(run.folder.ledger).commits()]
     assert max(sizes) <= directions + 160
     row = list(run.folder.rows("steps"))[-1]
