@@ -216,7 +216,8 @@ class WatchedCoordinator(Coordinator):
                     world.fail(f"the evaluation of step {record.step} differs from the undisturbed run's")
             case m.Release(name, reason) if "differ" in reason and "majority" not in reason and name in world.named:
                 replica = world.named[name]
-                if "its weights" not in reason or replica.lies_from == NEVER:  # a digest tells nothing of slopes
+                has_bad_slopes = replica.lies_from != NEVER or replica.gives_nan
+                if "its weights" not in reason or not has_bad_slopes:  # a digest tells nothing of slopes
                     world.result.convicted.add(replica)
             case m.Rewind():
                 world.happened["rewinds"] += 1
