@@ -15,7 +15,7 @@ from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem
 from tests.support.simulation.replica import Replica
-from tests.support.simulation.scenarios import schedules, settings, step_time
+from tests.support.simulation.scenarios import after_step, said, schedules, settings, step_time
 from tests.support.simulation.simulator import Simulation, with_guests
 from zoray._core.protocol import messages as m
 from zoray._core.protocol import planner
@@ -172,3 +172,12 @@ def test_nothing_that_a_guest_replies_ends_the_run(fault, monkeypatch):
     simulation = Simulation(0, Problem(settings(1, 24)), Faults(1, guests=guests, round_trip=0.1, longest_start=5.0))
     simulation.speeds = {"bad": 0.1}
     assert [finish.reason for finish in simulation.run().ends] == ["done"]
+
+
+def test_guests_repeat_each_others_nan_if_the_lead_has_no_replica():
+    world = Simulation(0, Problem(settings(4, 4, is_repeatable=True)), Faults(0, guests=("cloud", "desk")))
+    world.speeds = {"cloud": 1.0, "desk": 1.0}
+    world.is_exact = False
+    after_step(world, 1, 0.0, lambda: setattr(world.guests[1], "gives_nan", True))
+    world.run()
+    assert world.disk.durable == world.expected.ledger and said(world, "desk/", "is not finite")

@@ -71,12 +71,14 @@ def is_catch_up(item: Item) -> bool:
 
 
 def witnesses(state: State, author: str, item: Item) -> list[str]:
-    """Return the lead's replicas that can repeat another's item: those on other machines, if there are any.
+    """Return the replicas that can repeat another's item: those on other machines, if there are any.
 
-    Those that lack the memory for it, or on whose machines it keeps failing, would hold the step up forever.
+    Guests repeat only a guest's item, and only if the lead has no replica for it. Those that lack the memory for it, or
+    on whose machines it keeps failing, would hold the step up forever.
     """
     members = state.members
-    able = [name for name in trusted(members) if name != author and state.settings.may_run(members[name], item)]
+    able = [name for name, member in members.items() if state.settings.may_run(member, item)]
+    able = [name for name in trusted(able) or able if name != author]
     failures = Counter(state.machines.get(name) for name in state.failures.get(item, ()))
     too_small = state.too_small.get(item, ())
     able = [name for name in able if members[name].status.gets_work and kind_of(state, name) not in too_small]
