@@ -218,7 +218,7 @@ class WatchedCoordinator(Coordinator):
                 replica = world.named[name]
                 has_bad_slopes = replica.lies_from != NEVER or replica.gives_nan
                 if "its weights" not in reason or not has_bad_slopes:  # a digest tells nothing of slopes
-                    world.result.convicted.add(replica)
+                    world.result.convicted.add((world.job, replica))
             case m.Rewind():
                 world.happened["rewinds"] += 1
             case m.Finish():

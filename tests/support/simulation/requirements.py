@@ -42,12 +42,13 @@ class RightResult:
 
     Checks are samples, and need a witness. Wrong numbers that docs/faults.md calls beyond their reach are counted as
     "undetectable": checks are off, no honest replica on another machine is there, or the faulty one has ended
-    before it was found.
+    before it was found. A guest's process may outlive a job, but its replica does not.
     """
 
     def __init__(self, world: Simulation) -> None:
         self.world = world
-        self.convicted: set[Replica] = set()
+        self.convicted: set[tuple[int, Replica]] = set()  # with the number of the job
+        self._jobs: dict[int, int] = {}
         self._culprits: dict[int, list[Replica]] = {}
         self._at_last_commit: list[Replica] = []
         self._at_end: list[Replica] = []
@@ -55,6 +56,7 @@ class RightResult:
     def note_commit(self, state: State) -> None:
         authors = ((item, self.world.named[result.replica]) for item, result in state.results.items())
         self._culprits[state.step] = [replica for item, replica in authors if item in replica.spoiled]
+        self._jobs[state.step] = self.world.job
         self._at_last_commit = self._alive(state)
 
     def note_end(self, state: State) -> None:
@@ -74,7 +76,7 @@ class RightResult:
             what = f"{difference}: {replica.name} has spoiled step {step}, and no warning says so"
             if self._has_warned(step, replica):
                 world.happened["wrong results with a warning"] += 1
-            elif not self._is_detectable(replica, finish):
+            elif not self._is_detectable(replica, self._jobs.get(step, world.job), finish):
                 world.happened["undetectable wrong results"] += 1
             else:
                 world.fail(what)
@@ -88,10 +90,10 @@ class RightResult:
             return True
         return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)
 
-    def _is_detectable(self, replica: Replica, finish: m.Finish) -> bool:
-        if replica in self.convicted:
+    def _is_detectable(self, replica: Replica, job: int, finish: m.Finish) -> bool:
+        if (job, replica) in self.convicted:
             return True
-        if finish.reason != "done":
+        if finish.reason != "done" or job != self.world.job:
             return False
         if replica.is_corrupt:
             return replica in self._at_end and not all(other.is_corrupt for other in self._at_end)
