@@ -517,9 +517,11 @@ class Coordinator:
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
         # Skipped steps that a resume cannot take back must not end the run before its first pass.
-        skipped = 0 if config.privacy and handover is None else min(end.skipped, ledger.next_step - ledger.floor_step)
-        if handover is not None and end.skipped < MAX_SKIPPED_STEPS:  # a takeover goes on counting
-            skipped = end.skipped
+        skipped = end.skipped
+        if config.privacy and handover is None:
+            skipped = 0
+        elif skipped == MAX_SKIPPED_STEPS:
+            skipped = min(skipped, ledger.next_step - ledger.floor_step)
         state = initial_state(
             replace(of_run, offloads=True, glance_steps=glance),
             ledger.next_step,

@@ -68,6 +68,11 @@ def test_the_last_check_finds_a_liar_on_the_machine_of_the_only_author():
     assert any_schedule(212970658).run().happened["wrong_slopes"] == 1
 
 
+@pytest.mark.slow
+def test_a_resume_counts_the_skipped_steps_that_are_compacted():
+    assert any_schedule(457288904).run().ends[-1].reason == "numerics"
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
     monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))
