@@ -73,6 +73,11 @@ def test_a_resume_counts_the_skipped_steps_that_are_compacted():
     assert any_schedule(457288904).run().ends[-1].reason == "numerics"
 
 
+@pytest.mark.slow
+def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run():
+    assert any("on every replica that had it" in end.text for end in any_schedule(719478670).run().ends)
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
     monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))

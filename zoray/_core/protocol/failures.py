@@ -20,6 +20,9 @@ _MAX_MISSES = 5
 _MAX_FAILURES = 3
 """Errors of an item after which a fresh process gets it, if they come from that many devices, or all replicas."""
 
+_MAX_REPLICAS = 10
+"""Replicas on one device whose errors of an item end the run, although another device seems to be there."""
+
 
 def handle_failure(state: State, event: messages.Failed, now: float, actions: list[Action]) -> None:
     """Handle an item's error: try the item again, release the replica, or end the run."""
@@ -64,7 +67,8 @@ def handle_failure(state: State, event: messages.Failed, now: float, actions: li
         places = {frozenset(state.devices_of(other)) for other in failed}
         able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
         if len(failed) >= _MAX_FAILURES and (len(places) >= _MAX_FAILURES or able <= set(failed)):
-            if name in state.fresh and (len(places) > 1 or not event.has_other_machine):
+            has_no_other = not event.has_other_machine or len(set(failed)) >= _MAX_REPLICAS
+            if name in state.fresh and (len(places) > 1 or has_no_other):
                 last = f", last on {event.hosts}" if event.hosts else ""
                 text = f"the {item} failed {len(failed)} times, on every replica that had it{last}: {why}"
                 state.end(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources), actions)
