@@ -100,7 +100,7 @@ def train(folder, model, **keys):
                 "max_steps": 40,
             },
         ),
-        ("roberta", {"estimator": "backprop"}),
+        ("roberta", {"estimator": "backprop", "learning_rate": 1e-3}),
         ("bart", {"max_steps": 20}),
     ],
 )
