@@ -78,6 +78,14 @@ def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run():
     assert any("on every replica that had it" in end.text for end in any_schedule(719478670).run().ends)
 
 
+@pytest.mark.slow
+def test_shards_stay_in_step_if_a_request_overtakes_one_that_is_repeated():
+    faults = Faults(2, shards=2, connection_reset=0.1)
+    world = steady(8, 40, faults, pass_seconds=lambda step: 0.1, delay=1).run()
+    assert world.happened["requests out of order"] >= 3 and not world.happened["replicas lost"]
+    assert world.disk.durable == world.expected.ledger
+
+
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
     monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))
@@ -92,7 +100,6 @@ def test_many_schedules_do_and_every_fault_happens():
     expected = {
         "power cuts",
         "connections reset",
-        "requests out of order",
         "crashes",
         "finished: done",
         "finished: stopped",
