@@ -41,6 +41,7 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
+CURRENT = "0.9.0"  # its names and its interface are recorded; its runs are those of all other tests
 
 
 def recorded(release, name):
@@ -235,7 +236,7 @@ def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, shared_ray,
     assert ledger.read_bytes() == whole
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
 def test_every_name_is_there_and_takes_its_arguments(release):
     assert list(broken(recorded(release, "names"))) == []
 
@@ -271,7 +272,7 @@ def test_a_broken_name_is_noticed(module, entry):
     assert len(list(broken({module: [entry]}))) == 1
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES, CURRENT])
 def test_nothing_of_the_interface_is_gone(release):
     assert list(gone(recorded(release, "api"), interface())) == []
 

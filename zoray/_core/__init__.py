@@ -3,4 +3,4 @@
 Programs import from `zoray`. docs/design.md has the order in which to read this code.
 """
 
-__version__ = "0.9.0.dev0"
+__version__ = "0.9.0"
