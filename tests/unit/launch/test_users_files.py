@@ -96,7 +96,7 @@ def play(root, names, verbs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [12, pytest.param(300, marks=pytest.mark.release)])
+@pytest.mark.parametrize("examples", [12, pytest.param(300, marks=[pytest.mark.release, pytest.mark.timeout(1200)])])
 def test_verbs_leave_planted_files_unchanged(tmp_path, examples):
     @seed(0)
     @settings(max_examples=examples, database=None, deadline=None, suppress_health_check=list(HealthCheck))
