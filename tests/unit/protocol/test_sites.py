@@ -16,11 +16,13 @@ from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol.attendance import attendance, with_attendance
 from zoray._core.protocol.membership import (
+    GiveUp,
     Launch,
     Leave,
     Membership,
     NodesSeen,
     NodeView,
+    ReplicaGone,
     ReplicaJoined,
     ScaleRequested,
     rebalance,
@@ -79,6 +81,24 @@ def test_each_site_has_its_replicas_on_its_own_machines():
     for action in actions:
         members, _ = rebalance(members, ReplicaJoined(action.name), 1.0)
     assert rebalance(members, ScaleRequested(1), 2.0)[1] == (Leave("r1@a"),)
+
+
+@pytest.mark.parametrize("joins", [True, False])
+def test_a_site_whose_replicas_keep_dying_ends_the_run_unless_it_stays_away(joins):
+    """Each replica that joins ends the wait for its site, so `site_timeout` would never pass."""
+    nodes = (NodeView("x", 1, sites=("a",)), NodeView("y", 1, sites=("b",)))
+    members, _ = rebalance(Membership(1, sites=("a", "b")), NodesSeen(nodes, 0.0), 0.0)
+    members, _ = rebalance(members, ReplicaJoined("r0@a"), 0.0)
+    ends = []
+    for now in range(1, 600):
+        for name in members.replicas.keys() - {"r0@a"}:
+            if joins:
+                members, _ = rebalance(members, ReplicaJoined(name), now)
+            members, actions = rebalance(members, ReplicaGone(name, "a segmentation fault", fault=True), now)
+            ends += [action.text for action in actions if isinstance(action, GiveUp)]
+        members, _ = rebalance(members, NodesSeen(nodes, now), now)
+    assert members.launched > 10
+    assert ["site b" in text and "a segmentation fault" in text for text in ends] == [True] * joins
 
 
 def test_the_autoscaler_is_asked_for_machines_of_the_right_site(monkeypatch):

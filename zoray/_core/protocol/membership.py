@@ -519,13 +519,17 @@ def _record_failure(
     """Count a replica's failure against its devices and against the run."""
     for device in _devices_at_fault(state, place, event):
         _blame(state, device, place, event, now, actions)
-    if all(other.started > place.started for other in state.staying().values()):
+    # A site whose replicas cannot start is away, and `site_timeout` ends the wait for it. One that joins is back.
+    site = replica_owner(event.name) if place.phase is ReplicaPhase.ACTIVE else ""
+    peers = (other for name, other in state.staying().items() if site in ("", replica_owner(name)))
+    if all(other.started > place.started for other in peers):
         if not state.failures:
             state.trying_since = now
         state.failures += 1
     if state.failures >= _MAX_FAILURES and now - state.trying_since >= _MAX_TRYING:
         state.over = True
-        text = f"replicas die before they can finish a step, {state.failures} times in a row"
+        whose = f" of site {site}" if site else ""
+        text = f"replicas{whose} die before they can finish a step, {state.failures} times in a row"
         actions.append(GiveUp(f"{text}; the last one with: {event.reason}"))
 
 
