@@ -163,7 +163,7 @@ def test_spsa_orders_the_two_sides_of_a_direction(forwards, tmp_path, monkeypatc
     if forwards == "by row":
         monkeypatch.setattr("zoray._core.forward.prober.if_it_fits", lambda *_: None)
         monkeypatch.setattr(
-            "zoray._core.forward.prober.in_parts",
+            "zoray._core.forward.prober.in_halves",
             lambda batch, work: [work({name: rows[at : at + 1] for name, rows in batch.items()}) for at in (0, 1)],
         )
     expected = [(sign(one) + sign(other)) / 2 / 0.25 for one, other in zip(*by_prompt, strict=True)]
