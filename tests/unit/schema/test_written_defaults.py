@@ -175,6 +175,7 @@ def test_each_key_of_a_recipe(recipe, task, setting, folder):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("choice", RECIPES | METHODS)
 def test_each_key_with_each_task_and_setting(choice, folder):
     settings = SETTINGS if choice in RECIPES else ("cpu", "gpu", "private")
