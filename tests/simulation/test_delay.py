@@ -49,7 +49,7 @@ def test_each_delay_has_a_ledger_of_its_own():
 @schedules(10, 24)
 def test_every_schedule_ends_in_the_same_ledger(count):
     happened = played(map(Simulation, range(count)))
-    assert happened["ahead"] and happened["crashes"] and happened["takeovers"] and not happened["while busy"]
+    assert happened["ahead"] and happened["crashes"] and happened["takeovers"] and happened["while busy"]
 
 
 @schedules(4, 24)
