@@ -190,8 +190,9 @@ def test_a_copy_serves_every_command_and_comes_back_the_same(runs, tmp_path, mon
         command("copy", local, "--to", remote)
     command("copy", remote, "--to", "back")
     for file in Path(local).rglob("*"):
-        if file.is_file() and file.name != "config.yaml":
+        if file.is_file() and file.name not in ("config.yaml", ".id"):
             assert file.read_bytes() == ("back" / file.relative_to(local)).read_bytes(), file
+    assert Path("back/.id").read_bytes() != Path(local, ".id").read_bytes()
 
 
 @pytest.mark.release
