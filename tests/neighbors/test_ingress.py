@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -34,8 +35,11 @@ def nginx():
 
 
 @apart
-def test_a_job_passes_and_each_error_names_its_cause(nginx, tmp_path, monkeypatch):
+def test_a_job_passes_and_each_error_names_its_cause(nginx, tmp_path, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
+    of_ray = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)  # tmp_path is too long for Ray's sockets
+    request.addfinalizer(of_ray.cleanup)
+    monkeypatch.setenv("RAY_TMPDIR", of_ray.name)
     for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "SSL_CERT_FILE", "RAY_JOB_HEADERS"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
