@@ -120,7 +120,11 @@ class Channel:
                 raise line.send_error
         values = _NOTHING if values is None else values.detach()
         buffer = self._take_buffer()
-        rows = buffer.tensor(values.shape, values.dtype).copy_(values, non_blocking=True)
+        rows = buffer.tensor(values.shape, values.dtype)
+        if values.numel():
+            if values.is_cpu:  # no stream puts this copy behind the GPU's last one
+                buffer.wait_for_copy()
+            rows.copy_(values, non_blocking=True)
         buffer.note_copy()
         if line:
             line.outbox.put(_Parcel(buffer, rows, note))
