@@ -126,6 +126,10 @@ def changes_by_writing(folder, keys):
     cases = {".".join(path): {path: value} for path, value in defaults.items()} | {"all": defaults}
     for name in cases.keys() & {"task.text_column", "task.choices", "task.answer"}:
         cases[name] |= form
+    if config.warmup:  # a rate or a warmup of the user's own keeps its meaning, so a new head gets both or neither
+        pair = {(name,): defaults[name,] for name in ("learning_rate", "warmup_steps")}
+        for name in ("learning_rate", "warmup_steps", "warmup_ratio"):
+            cases[name] |= pair
     for name, values in cases.items():
         try:
             other = resolved(folder, written(keys, values))

@@ -71,11 +71,12 @@ def test_a_checkpoints_own_head_and_its_defaults_are_left_alone(tmp_path):
         assert new.trainable_file == old.trainable_file and new.replica.base_digest() == old.replica.base_digest()
 
 
-def test_defaults_follow_the_start_and_written_keys_stay(tmp_path):
+def test_defaults_follow_the_start_and_written_keys_stay(tmp_path, caplog):
     def config(**keys):
         return load(table_run(tmp_path, rows=160, **keys))
 
     assert config(**ADAMW).warmup == 2 and config(**ADAMW).peak_rate > config(model_rules=6, **ADAMW).peak_rate
+    assert "warmup_steps 2" in caplog.text
     assert not config(warmup_steps=0, **ADAMW).warmup and not config(learning_rate=1e-3, **ADAMW).warmup
     assert config(**CALIBRATED).directions == 48 and config(directions=16, **CALIBRATED).directions == 16
     assert config(**CALIBRATED).peak_rate < config(model_rules=6, **CALIBRATED).peak_rate / 3

@@ -393,9 +393,14 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
             data["learning_rate"] = config.learning_rate
         if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
             data["learning_rate"] = rate
+            pair = {}
             if head is not None and head.is_new:
-                data |= config.recipe_rules.defaults_after_probe(RunConfig.model_validate(data))
-            _log.warning("learning_rate is not given: %g is the default for this model", data["learning_rate"])
+                pair = config.recipe_rules.defaults_after_probe(RunConfig.model_validate(data))
+            data |= pair
+            # Whoever writes that rate down must write the warmup too.
+            warmup = f" with warmup_steps {pair['warmup_steps']}" if "warmup_steps" in pair else ""
+            rate = data["learning_rate"]
+            _log.warning("learning_rate is not given: %g%s is the default for this model", rate, warmup)
         elif config.method == "grouped" and config.trainable_rule.overfits_by_repeating:
             _lower_rate_for_repeats(data, config)
 
