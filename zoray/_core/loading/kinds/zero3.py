@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.loading.kinds.base import MakeMemory, MemoryKind
 from zoray._core.loading.shapes import Shapes, by_block
-from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS
 
 if TYPE_CHECKING:
     from torch import nn
@@ -41,6 +40,7 @@ class Zero3Kind(MemoryKind):
         from zoray._core.models.bnb_layers import is_quantized_part
         from zoray._core.models.hub_kernels import DEQUANTIZED
         from zoray._core.models.prequantized import is_finished_matrix
+        from zoray._core.models.schemes import BITSANDBYTES, COMPRESSED_TENSORS, INTEGERS
 
         dtype = getattr(torch, self.config.dtype)
         if stored_as == BITSANDBYTES:
