@@ -74,6 +74,7 @@ def measure(folder: Path, replicas: int, padded: bool) -> Figure:
     (folder / "slow.py").write_text(PADDED_LOSS if padded else SLOW_LOSS)
     job = Job(folder, "scaling", [*small_run(folder), *KEYS, f"task.functions_dir={folder}"])
     try:
+        job.go_on(STEPS + WARM_STEPS)  # a job's first check of slopes comes early, and would slow the baseline
         before = examples_per_second(job, FIRST_REPLICAS)
         scaled = zoray("scale", "scaling", str(replicas), "--grow", folder=folder)
         assert scaled.returncode == 0, scaled.stderr
