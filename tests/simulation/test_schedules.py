@@ -74,8 +74,12 @@ def test_a_resume_counts_the_skipped_steps_that_are_compacted():
 
 
 @pytest.mark.slow
-def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run():
-    assert any("on every replica that had it" in end.text for end in any_schedule(719478670).run().ends)
+@pytest.mark.parametrize("lifted", ["membership._MAX_FAILURES", "failures._MAX_REPLICAS"])
+def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run(monkeypatch, lifted):
+    """The limit on a site's deaths and the limit on a pass's errors each end it without the other."""
+    monkeypatch.setattr(f"zoray._core.protocol.{lifted}", NEVER)
+    end = any_schedule(719478670).run().ends[0]
+    assert end.reason == "failed" and "CUBLAS_STATUS_EXECUTION_FAILED" in end.text
 
 
 @pytest.mark.slow
