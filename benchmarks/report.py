@@ -1,7 +1,7 @@
 """Zoray beside TRL on your GPU, as a report to paste into an issue: make bench-gpu MODEL=OWNER/NAME.
 
-It times the steps of benchmarks.speed.real_length and a whole command, and checks that two runs write one ledger. It
-needs no data set, and changes no file. Both trainers are loaded at once, so the model must fit twice, beside TRL's
+It times the steps of benchmarks.speed.real_length and a run with start-up, and checks that two runs write one ledger.
+It needs no data set, and changes no file. Both trainers are loaded at once, so the model must fit twice, beside TRL's
 activations. Without a GPU it runs on the CPU, and says so.
 """
 
@@ -76,7 +76,7 @@ def same_ledger(what: str, runs: Sequence[RunFolder]) -> Row:
 
 
 def command(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
-    """Time a whole command on rows of about E2E's length, and run it again."""
+    """Time a run with its start-up on rows of about E2E's length, and run it again."""
     texts = passages(model, 30)
     data = [{"prompt": next(texts), "completion": next(texts)} for _ in range(COMMAND_ROWS)]
     whole_command.write_data(folder, data[whole_command.HELD_OUT :], data)

@@ -48,7 +48,7 @@ def settings(folder: Path) -> list[str]:
 
 
 def beside_undisturbed(job: Job, keys: list[str]) -> str:
-    """Say whether the ledger is identical to that of one replica, to which nothing happens."""
+    """Return whether the ledger is identical to that of one replica, to which nothing happens."""
     with Ledger.open(job.path / "ledger") as ledger:
         steps = ledger.next_step
     name = f"{job.path.name}-alone"

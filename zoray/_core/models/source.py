@@ -343,6 +343,7 @@ def digest_of(files: Iterable[Path]) -> int:
 
 
 def hash_file(path: Path) -> bytes:
+    """Return the SHA-256 digest of a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()
 

@@ -170,7 +170,7 @@ def _check_neighbors(state: State, now: float, actions: list[Action]) -> None:
 
 
 def _is_awaited(state: State, name: str, now: float) -> bool:
-    """Return whether a check waits for a replica. Only the last one waits for a late replica, until that is ended."""
+    """Return whether a check waits for a replica. Only the last one waits for a straggler, until that is ended."""
     return state.status(name).owes_check and (not is_late(state, state.members[name], now) or state.may_be_last)
 
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 
 def defaults(given: Mapping[str, Any], rules: int) -> dict[str, Any]:
+    """Return the optimizer settings of a probe whose run file names none."""
     return {
         "method": "bold_driver",
         "directions": 256,
