@@ -50,6 +50,15 @@ class Hosts(Cluster):
             if node.poll() is not None:
                 self.reboot(name)
 
+    def end_commands(self):
+        """Kill the `zoray` commands that still run, and reboot the workers, where their replicas may hang."""
+        commands = (process for process in self._processes if process.args[: len(self.zoray)] == self.zoray)
+        if running := [command for command in commands if command.poll() is None]:
+            for command in running:
+                self.kill(command)
+            for name in WORKERS:
+                self.reboot(name)
+
     @contextmanager
     def cut(self, some, others):
         """Lose all packets between two groups of hosts during the block. No sender gets an error."""

@@ -29,6 +29,13 @@ def hosts(model, tmp_path_factory):
         yield cluster
 
 
+@pytest.fixture(autouse=True)
+def _end_the_run_of_a_failed_test(hosts):
+    """Its replicas would leave the next test no room."""
+    yield
+    hosts.end_commands()
+
+
 class Run:
     """A run that is held at step 3, once all its replicas have joined."""
 
