@@ -40,6 +40,8 @@ KEYS = {
 class Fault(NamedTuple):
     """Strikes in the second pass that a replica runs of a step, this one or a later. Its first is sent by then.
 
+    A pipeline gets several passes in one request. There the fault strikes before all of them.
+
     The victim is killed, or stopped if `freezes`. A summer is that of the replica's machine. A machine is its
     raylet, its summer and its replica.
     """
@@ -101,7 +103,7 @@ def install() -> None:
     from actors.replica import ReplicaActor
     from zoray._core.codecs.jobs import MeanBlocks
     from zoray._core.protocol.messages import Kind
-    from zoray._core.protocol.wire import decode_request
+    from zoray._core.protocol.wire import items_of
 
     folder = Path(os.environ[_FOLDER])
     plan = json.loads((folder / "plan.json").read_text()) if (folder / "plan.json").exists() else {"replicas": 1}
@@ -141,16 +143,17 @@ def install() -> None:
         return int(pid)
 
     def disturbed_work(self: ReplicaActor, request: bytes) -> bytes:
-        item, _ = decode_request(request)
+        item, *further = items_of(request)
         (folder / f"joined-{self.name}").touch()
         if item.kind is Kind.PASS:
             while any(len(list(folder.glob(marks))) < plan["replicas"] for marks in ("joined-*", "started-*")):
                 time.sleep(0.05)
             time.sleep(0.05)  # so that no replica takes all passes of a step
-            passes[item.step] += 1
+            has_second = passes[item.step] < 2 <= passes[item.step] + 1 + len(further)
+            passes[item.step] += 1 + len(further)
             for number, fault in enumerate(map(Fault._make, plan["faults"])):
                 struck = folder / f"struck-{number}"
-                is_due = fault.replica == self.name and item.step >= fault.step and passes[item.step] == 2
+                is_due = fault.replica == self.name and item.step >= fault.step and has_second
                 if is_due and not struck.exists() and (pid := process_of(fault.victim)):
                     struck.touch()
                     victims = [own_raylet(), pid, os.getpid()] if fault.victim == "machine" else [pid]

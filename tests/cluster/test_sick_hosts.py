@@ -78,7 +78,8 @@ def test_an_outage_of_the_head_costs_no_sharded_replica(hosts):
 
 
 def test_a_shard_of_the_only_replica_hangs(hosts):
-    run = Run(hosts, "hang", 1, *SHARDS, "stall_timeout=60")
+    # The stuck replica must outlast its successor's start and all steps, or the last check has nobody to name.
+    run = Run(hosts, "hang", 1, *SHARDS, "stall_timeout=120")
     host = run.events("joined")[0]["hosts"][0]
     switch(hosts, "any.pass", "sleep")
     run.reach(8)
@@ -95,7 +96,9 @@ def test_a_shard_that_stops_in_the_first_snapshot_holds_up_neither_others_nor_th
     run = Run(hosts, "writer", 3, *SHARDS, "stall_timeout=20")
     switch(hosts, "any.snapshot", "stop")
     assert run.finish() >= {10, 15, 20}
-    assert run.logged("stuck", "snapshot of step 5") and len(run.events("lost")) == 1
+    # The log names the oldest request without a reply. The process may stop before it has sent that of the digest.
+    assert run.logged("stuck", "snapshot of step 5") or run.logged("stuck", "digest of step 5")
+    assert len(run.events("lost")) == 1
 
 
 def test_the_only_replica_leaves_a_machine_that_turns_bad_and_one_that_is_excluded(hosts):
