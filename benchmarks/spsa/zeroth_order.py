@@ -160,6 +160,8 @@ def is_bracketed(curves: dict[float, Curve]) -> bool:
 def share_of_passes(curve: Curve, baseline: Curve) -> float:
     """Return a run's passes to the baseline's lowest loss, over the baseline's. It is infinite if it never gets there.
 
+    It is NaN if the baseline has learned nothing, because there is no loss to reach then.
+
     Raises:
         SystemExit: The runs differ at step 0, so they do not measure the same loss.
     """
@@ -170,6 +172,8 @@ def share_of_passes(curve: Curve, baseline: Curve) -> float:
             f"The losses at step 0 differ: {ours} at commit {curve.origin['commit']}, "
             f"{theirs} at {baseline.origin['commit']}."
         )
+    if not baseline.best.passes:
+        return math.nan
     passes = curve.passes_to(baseline.best.loss)
     return math.inf if passes is None else passes / baseline.best.passes
 
@@ -193,11 +197,12 @@ def figures(comparison: Comparison, trainers: Sequence[str]) -> Iterator[Figure]
     for trainer in trainers:
         curve = comparison.zoray(trainer)
         share = share_of_passes(curve, baseline)
+        no_share = "never" if math.isinf(share) else "MeZO has not learned"
         passes, loss, accuracy = curve.best
         yield Figure(
             f"{comparison.task}-{trainer}",
             curve.origin,
-            share=share if math.isfinite(share) else "never",
+            share=share if math.isfinite(share) else no_share,
             passes=passes,
             loss=loss,
             accuracy=accuracy,
