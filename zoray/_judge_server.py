@@ -1,4 +1,7 @@
-"""Requests to the server of `llm_judge`. They wait for it, and fewer are sent at once while it is busy."""
+"""Requests to the server of `llm_judge`. They wait for it, and fewer are sent at once while it is busy.
+
+OpenAI's client cannot do this: it gives a rate limit no more attempts than a failure, and never lowers the concurrency.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +9,21 @@ import asyncio
 import math
 import os
 import random
-import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from email.utils import parsedate_to_datetime
 from typing import Any
 
-_RETRY_DELAYS = (1.0, 4.0)
-"""Seconds before each retry when the server fails or restarts. Under a rate limit, the last one is repeated."""
+_BACKOFF = 1.0
+"""Seconds before the first retry. They double twice, and up to as many are added at random."""
+
+_ATTEMPTS = 3
+"""Number of failures after which a request ends. Those of a busy server do not count."""
 
 _REPLIES_PER_RAISE = 16
 """Number of good replies after which a server that was busy gets one more request at once."""
 
-_jitter = random.SystemRandom()
+_jitter = random.SystemRandom()  # the processes of a reward may share a seed
 
 
 class ServerError(RuntimeError):
@@ -29,6 +33,13 @@ class ServerError(RuntimeError):
         super().__init__(f"the server replies {status}: {text:.300}")
         self.status = status
         self.text = text
+
+
+class _Temporary(ServerError):
+    """A later attempt may work, after the `delay` in seconds that the server asks for."""
+
+    delay = 0.0
+    is_busy = False
 
 
 class _Load:
@@ -72,49 +83,44 @@ _loads = defaultdict[str, _Load](_Load)
 async def ask(url: str, request: object = None) -> Any:
     """Return the server's JSON. The caller of a judge limits the time."""
     import aiohttp
+    import tenacity
+
+    failures: list[Any] = []
+    backoff = tenacity.wait_exponential(_BACKOFF, max=4 * _BACKOFF)
+    retrying = tenacity.AsyncRetrying(
+        retry=tenacity.retry_if_exception_type((_Temporary, aiohttp.ClientConnectionError)),
+        after=lambda state: failures.append(state.outcome and state.outcome.exception()),
+        stop=lambda _: sum(not getattr(failure, "is_busy", False) for failure in failures) >= _ATTEMPTS,
+        wait=lambda state: (getattr(failures[-1], "delay", 0) or backoff(state)) + _jitter.uniform(0, backoff(state)),
+        reraise=True,
+    )
+    try:
+        return await retrying(_ask_once, url, request)
+    except asyncio.CancelledError as timeout:
+        if failures:
+            timeout.add_note(str(failures[-1]))
+        raise
+
+
+async def _ask_once(url: str, request: object) -> Any:
+    import aiohttp
+    import urllib3
 
     key = os.environ.get("ZORAY_JUDGE_API_KEY")
     headers = {"Authorization": f"Bearer {key}"} if key else {}
-    method = "GET" if request is None else "POST"
-    load = _loads[url]
-    retries = 0
-    async with aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(), trust_env=True) as session:
-        while True:
-            asked = None
-            is_limited = was_crowded = False
-            failure: Exception
-            try:
-                async with (
-                    load.slot() as ticket,
-                    session.request(method, url, json=request, allow_redirects=False) as reply,
-                ):
-                    if reply.status == 200:
-                        load.note_reply()
-                        return await reply.json(content_type=None)
-                    text = (await reply.text()).replace(key, "***") if key else await reply.text()
-                    failure = ServerError(reply.status, text)
-                    if (reply.status != 429 and reply.status < 500) or "insufficient_quota" in text:
-                        raise failure
-                    asked = _retry_after(reply.headers)
-                    is_limited = reply.status == 429 or asked is not None
-                    was_crowded = not is_limited and load.note_failure(ticket)
-            except aiohttp.ClientConnectionError as error:
-                failure = error
-            if not (is_limited or was_crowded) and retries >= len(_RETRY_DELAYS):
-                raise failure
-            delay = _RETRY_DELAYS[min(retries, len(_RETRY_DELAYS) - 1)]
-            retries += not was_crowded
-            try:
-                await asyncio.sleep((delay if asked is None else asked) + _jitter.uniform(0, delay))
-            except asyncio.CancelledError as timeout:
-                timeout.add_note(str(failure))
-                raise
-
-
-def _retry_after(headers: Mapping[str, str]) -> float | None:
-    """Return the seconds that a server asks for, as a number or as a date."""
-    with suppress(KeyError, ValueError):
-        return max(0.0, float(headers["Retry-After"]))
-    with suppress(KeyError, ValueError):
-        return max(0.0, parsedate_to_datetime(headers["Retry-After"]).timestamp() - time.time())
-    return None
+    async with (
+        _loads[url].slot() as ticket,
+        aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(), trust_env=True) as session,
+        session.request("GET" if request is None else "POST", url, json=request, allow_redirects=False) as reply,
+    ):
+        if reply.status == 200:
+            _loads[url].note_reply()
+            return await reply.json(content_type=None)
+        text = (await reply.text()).replace(key, "***") if key else await reply.text()
+        if (reply.status != 429 and reply.status < 500) or "insufficient_quota" in text:
+            raise ServerError(reply.status, text)
+        failure = _Temporary(reply.status, text)
+        with suppress(KeyError, urllib3.exceptions.InvalidHeader):
+            failure.delay = urllib3.Retry().parse_retry_after(reply.headers["Retry-After"])
+        failure.is_busy = reply.status == 429 or "Retry-After" in reply.headers or _loads[url].note_failure(ticket)
+        raise failure

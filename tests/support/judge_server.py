@@ -50,7 +50,7 @@ def use_server(monkeypatch, url):
     monkeypatch.setenv("ZORAY_JUDGE_URL", url)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.delenv("ZORAY_JUDGE_MODEL", raising=False)
-    monkeypatch.setattr("zoray._judge_server._RETRY_DELAYS", (0, 0))
+    monkeypatch.setattr("zoray._judge_server._BACKOFF", 0)
     monkeypatch.setattr("zoray._llm_judge._models", {})
     monkeypatch.setattr("zoray._llm_judge._without_temperature", set())
     monkeypatch.setattr("zoray._llm_judge._without_schema", set())

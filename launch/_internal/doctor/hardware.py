@@ -15,6 +15,7 @@ from functools import partial
 import torch
 from torch import distributed
 
+from launch._internal.terminal import console
 from zoray._core.batches import StoredFeatures
 from zoray._core.directions import Directions, make_layout
 from zoray._core.forward.batch import Batch
@@ -70,7 +71,7 @@ def check_device(device: str) -> str:
     free, total = torch.cuda.mem_get_info()
     return (
         f"{torch.cuda.get_device_name()}, compute capability {major}.{minor}, "
-        f"{'with' if has_bfloat16() else 'without'} bfloat16, {free / 2**30:.1f} of {total / 2**30:.1f} GiB free"
+        f"{'with' if has_bfloat16() else 'without'} bfloat16, {console.size(free)} of {console.size(total)} free"
     )
 
 

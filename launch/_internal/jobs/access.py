@@ -51,6 +51,7 @@ def trusted_certificates() -> str | bool:
 
 def bypass_proxy(host: str) -> None:
     """Add a host of the local network to `no_proxy`, which Ray's client reads too. A proxy would not find it."""
+    # `requests` sends even a request for 127.0.0.1 to the proxy, and the token with it.
     local = "." not in host
     with suppress(ValueError):
         local = ip_address(host).is_private

@@ -14,6 +14,7 @@ from typing import IO, Any, TypeVar, cast
 from urllib.parse import urljoin, urlsplit
 
 import requests
+import tenacity
 
 from launch._internal.jobs.access import bypass_proxy, find_headers, trusted_certificates
 from launch._internal.jobs.failures import LINK_ERRORS, explain, is_transient
@@ -94,7 +95,7 @@ class Dashboard:
                 verify=self.verify,
                 timeout=timeout,
                 stream=True,
-                allow_redirects=False,  # which would turn a POST into a GET
+                allow_redirects=False,  # `requests` would turn a POST into a GET, and give another host our headers
             )
             if response.status_code < 300:
                 return cast(IO[bytes], response.raw)
@@ -108,28 +109,33 @@ class Dashboard:
     def retrying(self, attempt: Callable[[], _T]) -> _T:
         """Call a function that sends a request and reads its reply, until it succeeds.
 
+        `urllib3.Retry` would not repeat a reply that is cut short, and counts attempts instead of seconds.
+
         Raises:
             Refused: The dashboard has replied with an error.
             ResourceError: It cannot be reached.
         """
-        first_failure = None
-        has_told = False
-        while True:
-            try:
-                result = attempt()
-            except LINK_ERRORS as error:
-                first_failure = first_failure or time.monotonic()
-                waited = time.monotonic() - first_failure
-                limit = self.retry_seconds if self.has_replied else min(self.retry_seconds, _FIRST_RETRY_SECONDS)
-                if waited >= limit or not is_transient(error, self.has_replied):
-                    raise explain(error, self.address, self.headers, self.has_replied) from None
-                if waited >= _QUIET_SECONDS and not has_told:
-                    has_told = True
-                    print(f"note: {self.address} does not reply; trying for up to {limit:g} s", file=sys.stderr)
-                time.sleep(min(0.02 + waited, _LONGEST_PAUSE))
-            else:
-                self.has_replied = True
-                return result
+        limit = self.retry_seconds if self.has_replied else min(self.retry_seconds, _FIRST_RETRY_SECONDS)
+        failed: list[float] = []  # the time of each failure
+
+        def tell_once(_: object) -> None:
+            if sum(moment - failed[0] >= _QUIET_SECONDS for moment in failed) == 1:
+                print(f"note: {self.address} does not reply; trying for up to {limit:g} s", file=sys.stderr)
+
+        retrying = tenacity.Retrying(
+            retry=tenacity.retry_if_exception(lambda error: is_transient(error, self.has_replied)),
+            after=lambda _: failed.append(time.monotonic()),
+            stop=lambda _: failed[-1] - failed[0] >= limit,
+            wait=tenacity.wait_exponential(0.02, max=_LONGEST_PAUSE),
+            before_sleep=tell_once,
+            reraise=True,
+        )
+        try:
+            result = retrying(attempt)
+        except LINK_ERRORS as error:
+            raise explain(error, self.address, self.headers, self.has_replied) from None
+        self.has_replied = True
+        return result
 
 
 def _moved_address(url: str, location: str, path: str) -> str | None:

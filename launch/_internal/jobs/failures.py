@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import ssl
-from collections.abc import Iterator
 from contextlib import suppress
 from http.client import BadStatusLine, HTTPException, UnknownProtocol
 from urllib.parse import urlsplit
@@ -12,6 +11,7 @@ from urllib.parse import urlsplit
 import requests
 import urllib3
 
+from zoray._core.system.direct_http import root_cause
 from zoray._masking import mask_secrets
 from zoray.errors import ResourceError
 
@@ -39,11 +39,13 @@ class Refused(ResourceError):
     is_of_proxy = False
 
 
-def is_transient(error: Exception, has_replied: bool) -> bool:
+def is_transient(error: BaseException, has_replied: bool) -> bool:
     """Return whether a later attempt may work. Until the dashboard has replied, its address may be wrong."""
+    if not isinstance(error, LINK_ERRORS):
+        return False
     if (response := _response(error)) is not None:
         return response.status_code in PROXY_FAULTS
-    is_closed_port = isinstance(_cause(error), ConnectionRefusedError)
+    is_closed_port = isinstance(root_cause(error), ConnectionRefusedError)
     is_wrong = isinstance(error, ValueError) or _is_of_other_server(error) or _is_of_certificate(error)
     return has_replied or not (is_closed_port or is_wrong)
 
@@ -68,7 +70,7 @@ def explain(error: Exception, address: str, headers: dict[str, str], has_replied
 def _what_and_advice(error: Exception, address: str, headers: dict[str, str], has_replied: bool) -> tuple[str, str]:
     response = _response(error)
     status = 0 if response is None else response.status_code
-    reason = mask_secrets(str(_cause(error)) if response is None else f"HTTP {status} {response.reason}")
+    reason = mask_secrets(str(root_cause(error)) if response is None else f"HTTP {status} {response.reason}")
     is_of_proxy = response is not None and _is_of_proxy(response)
     if response is not None and response.is_redirect:
         target = mask_secrets(response.headers["Location"].partition("?")[0])
@@ -125,24 +127,12 @@ def _is_of_proxy(response: requests.Response) -> bool:
     return is_page or "WWW-Authenticate" in response.headers or response.status_code in (407, *PROXY_FAULTS)
 
 
-def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and those that it wraps: `requests` wraps those of `urllib3`, and that those of the system."""
-    yield error
-    wrapped = (getattr(error, "reason", None), *error.args, error.__cause__)
-    if inner := next((one for one in wrapped if isinstance(one, BaseException)), None):
-        yield from _chain(inner)
-
-
-def _cause(error: Exception) -> BaseException:
-    return list(_chain(error))[-1]
-
-
 def _is_of_other_server(error: Exception) -> bool:
-    return type(_cause(error)) in _OF_OTHER_SERVERS  # a closed connection is a subclass of `BadStatusLine`
+    return type(root_cause(error)) in _OF_OTHER_SERVERS  # a closed connection is a subclass of `BadStatusLine`
 
 
 def _is_of_certificate(error: Exception) -> bool:
-    return isinstance(_cause(error), ssl.SSLCertVerificationError) or "CA certificate bundle" in str(error)
+    return isinstance(root_cause(error), ssl.SSLCertVerificationError) or "CA certificate bundle" in str(error)
 
 
 def _proxy_variable(address: str) -> str | None:

@@ -15,6 +15,7 @@ from pathlib import PurePath
 from typing import IO, Any, NoReturn
 from urllib.parse import urlencode
 
+import tenacity
 from pydantic import TypeAdapter
 
 from actors._internal.reporting.status import RunStatus
@@ -54,7 +55,7 @@ _VARIABLES = {
 _NO_COMMAND = 127
 WRONG_USAGE = 2
 _CLEANUP_SECONDS = 5.0
-_UPLOAD_ATTEMPTS = 5
+_UPLOAD_ATTEMPTS = tenacity.stop_after_attempt(5)
 _OF_RAYS_LIMIT = "Maximum request body size"
 
 _KEPT_MILLISECONDS = 120_000
@@ -112,20 +113,19 @@ class JobServer:
         """Submit a job through Ray's own client, which uploads the folders of its runtime environment."""
         from ray.job_submission import JobSubmissionClient
 
+        @tenacity.retry(retry=tenacity.retry_if_exception(_is_of_link), stop=_UPLOAD_ATTEMPTS, reraise=True)
+        def submit() -> None:
+            verify = self.dashboard.verify if self.address.startswith("https:") else True
+            try:
+                JobSubmissionClient(self.address, headers=self.headers, verify=verify).submit_job(**deepcopy(job))
+            except (RuntimeError, OSError):
+                if not self._has_job(job["submission_id"]):  # this also waits for the end of an outage
+                    raise
+
         self._request("GET")  # fails at once if there is no server; Ray's client would retry for minutes
         logging.disable(logging.INFO)  # Ray's loggers set their own levels
         try:
-            for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
-                try:
-                    verify = self.dashboard.verify if self.address.startswith("https:") else True
-                    JobSubmissionClient(self.address, headers=self.headers, verify=verify).submit_job(**deepcopy(job))
-                    return
-                except (RuntimeError, OSError) as error:
-                    if self._has_job(job["submission_id"]):  # this also waits for the end of an outage
-                        return
-                    is_of_proxy = any(f"status code {status}" in str(error) for status in PROXY_FAULTS)
-                    if attempt == _UPLOAD_ATTEMPTS or not (isinstance(error, OSError) or is_of_proxy):
-                        raise
+            submit()
         except (RuntimeError, ValueError, TypeError, OSError) as error:
             if "status code 413" in str(error) and _OF_RAYS_LIMIT not in str(error):
                 raise self._over_proxys_limit("the folders of --working-dir or --runtime-env") from None
@@ -370,6 +370,11 @@ class JobServer:
 
     def _request(self, method: str, path: str = "", body: Any = None) -> Any:
         return self.dashboard.json(method, f"/api/jobs/{path}", body)
+
+
+def _is_of_link(error: BaseException) -> bool:
+    """Return whether Ray's client has failed for the network or a proxy."""
+    return isinstance(error, OSError) or any(f"status code {status}" in str(error) for status in PROXY_FAULTS)
 
 
 def _package_path(uri: str) -> str:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import base64
-import json
 import os
-import ssl
-from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
+from requests import HTTPError
+
+from zoray._core.system import direct_http
 from zoray.errors import ResourceError, reason
 
 _ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-_TIMEOUT = 10.0
 
 
 class RunObjects:
@@ -27,7 +26,6 @@ class RunObjects:
         self._job = f"/apis/batch/v1/namespaces/{namespace}/jobs/{name}"
         self._scale = f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}-workers/scale"
         self._secret = f"/api/v1/namespaces/{namespace}/secrets/{name}-pods"
-        self._tls = ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
 
     def job_has_ended(self) -> bool:
         """Return whether no head will come any more: the Job is complete, has failed or was deleted."""
@@ -56,21 +54,15 @@ class RunObjects:
 
     def _request(self, method: str, path: str, patch: Any = None, may_be_missing: bool = False) -> Any:
         host = os.environ["KUBERNETES_SERVICE_HOST"]
-        port = int(os.environ["KUBERNETES_SERVICE_PORT"])
+        url = f"https://{f'[{host}]' if ':' in host else host}:{os.environ['KUBERNETES_SERVICE_PORT']}{path}"
         token = (_ACCOUNT / "token").read_text()  # the kubelet renews it
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
-        connection = HTTPSConnection(host, port, timeout=_TIMEOUT, context=self._tls)
+        authority = str(_ACCOUNT / "ca.crt")
         try:
-            connection.request(method, path, patch and json.dumps(patch), headers)
-            response = connection.getresponse()
-            if response.status == 200:
-                return json.load(response)
-            if response.status == 404 and may_be_missing:
+            return direct_http.request(method, url, json=patch, headers=headers, verify=authority, timeout=10).json()
+        except OSError as error:
+            if may_be_missing and isinstance(error, HTTPError) and error.response.status_code == 404:
                 return None
-            failure = f"{response.status} {response.reason}"
-        except (OSError, HTTPException) as error:
-            failure = reason(error)
-        finally:
-            connection.close()
-        advice = "apply all objects that `zoray render --plain` prints, and let pods reach the API server"
-        raise ResourceError(f"Kubernetes' API server has failed a request: {failure}.", where=path, advice=advice)
+            what = f"Kubernetes' API server has failed a request: {reason(direct_http.root_cause(error))}."
+            advice = "apply all objects that `zoray render --plain` prints, and let pods reach the API server"
+            raise ResourceError(what, where=path, advice=advice) from error

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from math import floor, prod
 from typing import Any
 
-from pydantic import ValidationError
+from pydantic import ByteSize, TypeAdapter, ValidationError
 from rich.console import Console
 from rich.table import Table
 
@@ -35,8 +35,6 @@ from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_host_bytes
 from zoray._upload_names import with_submitted_names
 from zoray.errors import ConfigError, ResourceError
-
-_SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,13 +204,11 @@ def _gpu_sizes() -> list[int]:
 
 
 def _bytes(text: str, option: str) -> int:
-    """Return the bytes of an amount such as 80GiB, 80Gi or 80GB."""
-    match = _SIZE.fullmatch(text.strip())
-    if match is None:
-        raise ConfigError(f"{text!r} is not an amount of memory.", where=option, advice="Write it as in 80GiB.")
-    number, prefix, binary = match.groups()
-    exponent = ["", "K", "M", "G", "T"].index(prefix.upper())
-    return int(float(number) * (1024 if binary else 1000) ** exponent)
+    """Return the bytes of an amount such as 80GiB or 80GB."""
+    if ByteSize.byte_string_re.fullmatch(text.strip()):  # on its own, pydantic reads 1,5GiB as one byte
+        with suppress(ValidationError):
+            return int(TypeAdapter(ByteSize).validate_python(text))
+    raise ConfigError(f"{text!r} is not an amount of memory.", where=option, advice="Write it as in 80GiB.")
 
 
 def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> Iterator[str]:

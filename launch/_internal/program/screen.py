@@ -29,6 +29,7 @@ class Screen:
 
     def print(self, lines: str) -> None:
         """Show whole lines."""
+        # `print` alone would end the run at a character that the locale lacks, and the stream is not ours to change.
         encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
         print(lines.encode(encoding, "backslashreplace").decode(encoding), end="", flush=True)
 
@@ -38,16 +39,16 @@ class Screen:
 
 def draws_progress() -> bool:
     """Return whether `open_screen` shows the progress itself, so that it needs no lines about it."""
-    return _in_notebook() or _on_terminal()
+    return _in_notebook() or Console().is_terminal
 
 
 @contextmanager
 def open_screen() -> Iterator[Screen]:
     """Yield the screen that suits the program's output."""
+    console = Console(highlight=False, markup=False)
     if _in_notebook():
         yield _Notebook()
-    elif _on_terminal():
-        console = Console(highlight=False, markup=False)
+    elif console.is_terminal:
         # Other threads keep their `sys.stdout`.
         with Live(console=console, transient=True, redirect_stdout=False, redirect_stderr=False) as live:
             yield _Terminal(live)
@@ -57,10 +58,6 @@ def open_screen() -> Iterator[Screen]:
 
 def _in_notebook() -> bool:
     return "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel")
-
-
-def _on_terminal() -> bool:
-    return bool(getattr(sys.stdout, "isatty", bool)())
 
 
 class _Terminal(Screen):

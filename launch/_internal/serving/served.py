@@ -9,7 +9,6 @@ import threading
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from http.client import HTTPResponse
 from queue import SimpleQueue
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 import torch
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, ValidationError
+from requests import Response
 
 from actors._internal.worker.yielding import serving_request
 from launch._internal.results.stored import open_run, place_of, restore
@@ -196,7 +196,7 @@ class VllmServedModel(Served):
             body.setdefault("stop_token_ids", self._prompting["stop_tokens"])
         if self._stops and body.get("stop") is None:
             body["stop"] = self._stops
-        response = self._server.send(path, body)
+        response = self._server.send(path, body, stream=True)
         return response.headers["Content-Type"], _pieces_of(response)
 
     def close(self) -> None:
@@ -212,9 +212,9 @@ class VllmServedModel(Served):
             remove_tree(self._server.folder / old, Proof.made(self._server.folder))
 
 
-def _pieces_of(response: HTTPResponse) -> Pieces:
+def _pieces_of(response: Response) -> Pieces:
     with response:
-        yield from iter(response.read1, b"")
+        yield from response.iter_content(None)
 
 
 class _ClassifyRequest(BaseModel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from datetime import timedelta
 
+from pydantic import ByteSize
 from rich.console import Console
 
 from zoray._upload_names import with_submitted_names
@@ -20,11 +21,7 @@ def plain_console(*, stderr: bool = False) -> Console:
 
 def size(count: float) -> str:
     """Format a number of bytes, as in 1.5 MiB."""
-    for unit in ("B", "KiB", "MiB"):
-        if count < 1024:
-            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} GiB"
+    return ByteSize(round(count)).human_readable(separator=" ")
 
 
 def clock(seconds: float) -> str:

@@ -9,9 +9,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from http.client import HTTPException
 from typing import TYPE_CHECKING
-from urllib.request import ProxyHandler, build_opener
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
@@ -29,6 +27,7 @@ from launch._internal.watching.comparison import differences, flat_keys
 from launch._internal.watching.pages import BACK
 from launch._internal.watching.status import commands_after
 from zoray._core.run.folder import RunFolder
+from zoray._core.system import direct_http
 from zoray.errors import ResourceError, ZorayError
 
 if TYPE_CHECKING:
@@ -90,9 +89,8 @@ def publishing_page(show: Show, folder: RunFolder, config: RunConfig) -> Iterato
 def _copy_of_metrics(url: str) -> bytes:
     """Return the coordinator's metrics, or nothing while there is none."""
     if url:
-        direct = build_opener(ProxyHandler({}))
-        with suppress(OSError, HTTPException), direct.open(f"{url}?copy", timeout=_TIMEOUT) as reply:
-            return bytes(reply.read())
+        with suppress(OSError):
+            return direct_http.request("GET", f"{url}?copy", timeout=_TIMEOUT).content
     return b""
 
 

@@ -16,7 +16,6 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
-from urllib.request import ProxyHandler, build_opener
 
 from aiohttp import web
 
@@ -26,6 +25,7 @@ from launch._internal.watching.page_server import serving
 from launch._internal.watching.pages import Pages
 from zoray._core.config.yaml12 import dump_manifests, parse_all
 from zoray._core.run.folder import RunFolder
+from zoray._core.system import direct_http
 from zoray._core.system.deleting import start_of
 from zoray._core.system.files import local_or
 from zoray.errors import ResourceError
@@ -130,10 +130,10 @@ class Server:
 
     def wait_until_ready(self, url: str) -> None:
         """Wait until the process replies at `url`, and raise a `ResourceError` if it ends instead."""
-        direct = build_opener(ProxyHandler({}))  # a proxy does not know this machine's own address
         while True:
             self.check()
-            with suppress(OSError), direct.open(url, timeout=5.0):
+            with suppress(OSError):
+                direct_http.request("GET", url, timeout=5.0)
                 return
             time.sleep(0.1)
 

@@ -3,7 +3,6 @@
 import json
 import math
 import shutil
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -150,7 +149,7 @@ def test_a_teacher_alone_makes_a_run_and_is_one_of_its_files(teacher, tmp_path):
 
 
 def test_a_teacher_of_the_hub_is_pinned(tmp_path, monkeypatch):
-    monkeypatch.setattr("huggingface_hub.HfApi.model_info", lambda *_, **__: SimpleNamespace(sha="a" * 40, gated=False))
+    monkeypatch.setattr("zoray._core.models.source._ask_hub", lambda *_, **__: "a" * 40)
     monkeypatch.setattr("zoray._core.models.source.model_file", lambda *_: None)
     monkeypatch.setattr("zoray._core.models.source._confirmed", set())
     config = pin_revision(load(run_file(tmp_path, "teacher: some/teacher", "learning_rate: 0.01")))

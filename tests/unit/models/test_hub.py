@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from huggingface_hub.utils import httpx
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
@@ -39,20 +39,15 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int) -> None:
-    """Let the API reply with these statuses, one for each request."""
+def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int, headers: Any = None) -> Mock:
+    """Let the API reply with these statuses, one for each request. Return what the hub's client sleeps with."""
     waiting = iter(statuses)
-
-    def model_info(*_: Any, **__: Any) -> Any:
-        if (status := next(waiting)) == 200:
-            return SimpleNamespace(sha=NEW, gated=False)
-        error: Any = OSError(f"HTTP {status}")
-        error.response = SimpleNamespace(status_code=status)
-        raise error
-
-    monkeypatch.setattr("huggingface_hub.HfApi.model_info", model_info)
-    monkeypatch.setattr("zoray._core.models.source._RETRY_DELAYS", (0, 0))
+    transport = httpx.MockTransport(lambda _: httpx.Response(next(waiting), headers=headers, json={"sha": NEW}))
+    client = httpx.Client(transport=transport)
+    monkeypatch.setattr("huggingface_hub.utils._http.get_session", lambda: client)
+    monkeypatch.setattr("huggingface_hub.utils._http.time.sleep", sleep := Mock())
     monkeypatch.setattr("zoray._core.models.source._confirmed", set())
+    return sleep
 
 
 @pytest.mark.slow
@@ -75,7 +70,7 @@ def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyP
     replies(monkeypatch, 429, 503, 200)
     assert find_snapshot(NAME, None) == Snapshot(NEW, only_in_cache=False)
     replies(monkeypatch, 429, 429, 429)
-    with pytest.raises(ModelError, match="HTTP 429"):
+    with pytest.raises(ModelError, match="429"):
         find_snapshot(NAME, None)
     replies(monkeypatch, 404)
     with pytest.raises(ModelError, match="v7") as raised:
@@ -85,13 +80,10 @@ def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("headers", [{"Retry-After": "40"}, {"RateLimit": '"api";r=0;t=40'}])
 def test_a_busy_hub_gets_the_time_that_it_asks_for_and_is_no_wrong_model(headers, monkeypatch):
-    error = OSError("too many requests")
-    error.response = Mock(status_code=429, headers=headers)
-    monkeypatch.setattr("zoray._core.models.source._ask_hub", Mock(side_effect=error))
-    monkeypatch.setattr("zoray._core.models.source.time", clock := Mock())
+    sleep = replies(monkeypatch, 429, 429, 429, headers=headers)
     with pytest.raises(ResourceError):
         find_snapshot("nobody/nothing", None)
-    assert [call.args for call in clock.sleep.call_args_list] == [(40,), (40,)]
+    assert [40 <= call.args[0] <= 41 for call in sleep.call_args_list] == [True, True]
 
 
 def test_the_hub_is_asked_once_for_a_commit_and_always_for_a_branch(

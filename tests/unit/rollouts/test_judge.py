@@ -342,7 +342,7 @@ def test_a_rate_limit_is_waited_out_for_as_long_as_the_server_asks(monkeypatch):
     sleep = asyncio.sleep
     replies = [*[(429, {}, "20")] * 4, (503, {}, formatdate(time.time() + 100, usegmt=True)), "A"]
     with mock_server(monkeypatch, [*replies, (429, {"code": "insufficient_quota"})]):
-        monkeypatch.setattr("zoray._judge_server._RETRY_DELAYS", (1, 1))
+        monkeypatch.setattr("zoray._judge_server._BACKOFF", 0.25)
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: (seconds and waits.append(seconds)) or sleep(0))
         assert ask() == "first"
         with pytest.raises(RuntimeError, match="quota"):

@@ -6,7 +6,6 @@ error. Merge keys (`<<`) and `1_000` are read as in YAML 1.1.
 
 from __future__ import annotations
 
-import codecs
 import io
 import json
 import os
@@ -233,10 +232,8 @@ def _read_text(file: Path) -> str:
     if len(content) > MAX_SIZE:
         advice = "Give the run file here, and name the data in its task.train."
         raise ConfigError(f"The configuration has more than {MAX_SIZE:,} bytes.", where=str(file), advice=advice)
-    # Windows PowerShell writes UTF-16.
-    encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        return re.sub(r"\r\n?", "\n", content.decode(encoding))
+        return content.decode(json.detect_encoding(content))  # YAML has JSON's encodings; PowerShell writes UTF-16
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         what = "The configuration cannot be read: it is not UTF-8."

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -16,20 +15,19 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
-from http.client import HTTPResponse
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.error import HTTPError, URLError
-from urllib.request import ProxyHandler, Request, build_opener
 
 import psutil
+import requests
+from filelock import FileLock
 
 from zoray._core.engines.vllm_command import server_arguments, server_program
 from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
-from zoray._core.system import pulse
+from zoray._core.system import direct_http, pulse
 from zoray._core.system.deleting import Proof, remove_tree
 from zoray._masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
@@ -49,9 +47,6 @@ _YIELD_SECONDS = 0.05
 
 _LOGGED_ERROR = re.compile(r"^(?!.* WARNING ).*?(\w*([Ee]rror|Exception): .+(\n +.*)?)", re.MULTILINE)
 """`SomeError: message` in a line that is no warning, and the next line if it is indented."""
-
-_without_proxy = build_opener(ProxyHandler({}))
-"""An HTTP proxy from the environment cannot reach this machine's loopback address."""
 
 _UNTIL_PARENT_ENDS = """
 (while kill -0 "$0"; do sleep 1; done; rm -rf "$1"; kill -9 -$$) 2>/dev/null &
@@ -171,23 +166,23 @@ class VllmServer:
     def unload(self, name: str) -> None:
         self._call("/v1/unload_lora_adapter", {"lora_name": name})
 
-    def send(self, path: str, body: Mapping[str, Any]) -> HTTPResponse:
-        """Send a request, and return the open response.
+    def send(self, path: str, body: Mapping[str, Any], stream: bool = False) -> requests.Response:
+        """Send a request, and return the response. With `stream`, its body is still to be read.
 
         Raises:
             ModelError: vLLM refuses it.
             EngineEnded: vLLM has ended.
         """
-        request = Request(self.address + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
+        options = {"data": json.dumps(body), "headers": {"Content-Type": "application/json"}, "stream": stream}
         try:
             with pulse.waiting(_USUAL_REQUEST_SECONDS):
-                return _without_proxy.open(request, timeout=_REQUEST_SECONDS)  # type: ignore[no-any-return]
-        except HTTPError as error:
-            text = error.read().decode(errors="replace")
+                return direct_http.request("POST", self.address + path, timeout=_REQUEST_SECONDS, **options)
+        except requests.HTTPError as error:
+            text = error.response.text
             with suppress(ValueError, KeyError, TypeError):
                 text = json.loads(text)["error"]["message"]
             raise ModelError(f"vLLM refuses a request: {text[:300]}", where=f"task.engine, {path}") from error
-        except (URLError, OSError) as error:
+        except OSError as error:
             raise EngineEnded(f"vLLM has ended: {self._first_error()}", where="task.engine") from error
 
     def close(self) -> None:
@@ -205,7 +200,8 @@ class VllmServer:
     def _wait_until_ready(self) -> None:
         deadline = time.monotonic() + _START_SECONDS
         while self._process.poll() is None and time.monotonic() < deadline:
-            with suppress(URLError, OSError), _without_proxy.open(f"{self.address}/health", timeout=5):
+            with suppress(OSError):
+                direct_http.request("GET", f"{self.address}/health", timeout=5)
                 return
             time.sleep(0.5)
         if self._process.poll() is None:
@@ -226,8 +222,7 @@ class VllmServer:
         return mask_secrets(mask_values(self._log.read_text(), map(argument_value, self._engine_args)))
 
     def _call(self, path: str, body: Mapping[str, Any]) -> bytes:
-        with self.send(path, body) as response:
-            return response.read()
+        return self.send(path, body).content
 
 
 def engine_processes() -> list[psutil.Process]:
@@ -280,10 +275,5 @@ def starting_alone(gpus: float) -> Iterator[None]:
         return
     device = hashlib.sha256(os.environ.get("CUDA_VISIBLE_DEVICES", "0").encode()).hexdigest()[:16]
     path = os.path.join(tempfile.gettempdir(), f"zoray-vllm-{os.getuid()}-{device}.lock")
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    try:
-        with pulse.waiting(_START_SECONDS / gpus):
-            fcntl.flock(file, fcntl.LOCK_EX)
+    with pulse.waiting(_START_SECONDS / gpus), FileLock(path, mode=0o600):
         yield
-    finally:
-        os.close(file)

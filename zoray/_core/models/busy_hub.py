@@ -9,11 +9,8 @@ from typing import Any
 from zoray._core.system import pulse
 from zoray.errors import ModelError, ResourceError, reason
 
-_LONGEST_DELAY = 300.0
-"""Seconds of the window in which the hub limits requests."""
-
-_CLIENT_BACKOFF = 10.0
-"""Most seconds that the hub's client waits of its own accord before it asks again."""
+_LONGEST_SLEEP = 310.0
+"""Most seconds that the hub's client sleeps before it asks again. The hub limits requests in windows of 300."""
 
 
 class HubBusy(ResourceError, ModelError):
@@ -23,16 +20,6 @@ class HubBusy(ResourceError, ModelError):
 def status_of(response: Any) -> int:
     """Return the HTTP status of a response, or 0 for None."""
     return int(getattr(response, "status_code", 0))
-
-
-def asked_delay(response: Any) -> float:
-    """Return the seconds that a response asks to wait, by `Retry-After` or by the hub's `RateLimit: "api";r=0;t=40`."""
-    headers = getattr(response, "headers", {})
-    until_reset = (
-        headers.get("RateLimit", "").partition("t=")[2].partition(";")[0] if status_of(response) == 429 else ""
-    )
-    seconds = headers.get("Retry-After") or until_reset
-    return min(float(seconds), _LONGEST_DELAY) if seconds.isdecimal() else 0.0
 
 
 def is_busy(response: Any) -> bool:
@@ -51,7 +38,7 @@ def count_waits_as_progress() -> None:
 
 def _note_wait(response: Any) -> None:
     if is_busy(response):
-        pulse.begin_wait(asked_delay(response) + _CLIENT_BACKOFF)
+        pulse.begin_wait(_LONGEST_SLEEP)
 
 
 @contextmanager

@@ -10,17 +10,16 @@ import io
 import json
 import os
 import re
-import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, redirect_stderr, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import quote
 
 from zoray._core.models import hub_cache
 from zoray._core.models.bucket import ADAPTER_CONFIG, WEIGHT_SUFFIXES, is_needed, local_name, require_config
 from zoray._core.models.busy_hub import (
     HubBusy,
-    asked_delay,
     count_waits_as_progress,
     does_not_answer,
     is_busy,
@@ -31,7 +30,6 @@ from zoray._core.models.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import AdapterKeys, SourceKeys
-from zoray._core.system import pulse
 from zoray.errors import ModelError, reason, shorten
 
 if TYPE_CHECKING:
@@ -43,9 +41,6 @@ WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.b
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 
 _TIMEOUT_SECONDS = 10.0
-
-_RETRY_DELAYS = (2.0, 8.0)
-"""Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
 
 _confirmed: set[tuple[str, str]] = set()
 """Models and commits that the hub has confirmed to this process. Loading a model looks for it about eight times."""
@@ -381,18 +376,12 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
     if revision is not None and (name, revision) in _confirmed:
         return Snapshot(revision, only_in_cache=False)
     cached = cached_commit(name, revision, weights=weights)
-    delays = list(_RETRY_DELAYS)
-    while True:
-        try:
-            return Snapshot(_ask_hub(name, revision), only_in_cache=False)
-        except Exception as error:
-            if cached:
-                return Snapshot(cached, only_in_cache=True)
-            if not delays or not _is_busy(error):
-                raise _hub_error(name, revision, error) from error
-            seconds = max(delays.pop(0), asked_delay(_response(error)))
-            with pulse.waiting(seconds):
-                time.sleep(seconds)
+    try:
+        return Snapshot(_ask_hub(name, revision, retry=not cached), only_in_cache=False)
+    except Exception as error:
+        if cached:
+            return Snapshot(cached, only_in_cache=True)
+        raise _hub_error(name, revision, error) from error
 
 
 def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
@@ -410,15 +399,21 @@ def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> s
     return None
 
 
-def _ask_hub(name: str, revision: str | None) -> str:
-    from huggingface_hub import HfApi
+def _ask_hub(name: str, revision: str | None, retry: bool) -> str:
+    from huggingface_hub import HfApi, utils
 
+    utils.validate_repo_id(name)
     count_waits_as_progress()
-    info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT_SECONDS)
-    if info.gated:
+    url = f"{HfApi().endpoint}/api/models/{name}" + (f"/revision/{quote(revision, safe='')}" if revision else "")
+    retries: Any = {"max_retries": 2} if retry else {"retry_on_exceptions": (), "retry_on_status_codes": ()}
+    # `HfApi.model_info` does not retry, and all replicas of a run ask at the same time.
+    reply = utils.http_backoff("GET", url, headers=utils.build_hf_headers(), timeout=_TIMEOUT_SECONDS, **retries)
+    utils.hf_raise_for_status(reply)
+    info = reply.json()
+    if info.get("gated"):
         HfApi().auth_check(name)
-    _confirmed.add((name, str(info.sha)))
-    return str(info.sha)
+    _confirmed.add((name, info["sha"]))
+    return str(info["sha"])
 
 
 def _response(error: Exception) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import math
-import random
 import re
 import secrets
 import time
@@ -146,27 +145,29 @@ class Objects:
             raise self._failure(error) from error
 
     def _repeated(self, request: Callable[[], R]) -> R:
+        import tenacity  # late: most runs are in folders
+
         began = math.inf
-        pause = 0.05
-        while True:
-            try:
-                result = request()
-            except Exception as error:
-                # An outage is waited for once, and not by each request.
-                began = min(began, self._failing_since, time.monotonic())
-                self._failing_since = began
-                self.trouble = reason(error)
-                if self._is_final(error, time.monotonic() - began):
-                    raise self._failure(error) from error
-                time.sleep(random.uniform(pause, 2 * pause))
-                pause = min(2 * pause, 2.5)
-                if _is_denied(error):
-                    self._client.forget_credentials()
-                    self._client = self._connect()
-            else:
-                self._failing_since = math.inf
-                self.trouble = None
-                return result
+
+        def should_retry(error: BaseException) -> bool:
+            nonlocal began
+            if not isinstance(error, Exception):
+                return False
+            # An outage is waited for once, and not by each request.
+            began = self._failing_since = min(began, self._failing_since, time.monotonic())
+            self.trouble = reason(error)
+            if self._is_final(error, time.monotonic() - began):
+                raise self._failure(error) from error
+            if _is_denied(error):
+                self._client.forget_credentials()
+                self._client = self._connect()
+            return True
+
+        wait = tenacity.wait_random_exponential(0.1, min=0.05, max=5)
+        result = tenacity.Retrying(retry=tenacity.retry_if_exception(should_retry), wait=wait)(request)
+        self._failing_since = math.inf
+        self.trouble = None
+        return result
 
     def _is_final(self, error: Exception, seconds: float) -> bool:
         if isinstance(error, FileNotFoundError) or _is_unsupported(error):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import codecs
 import io
+import json
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -20,12 +21,6 @@ from zoray.errors import DataError
 CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 
 _BLOCK = 1 << 18
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _NOT_TEXT = {
     b"PK\x03\x04": ("a ZIP archive or an Excel workbook", "Unpack an archive; give a workbook the suffix .xlsx."),
     b"\x1f\x8b": ("compressed with gzip", "Add .gz to its name, or unpack it."),
@@ -64,24 +59,19 @@ def _encoding(start: bytes, path: str) -> str:
     for magic, (kind, advice) in _NOT_TEXT.items():
         if start.startswith(magic):
             raise DataError(f"The file is {kind}.", where=path, advice=advice)
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if start.startswith(mark):
-            return encoding
-    if b"\0" in start[:4]:
+    encoding = json.detect_encoding(start)
+    if encoding.endswith(("-le", "-be")):  # guessed from zero bytes
         what = "The file begins with zero bytes: it is no text, or UTF-16 without a byte-order mark."
         raise DataError(what, where=path, advice="Save it as UTF-8.")
-    return "utf-8-sig"
+    return encoding
 
 
 def _undecodable_line(path: str, encoding: str) -> int:
-    decoder = codecs.getincrementaldecoder(encoding)()
+    """Read the file again: the error of a `TextIOWrapper` has only a position within its last block."""
     line = 1
-    with _open_bytes(path) as stream:
-        while block := stream.read(_BLOCK):
-            try:
-                line += decoder.decode(block).count("\n")
-            except UnicodeDecodeError as error:
-                return line + error.object[: error.start].count(b"\n")
+    with _open_bytes(path) as stream, suppress(UnicodeDecodeError):
+        for text in codecs.iterdecode(iter(lambda: stream.readline(_BLOCK), b""), encoding):
+            line += text.count("\n")
     return line
 
 
