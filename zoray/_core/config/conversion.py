@@ -173,7 +173,7 @@ def _unsaid(source: GivenKeys, data: dict[str, Any]) -> Iterator[tuple[str, Advi
 def _defaults(source: GivenKeys, data: dict[str, Any]) -> dict[str, Any]:
     """Return the trainer's defaults by our keys."""
     trainer = source.trainer
-    defaults: dict[str, Any] = {"task.max_length": trainer.max_length, "lr_scheduler_type": trainer.lr_scheduler_type}
+    defaults: dict[str, Any] = {"lr_scheduler_type": trainer.lr_scheduler_type}
     if source.optimizer.name:
         defaults["optimizer"] = source.optimizer.name
     if "max_steps" not in data:

@@ -25,7 +25,7 @@ from zoray._core.schema.head_start import head_start
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths, pass_for_length
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import SCORING_KEYS, imply_distillation, imply_kind
-from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
+from zoray._core.schema.run import RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
@@ -35,6 +35,9 @@ from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 
 _log = logging.getLogger(__name__)
+
+_MEASURED_STEPS = 1000
+"""Steps whose examples tell the mean length, for the size of a pass."""
 
 _KIND_OF_KEY = {
     **dict.fromkeys(SCORING_KEYS, "reward"),
@@ -322,8 +325,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
 
     per_step = config.plan.distinct_examples
     epochs = config.num_train_epochs
-    limit = MAX_DEFAULT_STEPS * per_step
-    examples, is_estimate = count_examples(config, files, limit if epochs is None else math.inf)
+    examples, is_estimate = count_examples(config, files, math.inf)
     data["expected_examples"] = max(1, math.ceil(examples))
     data["max_steps"] = config.steps_for(data["expected_examples"])
     if epochs is not None:
@@ -331,8 +333,6 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         _log.warning("%d steps are %s%g epochs, at %d examples per step", data["max_steps"], about, epochs, per_step)
         return
     epoch = "about one epoch" if is_estimate else "one epoch"
-    if examples > limit:
-        epoch = "the default's limit, and less than one epoch"
     _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
 
 
@@ -366,7 +366,7 @@ def example_length(config: RunConfig) -> float | None:
 
     with suppress(DataError, ModelError):  # the run reports it, unless only the cluster has the tokenizer
         files = find_files(config.task.train, rules=config.data_rules)
-        return mean_tokens(config, files, MAX_DEFAULT_STEPS * config.plan.distinct_examples)
+        return mean_tokens(config, files, _MEASURED_STEPS * config.plan.distinct_examples)
     return None
 
 

@@ -254,8 +254,8 @@ class TopLevelKeys(Section):
     max_steps: int = key(
         ...,
         "Length of the run, in steps of the first batch. A larger batch counts as the steps whose work it does, so the "
-        "run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch, at most 1,000 "
-        "steps; 100 with `head` and `subspace`.",
+        "run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch; 100 steps "
+        "with `head` and `subspace`.",
         fixed=True,
         ge=1,
         lt=2**32,

@@ -213,11 +213,7 @@ class RunConfig(TopLevelKeys):
     @property
     def counts_examples(self) -> bool:
         """Return whether the run's length is a number of examples, as with epochs, and not the progress of steps."""
-        if self.expected_examples is None:
-            return self.privacy is not None
-        # It does not depend on `max_steps`, so a run that is lengthened goes on counting as it did.
-        is_one_epoch = self.expected_examples <= MAX_DEFAULT_STEPS * self.plan.distinct_examples
-        return self.num_train_epochs is not None or is_one_epoch or self.privacy is not None
+        return self.expected_examples is not None or self.privacy is not None
 
     @property
     def hides_data(self) -> bool:
@@ -285,9 +281,7 @@ class RunConfig(TopLevelKeys):
     def steps_for(self, examples: int) -> int:
         """Return the `max_steps` of a run file that leaves it out, for a number of training examples."""
         per_epoch = math.ceil(examples / self.plan.distinct_examples)
-        if self.num_train_epochs is None:
-            return min(per_epoch, MAX_DEFAULT_STEPS)
-        return math.ceil(self.num_train_epochs * per_epoch)
+        return math.ceil((self.num_train_epochs or 1) * per_epoch)
 
     def size_warnings(self, examples: int) -> list[str]:
         """Return a warning if `max_steps` was computed from an estimate that is far from this number of examples."""
