@@ -55,7 +55,6 @@ from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State
 from zoray._core.run.class_report import ClassReporter
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.glances import has_glances
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import Request
@@ -156,7 +155,6 @@ class Frontend:
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
         journal.classes = ClassReporter.of(config, ledger.header)
-        journal.glances = has_glances(config)
         if (new_head := ledger.header.get("new_head")) is not None:
             journal.probe_rows = new_head["rows"]
             if not ledger.next_step:

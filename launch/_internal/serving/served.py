@@ -67,6 +67,7 @@ class Served:
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
         end = ledger.next_step
         is_finished = progress_at(end, pace_before(ledger)) >= config.max_steps
+        is_finished |= self._folder.read_state().get("state") == "numerics"  # `step_to_load` refuses it
         self._fixed_step = step_to_load(self._folder, config, end, None, ledger.floor) if is_finished else None
         self._replica = restore(self._folder, config, ledger, self._fixed_step)
         self.name = self._folder.name
