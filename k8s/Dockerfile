@@ -22,9 +22,9 @@ print(*sum(extras, project['dependencies']), sep='\n')" "$EXTRAS" > /requirement
 
 FROM $BASE AS zoray
 
-# Triton needs a C compiler to make the kernels of GPUs.
+# Triton needs a C compiler to make the kernels of GPUs. bubblewrap is the sandbox of zoray.rewards:tests.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev \
+    && apt-get install --yes --no-install-recommends bubblewrap gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1000 --create-home zoray
 

@@ -31,6 +31,7 @@ from contextlib import suppress
 from typing import Any
 
 from zoray._llm_judge import llm_judge as llm_judge
+from zoray._sandbox import sandboxed_python
 from zoray._words import split_words
 
 # Stored runs know this module by `_REWARDS_DIGEST` in `zoray._core.user_code.functions`. So a function that scores
@@ -48,11 +49,15 @@ if sys.platform == "darwin":
     # macOS refuses a limit below what a process has mapped, and on Apple silicon each starts with hundreds of GiB.
     TEST_BYTES = resource.getrlimit(resource.RLIMIT_AS)[1]
 
+UNSANDBOXED_CODE = False
+"""Whether that program has the user's files and network. In a reward's process, `task.unsandboxed_code` sets it."""
+
 _WALL_TIMEOUT = 3 * TEST_SECONDS
 """Seconds after which it is killed in any case. On a busy machine, a correct program may take long."""
 
 _PROGRAM = """
-import sys
+import os, sys
+os.putenv("OMP_NUM_THREADS", "1")  # with a thread for each CPU, NumPy would exceed the address space
 result, sys.stdout = sys.stdout, sys.stderr  # what the code prints is not taken for the result
 names, passed = {{}}, 0
 exec({code!r}, names)
@@ -130,9 +135,12 @@ def valid_json(answers: Sequence[str], schema: Sequence[dict[str, Any] | str]) -
 async def tests(answers: Sequence[str], tests: Sequence[str | list[str]]) -> list[float]:
     """Return the fraction of the assertions in the column `tests` that hold after the completion's Python code.
 
-    The code runs in a process of its own, with limits on time and memory, and as many run at once as there are
-    CPUs. If many programs never end, others wait: raise `task.reward_timeout`. The code may read files and use
-    the network: run code of models only where that does no harm.
+    The code runs in a sandbox, which needs Linux and bubblewrap: it has an empty environment, Python's installed
+    libraries, and neither your files nor the network. It has limits on time and memory, and as many programs run at
+    once as there are CPUs. If many never end, others wait: raise `task.reward_timeout`.
+
+    Raises:
+        ConfigError: No sandbox works here, and `task.unsandboxed_code` (outside of a run, `UNSANDBOXED_CODE`) is false.
 
     Example:
         >>> import asyncio
@@ -227,11 +235,12 @@ async def _pass_rate(completion: str, tests: list[str]) -> float:
     async with _program_slots:
         with tempfile.TemporaryDirectory() as folder:
             process = await asyncio.create_subprocess_exec(
-                sys.executable,
+                *([sys.executable] if UNSANDBOXED_CODE else sandboxed_python(folder)),
                 "-I",
                 "-c",
                 program,
                 cwd=folder,
+                env={},
                 preexec_fn=set_limits,
                 start_new_session=True,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -241,9 +250,13 @@ async def _pass_rate(completion: str, tests: list[str]) -> float:
             try:
                 output, _ = await asyncio.wait_for(process.communicate(), _WALL_TIMEOUT)
             except TimeoutError:
-                return 0.0
+                output = None
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)  # and all that it has started
+            if output is None:
+                with suppress(TimeoutError):  # without a sandbox, a process that has left the group may keep the pipe
+                    await asyncio.wait_for(process.communicate(), 1.0)
+                return 0.0
     passed = re.fullmatch(rb"passed (\d+)", output)
     return int(passed[1]) / len(tests) if passed and tests else 0.0

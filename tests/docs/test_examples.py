@@ -18,6 +18,7 @@ from docs import api
 from tests.support.examples import ON_A_RUN, examples, run_example, set_up
 from tests.support.judge_server import mock_server
 from tests.support.manual import PAGES
+from tests.support.sandbox import allow_code
 
 IN_A_MEMBER = {"zoray.TaskSection": "zoray.TaskSection.columns"}
 """Classes whose example is in a member's docstring, because docs/configuration.md prints their own."""
@@ -56,5 +57,6 @@ def test_each_name_that_the_manual_teaches_has_an_example() -> None:
 @pytest.mark.parametrize("name", [name for name in examples() if name not in ON_A_RUN])
 def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
+    allow_code(monkeypatch)
     with mock_server(monkeypatch, ["B"]) if name.endswith(":llm_judge") else nullcontext():
         run_example(name, set_up())

@@ -30,7 +30,7 @@ KEYS = {
         eval eval_share examples functions_dir judge kind label_column label_separator label_words labels max_length
         max_new_tokens max_reply_tokens max_turns multi_label other_forms prompt response_template reward
         reward_timeout reward_weights samples stop temperature template text_column text_pair_column tool_timeout tools
-        train
+        train unsandboxed_code
     """,
     "trainable.lora": "freeze_a lora_alpha r target_modules",
     "trainable.calibrated": "examples r",

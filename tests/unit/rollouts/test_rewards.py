@@ -31,6 +31,7 @@ from tests.support.reward_functions import (
     too_few,
 )
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
+from tests.support.sandbox import allow_code
 from zoray import rewards
 from zoray._core.data.load import load_task
 from zoray._core.engines.vllm_prober import VllmProber
@@ -91,7 +92,8 @@ def test_common_rewards(function: str, column: Any, answer: str, reward: float) 
         ("this is no code", 0.0),
     ],
 )
-def test_code_is_rated_by_its_tests(answer: str, reward: float) -> None:
+def test_code_is_rated_by_its_tests(answer: str, reward: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_code(monkeypatch)
     assert asyncio.run(rewards.tests([answer], [["assert f(1) == 2", "assert f(2) == 3"]])) == [reward]
     assert asyncio.run(rewards.tests([answer], ["assert f(1) == 2"])) == [float(reward > 0)]
     assert asyncio.run(rewards.tests([answer], ["['assert f(1) == 2', 'assert f(2) == 3']"])) == [reward]
@@ -233,6 +235,7 @@ def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 def test_programs_wait_for_a_free_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_code(monkeypatch)
     monkeypatch.setattr(rewards, "_program_slots", asyncio.Semaphore(1))
     running = list[int]()
     start = asyncio.create_subprocess_exec

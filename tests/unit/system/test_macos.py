@@ -58,7 +58,12 @@ devices.keep_freed_memory()
 
 PROGRAMS = """
 import asyncio
-from zoray import rewards
+from zoray import rewards, ZorayError
+try:
+    asyncio.run(rewards.tests(["x = 1"], [["assert x == 1"]]))
+except ZorayError:
+    print("refused", end=" ")
+rewards.UNSANDBOXED_CODE = True
 print(asyncio.run(rewards.tests(["x = 1"], [["assert x == 1", "assert x == 2"]])))
 """
 
@@ -100,8 +105,8 @@ def test_a_machine_gets_no_fork_server_and_knows_its_loopback_and_its_size():
 
 
 @pytest.mark.slow
-def test_programs_of_completions_run_without_a_limit_of_address_space():
-    assert run_on_macos(PROGRAMS) == "[0.5]\n"
+def test_programs_of_completions_need_consent_and_run_without_a_limit_of_address_space():
+    assert run_on_macos(PROGRAMS) == "refused [0.5]\n"
 
 
 @pytest.mark.slow

@@ -18,7 +18,9 @@ from zoray._core.user_code.calls import is_async
 from zoray._core.user_code.functions import SOURCE, implementation_of, import_function, import_name, is_model
 from zoray._core.user_code.rewards import NO_REWARD, Arguments, Result, RewardProcess
 from zoray._core.user_code.variables import Variables, unshared
+from zoray._sandbox import require_sandbox
 from zoray.errors import ConfigError
+from zoray.rewards import tests
 
 _log = logging.getLogger(__name__)
 
@@ -40,12 +42,14 @@ class RewardFunction(Scorer):
         from_data: Names in `ARGUMENTS` under which the function gets the column of that name instead.
     """
 
-    def __init__(self, name: str, seconds: float, folder: str | None, weight: float, rules: int) -> None:
+    def __init__(
+        self, name: str, seconds: float, folder: str | None, weight: float, rules: int, unsandboxed_code: bool = False
+    ) -> None:
         self.name = name
         self.weight = weight
         self.from_data: set[str] = set()
         self._takes_thoughts = False
-        self.process = RewardProcess(implementation_of(name, rules), seconds, folder)
+        self.process = RewardProcess(implementation_of(name, rules), seconds, folder, unsandboxed_code)
         self.source = self.process.identity.partition(SOURCE)[2]
         self._function = import_function(implementation_of(name, rules), "task.reward", folder)[0]
         self._rules = rules
@@ -56,11 +60,13 @@ class RewardFunction(Scorer):
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
         keys = task.settings
         scorers = [
-            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules)
+            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules, keys.unsandboxed_code)
             for name, weight in weighted_rewards(keys)
             if not is_model(name)
         ]
         for scorer in scorers:
+            if not keys.unsandboxed_code and _runs_generated_code(scorer._function):
+                require_sandbox()
             task.warnings += scorer.match_arguments(task.columns, keys.environment is not None)
         task.warnings += _warnings_of_state(keys)
         return scorers
@@ -177,6 +183,13 @@ def weighted_rewards(keys: RewardTask) -> list[tuple[str, float]]:
 def _awaits_batch(name: str, rules: int) -> bool:
     """Return whether an `async` function gets all completions. `tests` runs those of one call one after another."""
     return name != "zoray.rewards:tests"
+
+
+def _runs_generated_code(function: object) -> bool:
+    """Return whether a function is `zoray.rewards.tests`, or has it as a variable. Other callers fail at their call."""
+    return any(
+        value is tests for value in (function, *(used.value for used in Variables([function]).by_place.values()))
+    )
 
 
 def _warnings_of_state(keys: RewardTask) -> list[str]:

@@ -46,12 +46,21 @@ class FunctionProcess(ServiceHost):
         seconds: Timeout of one call.
         folder: The key `task.functions_dir`.
         at_once: Limit of the `async` early calls that run concurrently.
+        unsandboxed_code: The key `task.unsandboxed_code`.
     """
 
-    def __init__(self, name: str, seconds: float, folder: str | None, where: str, at_once: int = sys.maxsize) -> None:
+    def __init__(
+        self,
+        name: str,
+        seconds: float,
+        folder: str | None,
+        where: str,
+        at_once: int = sys.maxsize,
+        unsandboxed_code: bool = False,
+    ) -> None:
         self.seconds = seconds
         self._early: EarlyCalls | None = None
-        load = partial(_Service, name, where, folder, seconds, at_once)
+        load = partial(_Service, name, where, folder, seconds, at_once, unsandboxed_code)
         super().__init__(load, lambda: import_function(name, where, folder)[1], name, where)
 
     def _begin(self, call: EarlyCall) -> None:
@@ -100,7 +109,13 @@ def _with_output(results: Sequence[Any], output: str) -> list[Any]:
 
 
 class _Service:
-    def __init__(self, name: str, where: str, folder: str | None, seconds: float, at_once: int) -> None:
+    def __init__(
+        self, name: str, where: str, folder: str | None, seconds: float, at_once: int, unsandboxed_code: bool
+    ) -> None:
+        if unsandboxed_code:
+            from zoray import rewards
+
+            rewards.UNSANDBOXED_CODE = True
         self._function = import_name(name, where, folder)
         self._seconds = seconds
         self._slots = asyncio.Semaphore(at_once)
@@ -134,8 +149,8 @@ class RewardProcess(FunctionProcess):
         takes_one: Whether the function is known to get each completion alone.
     """
 
-    def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
-        super().__init__(name, seconds, folder, "task.reward")
+    def __init__(self, name: str, seconds: float, folder: str | None = None, unsandboxed_code: bool = False) -> None:
+        super().__init__(name, seconds, folder, "task.reward", unsandboxed_code=unsandboxed_code)
         self.awaits_batch = False
         self.loggers: Sequence[str] = ()
         self.takes_one = False

@@ -22,6 +22,7 @@ from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask
 from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
 from zoray._core.user_code.functions import is_model, models_of, short_name
 from zoray._core.user_code.toolbox import Toolbox
+from zoray._sandbox import require_sandbox
 
 _DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 """SPSA's defaults. Generation costs little more for many rows than for few, so a pass has many directions."""
@@ -45,7 +46,7 @@ _EPISODE_LENGTH = 2048
 """Default `max_length` of an episode, with all its turns and replies."""
 
 _OF_EPISODES = ("max_turns", "max_reply_tokens", "response_template", "tool_timeout")
-_ONLY_IF_SET = ("judge", "tools", "environment", *_OF_EPISODES)
+_ONLY_IF_SET = ("judge", "tools", "environment", "unsandboxed_code", *_OF_EPISODES)
 """Keys that neither config.yaml nor the ledger has at their defaults."""
 
 _NAME_ADVICE = {
@@ -137,6 +138,11 @@ class RewardTask(PromptTask):
     )
     engine_args: list[str] = key([], "Further arguments of `vllm serve`, as `--quantization=awq`.", fixed=True)
     reward_timeout: float = key(60.0, "Seconds after which a call of a reward function or judge is given up.", gt=0)
+    unsandboxed_code: bool = key(
+        False,
+        "Whether `zoray.rewards:tests` runs the model's code without a sandbox, so that it can read and delete your "
+        "files, and use the network. Needed where bubblewrap does not work (docs/reward.md).",
+    )
 
     @property
     def rows_per_example(self) -> int:
@@ -204,6 +210,11 @@ class RewardTask(PromptTask):
         if not config.reward_names:
             advice = "Name a function in task.reward; or give task.judge, task.environment or teacher."
             raise invalid("task.reward", "The key task.reward is missing.", advice)
+
+    def try_functions(self) -> None:
+        """Refuse to run the model's code if this machine has no sandbox for it."""
+        if "zoray.rewards:tests" in listed(self.reward) and not self.unsandboxed_code:
+            require_sandbox()
 
     @model_validator(mode="before")
     @classmethod
