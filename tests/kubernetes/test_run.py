@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import stat
 from typing import Any
 
 import pytest
@@ -108,6 +109,9 @@ def test_one_command_uploads_and_one_starts_a_run(cluster: Cluster, prometheus: 
     start_first(cluster)
     wait_for_commit(cluster)
     assert (cluster.volume / "runs" / "first" / LEDGER).stat().st_uid == 1000
+    # The umask of a pod is 022: its group may read, and other users nothing. The head and a worker have used both.
+    assert stat.S_IMODE((cluster.volume / "runs" / "first").stat().st_mode) & 0o777 == 0o750
+    assert stat.S_IMODE((cluster.volume / "train.jsonl").stat().st_mode) == 0o640
     assert "run first" in cluster.run("kubectl -n zoray logs job/first")
 
 

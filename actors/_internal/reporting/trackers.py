@@ -26,6 +26,7 @@ from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.keys import TrackerName
+from zoray._core.system.files import make_folder
 from zoray._masking import MASK, mask_secrets
 from zoray.errors import ConfigError, reason
 
@@ -186,7 +187,7 @@ class Trackers:
             PartialState(cpu=True)  # the trackers ask it whether this is the main process
         run = self._folder.name
         path = self._path
-        path.mkdir(parents=True, exist_ok=True)
+        make_folder(path)
         id_file = f"trackers/{name}"  # by which W&B and MLflow continue a resumed run
         run_id = (self._folder.store.read(id_file) or b"").decode() or None
         options: dict[str, dict[str, Any]] = {

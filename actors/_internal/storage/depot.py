@@ -18,7 +18,7 @@ from typing import NamedTuple
 from zoray._core.run.own_files import SNAPSHOTS, is_own, remove_snapshot
 from zoray._core.run.retention import has_room, is_complete, remove_incomplete
 from zoray._core.system.deleting import Proof, remove_tree
-from zoray._core.system.files import flush_to_disk, free_bytes
+from zoray._core.system.files import FOLDER_MODE, flush_to_disk, free_bytes
 
 _TRANSFER = ".transfer-"
 _FILE = re.compile(r"snapshots/step-(?P<step>\d+)/(?:part-\d+-of-(?P<shards>\d+)|moments|snapshot)\.\w+")
@@ -86,8 +86,8 @@ class Depot:
         whole = size * int(named["shards"] or 1)  # all shards' parts are of about one size
         arrived = self._arrived_bytes(step) if named["shards"] and not offset else 0
         self._require_room(step, size - offset if offset else max(size, whole - arrived), whole)
-        self._roots["snapshots"].mkdir(exist_ok=True)
-        draft.parent.mkdir(exist_ok=True)
+        self._roots["snapshots"].mkdir(FOLDER_MODE, exist_ok=True)
+        draft.parent.mkdir(FOLDER_MODE, exist_ok=True)
         with draft.open("r+b" if offset else "wb") as file:
             file.seek(offset)
             file.write(piece.content)
@@ -95,7 +95,7 @@ class Depot:
             flush_to_disk(file.fileno())  # gigabytes at once would hold up the commits on the same disk
         os.utime(draft.parent)
         if is_last:
-            target.parent.mkdir(exist_ok=True)
+            target.parent.mkdir(FOLDER_MODE, exist_ok=True)
             draft.replace(target)
         return True
 
@@ -105,7 +105,7 @@ class Depot:
             source = self._local(path)
             folder = self._folder_of(transfer, path)
             with suppress(OSError):  # without hard links, or on a full disk, `read` takes the file itself
-                folder.mkdir(exist_ok=True)
+                folder.mkdir(FOLDER_MODE, exist_ok=True)
                 os.link(source, folder / source.name)
 
     def read(self, transfer: int, path: str, offset: int, size: int) -> Piece:

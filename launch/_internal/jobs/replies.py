@@ -22,7 +22,7 @@ from launch._internal.jobs.offering import INDEX, OUTPUT, PIECE_VARIABLE, READY,
 from launch._internal.jobs.pieces import PIECE_BYTES, Piece, download
 from launch._internal.jobs.progress import transfer_progress
 from launch._internal.stored.result_files import require_replaceable
-from zoray._core.system.files import flush_to_disk
+from zoray._core.system.files import create_file, flush_to_disk
 from zoray.errors import ResourceError, RunError, shorten
 
 
@@ -121,7 +121,7 @@ def _download(
 ) -> None:
     """Join the pieces of a file at a path. An OSError is one of this machine's disk."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("wb") as file:
+    with create_file(path) as file:
         for piece in pieces:
             download(server, job, link, piece, lambda chunk: advance(file.write(chunk)))
         file.flush()

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from zoray._core.system.files import create_file
 from zoray.errors import ResourceError
 
 _END = ".end-of-stream"
@@ -71,7 +72,7 @@ def _unpack(stream: IO[bytes], folder: Path) -> list[str]:
                 if content is None or path.is_absolute() or ".." in path.parts:
                     raise ResourceError(f"{member.name!r} is not a file within the folder. Nothing was copied.")
                 (folder / path).parent.mkdir(parents=True, exist_ok=True)
-                with (folder / path).open("wb") as file:
+                with create_file(folder / path) as file:
                     shutil.copyfileobj(content, file)
                 names.append(member.name)
     except tarfile.ReadError:

@@ -28,7 +28,7 @@ from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
 from zoray._core.system.deleting import remove_empty
 from zoray._core.system.file_clients import as_pattern
-from zoray._core.system.files import is_uri
+from zoray._core.system.files import create_file, is_uri
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
 
 _KILLED = 137
@@ -206,7 +206,8 @@ def download_log(run: str, output_dir: str, to: Path, pod: VolumePod | None) -> 
     log = read_log(run, output_dir) if pod is None else log_on_volume(run, output_dir, pod)
     try:
         to.parent.mkdir(parents=True, exist_ok=True)
-        to.write_bytes(log)
+        with create_file(to) as file:
+            file.write(log)
     except OSError as error:
         what = f"{to} cannot be written: {error.strerror}."
         raise RunError(what, where="--to", advice="name a new file on a disk with room") from error

@@ -17,6 +17,7 @@ from launch._internal.stored.code import stored_keys
 from launch._internal.stored.summary import remove_start_error
 from launch._internal.terminal.console import plain_console, size
 from zoray._core.config.uploads import INPUTS
+from zoray._core.data.parts.users import CachedTokens
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.own_files import RUN, SNAPSHOTS, Listing
 from zoray._core.run.retention import snapshot_names
@@ -26,7 +27,7 @@ from zoray._core.store.base import CONFIG, RUN_ID
 from zoray._core.store.manifest import CHUNKS, VERSIONS
 from zoray._core.store.objects import Objects
 from zoray._core.system.deleting import Proof
-from zoray._core.system.files import resolved
+from zoray._core.system.files import cache_root, resolved
 from zoray.errors import ConfigError, RunError, shorten
 
 _LOCKS = ("lock", ".flock")
@@ -87,7 +88,8 @@ class Deletion:
             self._look()
 
     def _look(self) -> None:
-        """List the run's files, and those in its `snapshot_dir` if it owns them."""
+        """List the run's files, its cached tokens, and the files in its `snapshot_dir` if it owns them."""
+        self._tokens = CachedTokens(self._folder.address)
         self._files = Listing(self._folder.address, RUN)
         _require_no_key(self._files)
         self._snapshots: Listing | None = None
@@ -115,6 +117,8 @@ class Deletion:
         say(f"  configuration, log, metrics and the rest: {size(sizes.total())}")
         if self._snapshots and self._snapshots.own:
             say(f"and {size(sum(self._snapshots.own.values()))} of snapshots in {self._snapshots.address}")
+        if cached := self._tokens.own_bytes():
+            say(f"and {size(cached)} of tokens in {cache_root()}, which no other run uses")
         if self._note:
             say(self._note)
         listings = [(resolved(listing.address), listing) for listing in (self._files, self._snapshots) if listing]
@@ -145,6 +149,7 @@ class Deletion:
                 if getattr(error.__cause__, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
                     raise
             self._look()
+            self._tokens.remove()
             early = [path for path in self._files.own if _top(path) not in _LAST]
             # Without the ledger, nothing takes the rest for a run.
             self._files.remove(sorted(early, key=lambda path: path != folder.store.ledger_file), proof)

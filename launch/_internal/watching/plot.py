@@ -22,7 +22,7 @@ from launch._internal.watching.comparison import differences, flat_keys
 from launch._internal.watching.pages import labels, page_data
 from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
 from zoray._core.run.folder import RunFolder
-from zoray._core.system.files import local_or
+from zoray._core.system.files import create_file, local_or
 from zoray.errors import ConfigError, RunError, shorten
 
 _DPI = 120
@@ -41,7 +41,8 @@ def plot(run: str, to: Path | None, output_dir: str, others: Sequence[str] = ())
     else:
         content = _picture(folders, [key for key, *_ in differing])
     try:
-        path.write_bytes(content)
+        with create_file(path) as file:  # a page has completions
+            file.write(content)
     except OSError as error:
         raise RunError(f"The plot cannot be written: {error}.", where=str(path)) from error
     console = plain_console()

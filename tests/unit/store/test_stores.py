@@ -113,7 +113,7 @@ def test_credentials_are_told_from_names() -> None:
         assert not stores.has_keys(path) and stores.shown(path) == path
 
 
-def test_folders_are_moved_as_well_and_others_may_read_the_files(s3: S3, tmp_path: Path) -> None:
+def test_folders_are_moved_as_well_and_the_group_may_read_the_files(s3: S3, tmp_path: Path) -> None:
     """As a tokenizer's further chat templates, and weights that safetensors wrote."""
     for to in (s3.uri("out"), str(tmp_path / "out")):
         with stores.new_files(to) as new:
@@ -121,7 +121,7 @@ def test_folders_are_moved_as_well_and_others_may_read_the_files(s3: S3, tmp_pat
             (new / "templates").mkdir()
             (new / "templates" / "a").write_text("{{ a }}")
     assert s3.read("out", "templates", "a") == (tmp_path / "out" / "templates" / "a").read_bytes() == b"{{ a }}"
-    (tmp_path / "any").touch()
+    (tmp_path / "any").touch(0o660)
     assert (tmp_path / "out" / "weights").stat().st_mode == (tmp_path / "any").stat().st_mode
 
 

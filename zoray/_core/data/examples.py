@@ -26,7 +26,7 @@ from zoray._core.data.shuffle import ROUNDS, shuffled
 from zoray._core.data.tokens import Example
 from zoray._core.lookup.versions import versioned
 from zoray._core.system.deleting import Proof, remove_file
-from zoray._core.system.files import File, cache_root
+from zoray._core.system.files import FOLDER_MODE, File, cache_root
 from zoray.errors import DataError, ResourceError, reason
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ def open_examples(
     make: Callable[[], Iterable[Example]],
     warnings: Sequence[str] = (),
     folder: str = "tokenized",
-    mode: int = 0o777,
+    mode: int = FOLDER_MODE,
     cache: Cache | None = None,
 ) -> Examples:
     """Return the examples of that fingerprint. They are made if neither this machine nor the run has them yet.

@@ -13,6 +13,7 @@ from zoray._core import __version__
 from zoray._core.data.base import Task, Unopened
 from zoray._core.data.encoders import is_built_in
 from zoray._core.data.examples import fingerprint
+from zoray._core.data.parts.users import used_by
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation, preparing
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
@@ -65,7 +66,8 @@ def load_task(
     rows = _allowed_rows(config, tokenizer) if needs_key else None
     section = config.task
     keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
-    with preparing(None if config.hides_data else preparation):
+    run = preparation.run.run if preparation and preparation.run else None
+    with preparing(None if config.hides_data else preparation), used_by(run):
         task: Task = class_of(section.implementation)(keys, tokenizer)
         if rows is not None and isinstance(task.train_split, PrivateSplit):
             task.train_split.known_rows = rows

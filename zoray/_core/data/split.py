@@ -16,7 +16,7 @@ from zoray._core.data.source import Row, find_files
 from zoray._core.data.tokens import Example
 from zoray._core.ledger.header import Prompting
 from zoray._core.schema.section import Paths
-from zoray._core.system.files import File
+from zoray._core.system.files import FOLDER_MODE, File
 
 
 class Split:
@@ -30,7 +30,7 @@ class Split:
     """
 
     cache_folder = "tokenized"
-    cache_mode = 0o777
+    cache_mode = FOLDER_MODE
 
     def __init__(self, config: DataConfig, warn: Warn, held_out: bool = False) -> None:
         self.held_out = held_out

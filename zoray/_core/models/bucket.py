@@ -74,7 +74,7 @@ def download_folder(uri: str, weights: bool) -> Path:
     folder = _folder_of(files)
     last = "config.json" if any(file.name == "config.json" for file in files) else ADAPTER_CONFIG
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        stores.make_folder(folder)
         if not (folder / last).exists():
             copy_missing(files, folder, last)
     except OSError as error:

@@ -39,7 +39,7 @@ from zoray._core.store.folder_lock import FolderLock, held_by, was_locked
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import FolderMailboxes, Mailboxes
 from zoray._core.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
-from zoray._core.system.files import flush_to_disk, nearest_existing, new_files
+from zoray._core.system.files import flush_to_disk, make_folder, nearest_existing, new_files
 from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
@@ -78,7 +78,7 @@ class FolderStore(RunStore):
 
     def make(self, config: bytes) -> bool:
         try:
-            self.path.mkdir(parents=True)
+            make_folder(self.path, exist_ok=False)
         except FileExistsError:
             return False
         try:

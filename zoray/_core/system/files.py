@@ -15,6 +15,7 @@ import os
 import re
 import secrets
 import shutil
+import stat
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -30,6 +31,10 @@ STORE_ADVICE = (
     "Check the address, the network, AWS_ENDPOINT_URL and the credentials (AWS_ACCESS_KEY_ID, ~/.aws or a role of the "
     "machine; on Google Cloud, application default credentials)."
 )
+
+FOLDER_MODE = 0o770
+FILE_MODE = 0o660
+"""Permissions of rows, and of what was learned from them. Others get none, and the umask decides on the group."""
 
 
 class StoreError(OSError):
@@ -140,6 +145,24 @@ def cache_root() -> Path:
     return Path(os.environ.get("ZORAY_CACHE") or Path.home() / ".cache" / "zoray")
 
 
+def make_folder(path: Path, exist_ok: bool = True) -> None:
+    """Make a folder with `FOLDER_MODE`. Missing parents get the usual mode, and an existing folder keeps its own."""
+    path.mkdir(FOLDER_MODE, parents=True, exist_ok=exist_ok)
+
+
+def create_file(path: Path) -> IO[bytes]:
+    """Open a local file for writing. A new one gets `FILE_MODE`."""
+    return open(path, "wb", opener=lambda name, flags: os.open(name, flags, FILE_MODE))
+
+
+def close_to_others(path: Path) -> None:
+    """Take all permissions of others from a file or a folder, if this user may change them."""
+    with suppress(OSError):  # on Azure Files and other SMB mounts, the mount sets all modes
+        mode = stat.S_IMODE(path.stat().st_mode)
+        if mode & stat.S_IRWXO:
+            path.chmod(mode & ~stat.S_IRWXO)
+
+
 def list_files(path: str) -> list[File]:
     """Return the files in a folder in the order of their names, without those of subfolders; of a file, that file.
 
@@ -240,7 +263,8 @@ def local_folder(path: str, unneeded: Container[str] = ()) -> Iterator[Path]:
 def new_files(path: str, last: str | None = None) -> Iterator[Path]:
     """Yield a temporary local folder, whose files are moved into the folder `path` at the end of the block.
 
-    Each file appears whole or not at all, also after a crash, and the file called `last` after all others.
+    Each file appears whole or not at all, also after a crash, and the file called `last` after all others. Other
+    users get no access to them.
     """
     with _temporary_folder(cache_root() if is_uri(path) else Path(path)) as folder:
         yield folder
@@ -255,9 +279,11 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
         for file in files:
             if file.is_file():
                 with suppress(OSError):  # on Azure Files and other SMB mounts, the mount sets all modes
-                    file.chmod(0o666 & ~umask)  # safetensors lets only the owner read
+                    file.chmod(FILE_MODE & ~umask)  # safetensors lets only the owner read
                 with file.open("rb") as written:
                     flush_to_disk(written.fileno())
+            else:
+                close_to_others(file)
             file.replace(Path(path) / file.name)
 
 
@@ -294,7 +320,7 @@ def check_writable(path: str) -> None:
 def _temporary_folder(parent: Path) -> Iterator[Path]:
     with ExitStack() as cleanup:
         try:
-            parent.mkdir(parents=True, exist_ok=True)
+            make_folder(parent)
             folder = cleanup.enter_context(temporary_folder(parent))
         except OSError as error:
             raise StoreError(f"{parent} cannot be written: {error}", "Name a folder that can be written.") from error

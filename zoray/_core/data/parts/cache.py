@@ -12,9 +12,10 @@ from filelock import FileLock, Timeout
 from zoray._core.data.parts.contents import Shared
 from zoray._core.data.parts.drafts import decode_draft
 from zoray._core.data.parts.index import Index, Part, read_file, write_file, write_parts
+from zoray._core.data.parts.users import LOCK, note_use
 from zoray._core.data.tokens import Example
 from zoray._core.system.deleting import Proof, remove_tree
-from zoray._core.system.files import is_uri
+from zoray._core.system.files import FOLDER_MODE, close_to_others, is_uri
 from zoray._core.system.progress import noting_progress, repeat_note, with_progress
 
 TRANSFERS = 16
@@ -35,7 +36,7 @@ class Cache:
         shared: Their place in the run, unless they stay on this machine.
     """
 
-    def __init__(self, folder: Path, mode: int = 0o777, shared: Shared | None = None) -> None:
+    def __init__(self, folder: Path, mode: int = FOLDER_MODE, shared: Shared | None = None) -> None:
         self.folder = folder
         self.mode = mode
         self.run = shared.run if shared else None
@@ -53,7 +54,9 @@ class Cache:
         """
         for folder in (self.folder.parent, self.folder):
             folder.mkdir(mode=self.mode, parents=True, exist_ok=True)
+        close_to_others(self.folder.parent)  # it may be older than this release, with the tokens of earlier runs
         with self._locked():
+            note_use(self.folder)
             index = self._find_here()
             shared = self._shared
             if index is None:
@@ -132,7 +135,7 @@ class Cache:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        lock = FileLock(self.folder / "lock")
+        lock = FileLock(self.folder / LOCK)
         note = self.folder / "progress"
         seen = read_file(note)
         while not lock.is_locked:

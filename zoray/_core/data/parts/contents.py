@@ -121,8 +121,8 @@ class Shared:
             if self._is_untouched():
                 self.run.write(name, digest)
                 with suppress(OSError):
-                    noted.parent.mkdir(parents=True, exist_ok=True)
-                    write_file(noted, digest, 0o666)
+                    stores.make_folder(noted.parent)
+                    write_file(noted, digest, stores.FILE_MODE)
             return digest
 
 
