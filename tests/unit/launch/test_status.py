@@ -7,6 +7,7 @@ import json
 import math
 from dataclasses import asdict, replace
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -221,16 +222,16 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
 def test_a_request_waits_for_a_coordinator_that_is_starting(folder, monkeypatch, verb, arguments, state):
     asked = []
 
-    def reply(opener, url, timeout):
+    def reply(method, url, headers, timeout):
         asked.append(urlsplit(url).path)
-        return io.BytesIO(json.dumps(asdict(STATUS)).encode())
+        return Mock(content=json.dumps(asdict(STATUS)).encode())
 
     def start_coordinator(seconds):
         folder.store.keep_token("secret")
         folder.write_state({"state": "running", "metrics_url": "http://localhost:1/metrics"})
 
     folder.write_state(state)
-    monkeypatch.setattr("urllib.request.OpenerDirector.open", reply)
+    monkeypatch.setattr("zoray._core.system.direct_http.request", reply)
     with folder.store.lock():
         monkeypatch.setattr("time.sleep", start_coordinator)
         getattr(RunClient(str(folder.path)), verb)(*arguments)

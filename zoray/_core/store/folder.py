@@ -38,6 +38,7 @@ from zoray._core.store.base import (
 from zoray._core.store.folder_lock import FolderLock, held_by, was_locked
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import FolderMailboxes, Mailboxes
+from zoray._core.system import direct_http
 from zoray._core.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
 from zoray._core.system.files import flush_to_disk, make_folder, nearest_existing, new_files
 from zoray.errors import RunError
@@ -247,9 +248,6 @@ class FolderStore(RunStore):
                         carry_out(request)
 
     def ask(self, request: Request, timeout: float) -> bytes:
-        from http.client import HTTPException  # late: most commands ask nobody
-        from urllib.request import ProxyHandler, build_opener
-
         state = self.read_state()
         if "metrics_url" not in state:
             # `zoray submit` returns before there is a coordinator, and `scale` or `stop` may follow at once.
@@ -258,16 +256,15 @@ class FolderStore(RunStore):
         url = f"{state['metrics_url'].removesuffix('/metrics')}{request['path']}?{query}"
         if urlsplit(url).hostname == "127.0.0.1" and state.get("host") != socket.gethostname():
             return self._ask_by_file(request, timeout, f"it listens only on its own machine, {state.get('host')}")
-        opener = build_opener(ProxyHandler({}))  # an HTTP proxy would not find the machines of a cluster
         try:
-            if request["path"] != "/status":
-                opener.addheaders.append(("Authorization", f"Bearer {(self.path / TOKEN).read_text()}"))
-            with opener.open(url, timeout=timeout) as response:
-                return bytes(response.read())
+            headers = {"Authorization": f"Bearer {(self.path / TOKEN).read_text()}"}
+            return direct_http.request("GET", url, headers=headers, timeout=timeout).content
         except PermissionError as error:
+            if request["path"] == "/status":  # the owner's group may see the run, but not read its token
+                return self._ask_by_file(request, timeout, "only its owner can read its token")
             raise RunError(f"Only the owner of {self.path.name} can change it.", where=self.locate(TOKEN)) from error
-        except (OSError, HTTPException) as error:
-            raise NoReply(str(getattr(error, "reason", error)), retry=True) from error
+        except OSError as error:
+            raise NoReply(str(direct_http.root_cause(error)), retry=True) from error
 
     def _ask_by_file(self, request: Request, timeout: float, why: str) -> bytes:
         name = f"{REQUESTS}/{secrets.token_hex(8)}"
