@@ -27,7 +27,7 @@ from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.schema.privacy import stored_privacy
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.schema.reward_keys import other_names
-from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
+from zoray._core.schema.run import RunConfig
 from zoray._core.schema.tasks.chat import is_jinja
 from zoray._core.schema.trainables import CORE
 from zoray._core.system.files import exists
@@ -75,6 +75,7 @@ class RunFile:
         self._document = Document("the call", {}) if path is None else read_document(Path(path))
         self._folders = _apply(self._document, Path.cwd() if path is None else Path(path).resolve().parent, overrides)
         self.has_rate = self._document.data.get("learning_rate") is not None
+        self.given = deepcopy(self._document.data)  # `complete` fills in the others
         if not wrong_keys(self._document):
             follow_adapter(self._document, self._folders)
         check_without_data(self._document, self._folders)
@@ -195,8 +196,7 @@ def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:
     if data.get("num_train_epochs") in (None, epochs):
         return
     config = validate_keys(document)
-    is_counted = epochs is not None or steps < MAX_DEFAULT_STEPS  # for the default length, counting stops at its limit
-    if config.expected_examples and is_counted and "max_steps" not in fixed_keys(config):
+    if config.expected_examples and "max_steps" not in fixed_keys(config):
         data["max_steps"] = config.steps_for(config.expected_examples)
         data["num_train_epochs"] = epochs  # the ledger records those of the start
 

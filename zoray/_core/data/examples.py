@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-_CACHE_VERSION = 12
+_CACHE_VERSION = 13
 """Version of the examples that are stored with runs. Increase it whenever the same data give other examples."""
 
 _KEPT_PARTS = 8
