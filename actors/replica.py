@@ -101,7 +101,6 @@ class ReplicaActor:
         self._model: Any = None
         self._reference: Any = None
         self._meter = TransferMeter()
-        self._has_run_begun = False
 
     @property
     def worker(self) -> Worker:
@@ -200,6 +199,7 @@ class ReplicaActor:
         from zoray._core.data.preparation import Preparation
         from zoray._core.loading.check import Reference
         from zoray._core.loading.load import load_placed
+        from zoray._core.loading.row_memory import check_row_memory
         from zoray._core.memory.process_group import join_process_group
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
@@ -215,7 +215,6 @@ class ReplicaActor:
         self._redaction = redaction_for(config)
         self._redact_output()
         self._snapshots = snapshots
-        self._has_run_begun = bool(data_digest)
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
@@ -244,6 +243,8 @@ class ReplicaActor:
                 task = open_task() if is_first else None
                 if task is not None and data_digest:
                     check_training_data(config, self._redaction.data_facts(task).digest, data_digest)
+            if not data_digest:  # the run has not begun
+                check_row_memory(config, task)
             labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
             with self._reading_model():
                 wait_for_download()
@@ -317,7 +318,7 @@ class ReplicaActor:
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         prepared |= recorded_start(self.config, replica.model)
         weights = count_weights(self.replica.model)
-        also_trained = self.task.count_also_trained(only_if_quick=self._has_run_begun)
+        also_trained = self.task.count_also_trained()
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(

@@ -28,6 +28,7 @@ def test_changed_files_are_named_and_not_compared(cluster: Cluster) -> None:
     others = json.dumps({"text": "the a " * 40}) + "\n" + rows
     cluster.hold()
     keys = ("run_name=a", "task.eval=held-out.jsonl", "max_eval_samples=2", "lr_scheduler_type=constant")
+    keys += ("task.score_trained_rows=true",)
     run = cluster.start("train", "run.yaml", *keys)
     cluster.reach("a", 1, run)
 

@@ -19,6 +19,7 @@ def test_a_tuned_run_outlives_its_jobs_and_is_deleted(cluster: Cluster) -> None:
     (cluster.folder / "project").mkdir()
     (cluster.folder / "project/eval.jsonl").write_text((cluster.folder / "train.jsonl").read_text())
     task = {"kind": "causal_lm", "train": "train.jsonl", "eval": "project/eval.jsonl", "max_length": 16}
+    task["score_trained_rows"] = True
     run_file = {"model": str(cluster.model), "task": task, "optimizer": "adamw", "replicas": 1, "max_steps": 100_000}
     (cluster.folder / "run.yaml").write_text(json.dumps(run_file))
     with BadLink(cluster.http, longest=1 << 20) as link:

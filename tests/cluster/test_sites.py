@@ -64,7 +64,12 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
     (cluster.folder / "nosy.py").write_text(REWARD)
     keys = {
         "model": str(model),
-        "task": {"reward": ["nosy:length", "nosy:quote"], "max_length": 32, "max_new_tokens": 3},
+        "task": {
+            "reward": ["nosy:length", "nosy:quote"],
+            "max_length": 32,
+            "max_new_tokens": 3,
+            "score_trained_rows": True,
+        },
         "sites": {site: {"train": ROWS, "eval": ROWS} for site in SITES},
         "optimizer": "adamw",
         "lr_scheduler_type": "constant",

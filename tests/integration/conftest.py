@@ -51,7 +51,12 @@ def inputs(tmp_path_factory: pytest.TempPathFactory) -> Inputs:
     rows = [{"text": " ".join(SENTENCES[(i * j) % 7] for j in range(4)), "label": i % 2} for i in range(40)]
     for name, part in (("train", rows[:30]), ("eval", rows[30:])):
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in part))
-    data = {"train": str(folder / "train.jsonl"), "eval": str(folder / "eval.jsonl"), "max_length": 16}
+    data = {
+        "train": str(folder / "train.jsonl"),
+        "eval": str(folder / "eval.jsonl"),
+        "score_trained_rows": True,
+        "max_length": 16,
+    }
     base = {
         "model": str(make_model("gpt2", folder)),
         "task": {"kind": "causal_lm", **data},

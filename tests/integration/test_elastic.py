@@ -83,7 +83,7 @@ def test_a_run_that_is_stopped_and_resumed_ends_in_the_same_ledger(
 def test_examples_of_a_killed_replica_are_read_by_another(inputs: Inputs, launch: Launch) -> None:
     """With `trainable: core`, a pass goes to the replica that has read its examples, while that one lives."""
     task = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
-    data = {key: inputs.base["task"][key] for key in ("train", "eval", "max_length")}
+    data = {key: inputs.base["task"][key] for key in ("train", "eval", "score_trained_rows", "max_length")}
     keys = {"task": {**data, **task}, "trainable": "core", "directions": 16, "directions_per_pass": 4, "max_steps": 12}
     alone = launch(inputs.config(replicas=1, **keys))
     readers = list[set[str]]()

@@ -134,7 +134,11 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     monkeypatch.setattr("actors._internal.reporting.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
     grows = kind == "backprop"
-    keys = BACKPROP | {"batch_size": {0: 8, 2: 12}} if grows else {"task": {**prompts, "eval": prompts["prompts"]}}
+    keys = (
+        BACKPROP | {"batch_size": {0: 8, 2: 12}}
+        if grows
+        else {"task": {**prompts, "eval": prompts["prompts"], "score_trained_rows": True}}
+    )
     if kind == "policy gradients":
         keys |= POLICY
     config = inputs.config(

@@ -48,7 +48,13 @@ def start(inputs, shared_ray, tmp_path):
     (tmp_path / "slow_length.py").write_text(REWARD)
     prompts = [json.dumps({"prompt": f"{word} film was"}) + "\n" for word in ("the", "a", "one", "no")]
     (tmp_path / "prompts.jsonl").write_text("".join(prompts))
-    task = {"kind": "reward", "reward": "slow_length:length", "prompts": "prompts.jsonl", "eval": "prompts.jsonl"}
+    task = {
+        "kind": "reward",
+        "reward": "slow_length:length",
+        "prompts": "prompts.jsonl",
+        "eval": "prompts.jsonl",
+        "score_trained_rows": True,
+    }
     keys = {"model": "model", "task": task | {"max_new_tokens": 2, "max_length": 16}, "directions_per_pass": 2}
     keys |= {"output_dir": "runs", "run_name": "a", "replicas": 1, "threads_per_replica": 1, "max_steps": 100_000}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(inputs.base | keys))

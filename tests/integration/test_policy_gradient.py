@@ -49,7 +49,11 @@ def test_dpo_on_two_shards_gives_the_resident_ledger(inputs, launch):
     rows = [{"prompt": f"{word} film was", "chosen": " good", "rejected": " not good"} for word in ("the", "a", "no")]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     pairs = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
-    keys = {"task": {**pairs, "train": str(path), "eval": str(path), "max_length": 32}, "loss": "dpo", "batch_size": 2}
+    keys = {
+        "task": {**pairs, "train": str(path), "eval": str(path), "score_trained_rows": True, "max_length": 32},
+        "loss": "dpo",
+        "batch_size": 2,
+    }
     resident = launch(policy_config(inputs, **keys))
     assert_same_result(launch(policy_config(inputs, memory=SHARDED, **keys)), resident)
     assert resident.folder.last("evaluations")["accuracy"] == 1

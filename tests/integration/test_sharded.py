@@ -74,7 +74,7 @@ def test_all_stores_write_one_ledger_at_a_real_models_widths(inputs, launch, tin
 
 @pytest.mark.release
 def test_a_linear_probe_writes_one_ledger_in_all_stores(inputs, launch):
-    data = {key: inputs.base["task"][key] for key in ("train", "eval", "max_length")}
+    data = {key: inputs.base["task"][key] for key in ("train", "eval", "score_trained_rows", "max_length")}
     words = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
     keys = {"task": data | words, "trainable": "head", "per_direction_batch_size": 16, "max_steps": 3, "replicas": 1}
     resident = launch(inputs.config(**keys))
@@ -88,7 +88,11 @@ def test_a_linear_probe_writes_one_ledger_in_all_stores(inputs, launch):
 def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     """Completions end at different tokens in the two processes."""
     rewarded = {**task(inputs, "variety"), "temperature": 1.0, "max_new_tokens": 20}
-    keys = {"task": {**rewarded, "eval": rewarded["prompts"]}, "trainable": {"lora": {"r": 2}}, "epsilon": 0.1}
+    keys = {
+        "task": {**rewarded, "eval": rewarded["prompts"], "score_trained_rows": True},
+        "trainable": {"lora": {"r": 2}},
+        "epsilon": 0.1,
+    }
     keys |= {"max_steps": 3, "directions_per_pass": 1, "per_direction_batch_size": 1, "replicas": 1}
     resident, sharded = (launch(inputs.config(**keys, memory=memory)) for memory in ({}, ZERO3))
     assert_same_result(sharded, resident)

@@ -45,7 +45,14 @@ def test_a_failed_run_is_failed_and_its_reward_is_a_reward(programs, tmp_path):
     serve(f"env -u PYTHONPATH PATH={programs} mlflow server {options}", f"{SERVER}/health", tmp_path)
     (tmp_path / "grader.py").write_text(GRADER.format(runs=str(tmp_path / "runs")))
     (tmp_path / "rows.jsonl").write_text("".join(f'{{"prompt": "Where is {number}?"}}\n' for number in range(8)))
-    task = {"prompts": "rows.jsonl", "eval": "rows.jsonl", "reward": "grader:length", "max_new_tokens": 4, "samples": 2}
+    task = {
+        "prompts": "rows.jsonl",
+        "eval": "rows.jsonl",
+        "score_trained_rows": True,
+        "reward": "grader:length",
+        "max_new_tokens": 4,
+        "samples": 2,
+    }
     keys = {"model": str(MODEL), "task": task, "optimizer": "adamw", "replicas": 1, "max_steps": 200}
     (tmp_path / "run.yaml").write_text(json.dumps(keys))
     assert subprocess.call([*ZORAY, "train", "run.yaml", "run_name=a", "report_to=mlflow"], cwd=tmp_path) == 8

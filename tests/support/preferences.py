@@ -24,7 +24,7 @@ def rows_in(form):
 
 def configure_pairs(folder, form="texts", **keys):
     (folder / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows_in(form)))
-    task = {"train": "pairs.jsonl", "eval": "pairs.jsonl"}
+    task = {"train": "pairs.jsonl", "eval": "pairs.jsonl", "score_trained_rows": True}
     keys = {"model": TOKENIZER.name_or_path, "task": task, "max_steps": 3, "batch_size": 2, **keys}
     (folder / "run.yaml").write_text(json.dumps(keys))
     return load(folder / "run.yaml")

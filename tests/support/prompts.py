@@ -20,7 +20,7 @@ def opened(
 ) -> tuple[RunConfig, Any]:
     data = folder / f"{len(list(folder.iterdir()))}.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = {"max_length": 128, "train": str(data), "eval": str(data), **task}
+    task = {"max_length": 128, "train": str(data), "eval": str(data), "score_trained_rows": True, **task}
     base = {"model": str(MODEL), "max_steps": 1, "method": "mezo", "learning_rate": 1e-6}
     config = RunConfig.model_validate({**base, **keys, "task": task})
     return config, load_task(config, tokenizer)

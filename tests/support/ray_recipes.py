@@ -64,4 +64,11 @@ def task(inputs: Inputs, function: str) -> dict[str, Any]:
 def policy_config(inputs, **keys):
     # With this stop, the passes that two shards run side by side end at different tokens.
     rewarded = {**task(inputs, ""), "reward": REWARDS, "stop": ["e"], "samples": 3}
-    return inputs.config(**{**POLICY, "task": {**rewarded, "eval": rewarded["prompts"]}, "replicas": 1, **keys})
+    return inputs.config(
+        **{
+            **POLICY,
+            "task": {**rewarded, "eval": rewarded["prompts"], "score_trained_rows": True},
+            "replicas": 1,
+            **keys,
+        }
+    )

@@ -84,9 +84,10 @@ def write_config(
     classifier = kind == "classification" and "prompt" not in keys.get("task", {})
     head = {"head": "classification"} if classifier else {}
     folder.mkdir(exist_ok=True)
+    data = {**write_data(folder, kind), "score_trained_rows": True}  # both files have the same rows
     settings: dict[str, Any] = {
         "model": base or str(make_model(model, folder / "base", **head)),
-        "task": {"kind": kind, **write_data(folder, kind), "max_length": 8, **keys.pop("task", {})},
+        "task": {"kind": kind, **data, "max_length": 8, **keys.pop("task", {})},
         "max_steps": 6,
         **(_ADAMW if "optimizer" in keys else _BACKPROP if keys.get("estimator") == "backprop" else _SPSA),
         "lr_scheduler_type": "constant",

@@ -28,6 +28,7 @@ from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from launch._internal.runtime.idle_replicas import idle_notes
 from zoray._core.config.load import NewRunFile
+from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
 from zoray._core.schema import RunConfig
@@ -66,7 +67,8 @@ def submit(
         SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)
-    config = NewRunFile(config_path, overrides).complete()
+    with leaving_remote_data():
+        config = NewRunFile(config_path, overrides).complete()
     name = new_name(config, Path(config_path).stem)
     runs = server.runs()
     if name in runs and runs[name]["status"] not in ("FAILED", "STOPPED"):  # those may have left no folder
@@ -76,7 +78,7 @@ def submit(
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
-    command = entrypoint("job", "train", name, json.dumps(config.model_dump(mode="json"), ensure_ascii=False))
+    command = entrypoint("job", "train", name, json.dumps(keys_for_cluster(config), ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))
     for note in notes + idle_notes(config, config.replicas):

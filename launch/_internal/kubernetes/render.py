@@ -42,8 +42,9 @@ from launch._internal.kubernetes.templates import (
 )
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import volume_notes
-from zoray._core.config.load import NewRunFile, dump
-from zoray._core.config.yaml12 import dump_manifests
+from zoray._core.config.load import NewRunFile
+from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
+from zoray._core.config.yaml12 import dump_manifests, dump_yaml
 from zoray._core.run.folder import new_name
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
@@ -73,7 +74,8 @@ def render_run(
         ConfigError, ModelError: The run does not fit its model.
     """
     run_file = NewRunFile(config_path, overrides)
-    local = run_file.complete()
+    with leaving_remote_data():
+        local = run_file.complete()
     policy = policy_of(local)
     policy.check_pods(cluster.plain)
     _check_combination(local, cluster)
@@ -177,7 +179,8 @@ def _check_combination(config: RunConfig, cluster: ClusterOptions) -> None:
 
 def _config_map(name: str, config: RunConfig) -> Object:
     """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
-    data = {"run.yaml": dump(config), "ray_bootstrap_config.yaml": "{}"}
+    keys = keys_for_cluster(config) | config.scheduled_keys  # in JSON, steps are texts
+    data = {"run.yaml": dump_yaml(keys), "ray_bootstrap_config.yaml": "{}"}
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 
 

@@ -30,7 +30,7 @@ from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.supervised import encode_texts
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.held_out import UNUSED_SHARE, also_trained, can_compare, overlap_warning
+from zoray._core.data.held_out import UNUSED_SHARE, also_trained, can_compare, nothing_held_out, overlap_warning
 from zoray._core.data.parallel import Encode, row_chunks
 from zoray._core.data.private_rows import make_split
 from zoray._core.data.prompting import VARIABLES
@@ -191,7 +191,7 @@ class _Preview:
                     self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
                 console.print(heading, style="bold")
                 if split.held_out:
-                    self._warn_of_overlap(examples)
+                    self._warn_of_overlap(examples, is_all=len(parts) == 1 and len(chunks) < _CHUNKS)
                 inputs = [self._model_input(example) for example in examples]
                 has_chats |= any(example.get(VARIABLES) for example in examples)
                 self._warn_of_cuts(name, inputs)
@@ -257,12 +257,16 @@ class _Preview:
             prompts.append(_ModelInput(episode.prompt, [_IGNORED] * len(episode.prompt), None, False))
         return prompts
 
-    def _warn_of_overlap(self, held_out: list[Example]) -> None:
-        """Warn of the held-out examples that are trained on, as far as those are tokenized in a few seconds."""
+    def _warn_of_overlap(self, held_out: list[Example], is_all: bool) -> None:
+        """Warn of the held-out examples that are trained on, as far as those are tokenized in a few seconds.
+
+        Raises:
+            DataError: They are all of the run's, and none is left to score.
+        """
         task = self._config.task
         if task.eval is not None and task.eval_share:
             self.warnings.append(UNUSED_SHARE)
-        if self._config.hides_data or not can_compare(task):
+        if self._config.privacy or not can_compare(task):
             return
         deadline = time.process_time() + _COUNTING_SECONDS
         among = ""
@@ -276,7 +280,9 @@ class _Preview:
                 yield example
 
         if found := also_trained(held_out, training(), task, self._encoder.masked):
-            self.warnings.append(overlap_warning(found, len(held_out), among))
+            if is_all and len(found) == len(held_out) and not task.score_trained_rows:
+                raise nothing_held_out()
+            self.warnings.append(overlap_warning(task, found, len(held_out), among))
 
     def _warn_of_cuts(self, name: str, examples: list[_ModelInput]) -> None:
         if cut := sum(example.cut for example in examples):

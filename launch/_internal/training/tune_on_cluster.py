@@ -12,6 +12,7 @@ from typing import Any
 from launch._internal.jobs.job_client import ENDED, NAME_KEY, JobServer
 from launch._internal.jobs.submit import local_working_dir, send_inputs
 from launch._internal.training.tune import config_to_tune
+from zoray._core.config.row_length import keys_for_cluster
 from zoray.errors import RunError
 
 
@@ -45,7 +46,7 @@ def tune(
     if working_dir is not None:
         submit.append(f"--working-dir={working_dir}")
     config, runtime_env, _ = send_inputs(server, config, working_dir or local_working_dir(runtime_env), runtime_env)
-    keys = json.dumps(config.model_dump(mode="json"), ensure_ascii=False)
+    keys = json.dumps(keys_for_cluster(config), ensure_ascii=False)
     words = ["job", "tune", *options, "--", name, keys, *submit]
     with server.running(words, runtime_env, label=["tune", name]) as job_id:
         for line in server.follow(job_id):

@@ -246,7 +246,13 @@ def test_a_run_is_exported_and_served_as_it_was_trained(tmp_path, message, adapt
     row = {"messages": [QUESTION, message]}
     data = tmp_path / "chats.jsonl"
     data.write_text(json.dumps(row))
-    task = {"train": str(data), "eval": str(data), "text_column": "messages", "max_length": 64}
+    task = {
+        "train": str(data),
+        "eval": str(data),
+        "score_trained_rows": True,
+        "text_column": "messages",
+        "max_length": 64,
+    }
     task["chat_template"] = template(ask=SWITCH)
     run = build_run(tmp_path, base=str(tmp_path / "base"), task=task, max_steps=1, trainable="lora")
     ((prompt, labels, _),) = trained_turns(make_encoder(run.config, TOKENIZER), row)

@@ -130,17 +130,17 @@ def test_rows_with_one_prompt_land_on_one_side(kind):
     task = opened(keys)
     training, held_out = items_by_side(task)
     assert not set(training) & set(held_out) and len(training + held_out) == 180 and 15 <= len(held_out) <= 75
-    assert task.count_also_trained() == 0
+    assert task.eval_size == len(held_out)
     assert load(written(keys, max_steps=None, num_train_epochs=1)).expected_examples == len(training)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(KINDS.keys() - {"plain pairs", "marked pairs"}))
-def test_an_eval_file_with_other_answers_to_trained_prompts_is_counted(kind):
+def test_an_eval_file_with_other_answers_to_trained_prompts_loses_those_rows(kind):
     train = saved(rows_of(kind, range(30), ANSWERS[:2] if kind in ("labels", "words") else ANSWERS[:1]))
     held_out = saved(rows_of(kind, [3, 40, 7, 41, 42], ANSWERS[2:]), "eval.jsonl")
     task = opened(KINDS[kind][0] | {"train": train, "eval": held_out})
-    assert task.count_also_trained() == 2 and "1, 3" in task.warnings[-1]
+    assert task.eval_size == len(task._held_out) - 2 and "1, 3" in task.warnings[-1]
     assert task.warnings[-1] in zoray("preview", "run.yaml")
 
 
@@ -164,7 +164,6 @@ def test_rows_that_all_have_one_prompt_are_split_by_rows(kind):
     assert 10 < task.eval_size < 30 and task.train_size + task.eval_size == 100
     (told,) = (warning for warning in task.warnings if "one prompt" in warning)
     assert told in zoray("preview", "run.yaml")
-    assert kind == "rewards" or task.count_also_trained() == 0
 
 
 def test_a_prompt_that_takes_most_rows_to_the_held_out_side_is_reported():
@@ -194,11 +193,13 @@ def test_a_prompt_counts_however_much_of_it_is_cut():
 
     train = saved([row(item, " A list.") for item in range(5)])
     held_out = saved([row(item, " It is not a dict of files.") for item in (1, 9)], "eval.jsonl")
-    assert opened({"train": train, "eval": held_out, "max_length": 32}).count_also_trained() == 1
+    assert opened({"train": train, "eval": held_out, "max_length": 32}).eval_size == 1
 
 
 def test_a_stored_run_keeps_its_split_by_rows_and_is_told_of_the_overlap():
-    task = opened({"train": saved(rows_of("references", range(60))), "eval_share": 0.25}, data_rules=6)
+    task = opened(
+        {"train": saved(rows_of("references", range(60))), "eval_share": 0.25, "score_trained_rows": True}, data_rules=6
+    )
     training, held_out = items_by_side(task)
     assert task.count_also_trained() == sum(item in training for item in held_out) > 0
 
@@ -250,28 +251,46 @@ def test_a_converted_file_holds_its_share_out(key):
     assert config.task.eval_share == 0.1 and config.eval_steps == 5
 
 
-def test_held_out_examples_that_are_trained_on_are_counted_and_named():
+def test_held_out_examples_that_are_trained_on_leave_the_scores_and_are_named():
     held_out = [{"text": "new", "label": 0}, ROWS[7], {"text": "newer", "label": 1}, ROWS[199]]
     keys = LABELS | {"train": saved(ROWS), "eval": saved(held_out, "eval.jsonl")}
+    scored = opened(keys | {"score_trained_rows": True})
+    assert (scored.eval_size, scored.count_also_trained()) == (4, 2)
+    assert sorted(sides(opened(keys, max_eval_samples=2))[1]) == ["new", "newer"]
     task = opened(keys)
-    assert task.count_also_trained() == 2
+    assert (task.eval_size, task.count_also_trained()) == (2, 0)
     assert "2 of 4" in task.warnings[-1] and "2, 4" in task.warnings[-1]
     assert task.warnings[-1] in zoray("preview", "run.yaml")
-    assert opened(keys | {"eval": saved(held_out[::2], "eval.jsonl")}).count_also_trained() == 0
+    assert opened(keys | {"eval": saved(held_out[::2], "eval.jsonl")}).eval_size == 2
     assert "also among" not in zoray("preview", "run.yaml")
 
 
 def test_a_replica_that_joins_does_not_compare_large_data(monkeypatch):
     monkeypatch.setattr("zoray._core.data.base._QUICKLY_COMPARED", 100)
-    task = opened(LABELS | {"train": saved(ROWS), "eval": saved(ROWS[:3], "eval.jsonl")})
-    assert (task.count_also_trained(only_if_quick=True), task.count_also_trained()) == (None, 3)
+    keys = LABELS | {"train": saved(ROWS[2:]), "eval": saved(ROWS[:5], "eval.jsonl")}
+    first = opened(keys)
+    monkeypatch.setattr("zoray._core.data.base.also_trained", None)
+    assert sides(opened(keys))[1] == sides(first)[1] == [row["text"] for row in ROWS[:2]]
+
+
+def test_held_out_rows_that_are_all_trained_on_are_refused():
+    with pytest.raises(DataError) as refusal:
+        opened(LABELS | {"train": saved(ROWS), "eval": saved(ROWS[:3], "eval.jsonl")})
+    assert refusal.value.where == "task.eval"
+    assert isinstance(CliRunner().invoke(app, ["preview", "run.yaml"]).exception, DataError)
+
+
+def test_private_rows_do_not_decide_what_is_scored():
+    keys = LABELS | {"train": saved(ROWS[2:]), "eval": saved(ROWS[:5], "eval.jsonl"), "labels": ["a", "b"]}
+    config = load(written(keys, privacy={"epsilon": 8, "public_eval": True}))
+    assert load_task(config, load_tokenizer(config.model_keys), for_training=False).eval_size == 5
 
 
 @pytest.mark.slow
 def test_the_summary_the_card_and_an_evaluation_say_so(tmp_path):
     held_out = [*rows_of("references", range(3), ANSWERS[1:2]), *rows_of("references", [99], ANSWERS[:1])]
     train = saved(rows_of("references", range(50), ANSWERS[:1]))
-    run_file = written({"train": train, "eval": saved(held_out, "e.jsonl")})
+    run_file = written({"train": train, "eval": saved(held_out, "e.jsonl"), "score_trained_rows": True})
     with without_ray():
         zoray("train", run_file)
     zoray("export", "r", "--to", "model")

@@ -79,7 +79,12 @@ def test_data_that_the_command_has_not_seen_are_checked_by_the_run(tmp_path, cel
 
 def train(folder, model, **keys):
     (folder / "a.csv").write_text(TABLE)
-    task = {"train": str(folder / "a.csv"), "eval": str(folder / "a.csv"), "label_separator": "#"}
+    task = {
+        "train": str(folder / "a.csv"),
+        "eval": str(folder / "a.csv"),
+        "score_trained_rows": True,
+        "label_separator": "#",
+    }
     return build_run(folder, model, "classification", task=task, **keys)
 
 

@@ -147,7 +147,7 @@ def test_examples_of_equal_length_share_a_batch(tmp_path: Path, tiny_tokenizer: 
 
 def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tiny_tokenizer: Any) -> None:
     path = jsonl(tmp_path / "a.jsonl", [{"text": "a film", "label": i // 50} for i in range(100)])
-    task = {"kind": "classification", "train": path, "eval": path}
+    task = {"kind": "classification", "train": path, "eval": path, "score_trained_rows": True}
     loaded = load_task(
         task_config(task, max_eval_samples=20, seed=1, per_direction_batch_size=4), tiny_tokenizer("bert")
     )
@@ -166,7 +166,7 @@ def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tin
 @pytest.mark.parametrize(("words", "rows"), [(2, 10), (200, 5), (300, 4)])
 def test_short_rows_are_evaluated_in_larger_batches_on_any_machines(tmp_path, tiny_tokenizer, words, rows):
     path = jsonl(tmp_path / "a.jsonl", [{"text": "film " * words, "label": i % 2} for i in range(160)])
-    task = {"kind": "classification", "train": path, "eval": path, "max_length": 512}
+    task = {"kind": "classification", "train": path, "eval": path, "score_trained_rows": True, "max_length": 512}
     for machines in ({}, {"replicas": 5, "memory": {"kind": "zero3", "shards": 2}}):
         loaded = load_task(task_config(task, per_direction_batch_size=2, **machines), tiny_tokenizer("bert"))
         assert loaded.eval_batches == 160 // rows
@@ -181,10 +181,10 @@ def test_documents_are_packed(tmp_path: Path, tiny_tokenizer: Any) -> None:
     path = jsonl(tmp_path / "a.jsonl", [{"text": text} for text in texts])
     task = load_task(task_config({"kind": "causal_lm", "train": path, "max_length": 7}), tokenizer)
     stream = [token for text in texts for token in [*tokenizer(text)["input_ids"], tokenizer.eos_token_id]]
-    batch = task.batch(range(task.train_size))
-    assert batch["input_ids"].flatten().tolist() == stream[: len(stream) // 7 * 7]
+    batch = task.batch(range(task.train_size - 1))
+    assert [*batch["input_ids"].flatten().tolist(), *task.batch([task.train_size - 1])["labels"][0].tolist()] == stream
     assert torch.equal(batch["labels"], batch["input_ids"]) and batch["attention_mask"].min() == 1
-    assert (task.tokens_per_example, task.eval_batches, task.num_labels, task.warnings) == (7, 0, None, [])
+    assert (round(task.tokens_per_example), task.eval_batches, task.num_labels, task.warnings) == (7, 0, None, [])
     assert task.largest_token == max(stream)
 
 

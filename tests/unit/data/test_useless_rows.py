@@ -88,7 +88,7 @@ def test_a_classification_counts_its_empty_texts(tmp_path):
 
 @pytest.mark.slow
 def test_equal_pairs_are_left_out_of_the_accuracy(tmp_path, capsys):
-    path = run_file(tmp_path, PAIRS, {"eval": "rows.jsonl"}, batch_size=4)
+    path = run_file(tmp_path, PAIRS, {"eval": "rows.jsonl", "score_trained_rows": True}, batch_size=4)
     run = LocalRun(load(path))
     list(run.steps())
     held_out = run.evaluate()
@@ -146,7 +146,12 @@ def test_short_and_odd_cells_reach_the_model(tmp_path, kind, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"optimizer": None, "trainable": "lora", "directions": 8}])
 def test_a_reward_learns_from_prompts_of_one_token(tmp_path, keys):
-    task = {"reward": "tests.support.reward_functions:variety", "max_new_tokens": 4, "eval": "rows.jsonl"}
+    task = {
+        "reward": "tests.support.reward_functions:variety",
+        "max_new_tokens": 4,
+        "eval": "rows.jsonl",
+        "score_trained_rows": True,
+    }
     run = LocalRun(load(run_file(tmp_path, [{"prompt": cell} for cell in "abcd"], task, **keys)))
     assert all(-1 <= step.loss < 0 for step in run.steps()) and run.evaluate().count == 4
 

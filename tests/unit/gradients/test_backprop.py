@@ -78,7 +78,7 @@ def test_it_learns_with(keys, tmp_path):
         rows = [{"text": "a good film", "label": "good"}, {"text": "the lazy dog", "label": "bad"}]
         path = tmp_path / "rows.jsonl"
         path.write_text("".join(json.dumps(row) + "\n" for row in rows * 4))
-        keys = {**keys, "task": {**keys["task"], "train": str(path), "eval": str(path)}}
+        keys = {**keys, "task": {**keys["task"], "train": str(path), "eval": str(path), "score_trained_rows": True}}
     run = backprop_run(tmp_path, **keys)
     assert moved(run) == {name for name, parameter in run.model.named_parameters() if parameter.requires_grad}
     assert learned(run) > 0.05
@@ -115,7 +115,12 @@ def test_every_task_with_a_loss_is_learned(model, task, trainable, tmp_path):
     rows = [{"text": "a good film", "label": "good", "n": 1, "word": "warm"}]
     rows += [{"text": "the lazy dog", "label": "bad", "n": 0, "word": "dull"}]
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows * 4))
-    task = {**task, "train": str(tmp_path / "rows.jsonl"), "eval": str(tmp_path / "rows.jsonl")}
+    task = {
+        **task,
+        "train": str(tmp_path / "rows.jsonl"),
+        "eval": str(tmp_path / "rows.jsonl"),
+        "score_trained_rows": True,
+    }
     base = str(make_model(model, tmp_path, initializer_range=0.1))  # it has no head for classes
     run = backprop_run(tmp_path, base=base, task=task, trainable=trainable, max_steps=20, learning_rate=None)
     least = min(0.1, run.evaluations[0].loss / 2)  # a new head starts from the probe

@@ -70,7 +70,7 @@ def test_completions_are_those_of_the_cards_code(name, tmp_path, monkeypatch):
     make_row, task = RUNS[name]
     rows = [make_row(*pair) for pair in PAIRS]
     model = {"model": make_model("t5", tmp_path / "t5")} if name == "encoder-decoder" else {}
-    train(tmp_path, rows, task | {"eval": "rows.jsonl"}, **model)
+    train(tmp_path, rows, task | {"eval": "rows.jsonl", "score_trained_rows": True}, **model)
     output = zoray("answers", "r", "--count=2")
     if not model:  # its tokenizer knows few words
         assert shown("reference", output) == [answer for _, answer in PAIRS[:2]]

@@ -139,7 +139,7 @@ def base_model(kind, folder):
 def trained(folder, model, task, rows, keys):
     data = folder / "rows.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = {"train": str(data), "eval": str(data), "max_length": 40} | task
+    task = {"train": str(data), "eval": str(data), "score_trained_rows": True, "max_length": 40} | task
     return build_run(folder, base=base_model(model, folder), task=task, **{"max_steps": 2} | keys)
 
 

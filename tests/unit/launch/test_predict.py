@@ -26,7 +26,7 @@ def trained(folder, rows=None, **keys):
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         path.write_text(path.read_text().replace(f"{name}.csv", f"{name}.jsonl"))
     with without_ray():
-        CliRunner().invoke(app, ["train", str(path)], catch_exceptions=False)
+        CliRunner().invoke(app, ["train", str(path), "task.score_trained_rows=true"], catch_exceptions=False)
     return str(folder / "runs" / "r")
 
 

@@ -12,7 +12,7 @@ from zoray._core.config.load import RunFile, dump, load
 from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError
 
-TEXTS = "model: model\noptimizer: adamw\ntask: {train: texts.jsonl, eval: texts.jsonl}\n"
+TEXTS = "model: model\noptimizer: adamw\ntask: {train: texts.jsonl, eval: texts.jsonl, score_trained_rows: true}\n"
 REWARDS = (
     "model: model\noptimizer: adamw\nmax_steps: 2\ntask: {prompts: prompts.jsonl, reward: 'zoray.rewards:exact'}\n"
 )

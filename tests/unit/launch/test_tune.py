@@ -50,7 +50,9 @@ def test_the_search_begins_at_the_rate_that_the_run_would_use(keys: list[str], r
 @pytest.mark.parametrize("rates", [[], ["--learning-rates=0.1"]])
 def test_the_default_rate_is_named_only_if_the_search_begins_there(rates, tmp_path):
     (tmp_path / "a.jsonl").write_text('{"text": "a film"}\n')
-    (tmp_path / "run.yaml").write_text("{optimizer: adamw, task: {train: a.jsonl, eval: a.jsonl}}")
+    (tmp_path / "run.yaml").write_text(
+        "{optimizer: adamw, task: {train: a.jsonl, eval: a.jsonl, score_trained_rows: true}}"
+    )
     command = [*ZORAY, "tune", "run.yaml", f"model={MODEL}", "--epsilons=1", *rates]  # refused before Ray starts
     printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
     assert "--epsilons" in printed and printed.count("learning_rate") == (0 if rates else 1)

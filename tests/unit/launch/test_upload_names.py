@@ -41,7 +41,12 @@ def test_no_command_shows_the_folder_of_an_upload(tmp_path, monkeypatch):
     (upload / "data").mkdir(parents=True)
     (upload / "model").symlink_to(ROOT / "tests" / "model")
     (upload / "data" / "train.csv").write_text('text,label\nFine,a\nDull,b\nGood,A\n"Bad,b\nPoor",b\n')
-    task = {"kind": "classification", "train": f"{upload}/data", "eval": f"{upload}/data/train.csv"}
+    task = {
+        "kind": "classification",
+        "train": f"{upload}/data",
+        "eval": f"{upload}/data/train.csv",
+        "score_trained_rows": True,
+    }
     keys = {"model": f"{upload}/model", "optimizer": "adamw", "max_steps": 1, "batch_size": 2, "replicas": 1}
     (tmp_path / "run.yaml").write_text(json.dumps(keys | {"run_name": "r", "task": task}))
     texts = {}

@@ -130,7 +130,13 @@ def test_backward_passes_follow_each_other_through_four_shards(tmp_path):
     pairs = tmp_path / "pairs.jsonl"
     rows = [{"prompt": "the film", "chosen": " is good" * n, "rejected": " is bad"} for n in range(1, 13)]
     pairs.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = {"kind": "multiple_choice", "train": str(pairs), "eval": str(pairs), "max_length": 64}
+    task = {
+        "kind": "multiple_choice",
+        "train": str(pairs),
+        "eval": str(pairs),
+        "score_trained_rows": True,
+        "max_length": 64,
+    }
     cases = OVERLAPPING | {
         "tied": FIVE_PASSES | FURTHER["embeddings"] | {"dtype": "bfloat16", "gradient_checkpointing": False},
         "dpo": FIVE_PASSES | {"loss": "dpo", "kind": "multiple_choice", "task": task},

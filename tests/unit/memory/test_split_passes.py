@@ -55,7 +55,12 @@ def write(folder, name, store, model="llama", **keys):
         else:
             row["label"] = ("bad", "good")[number % 2]
     (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = keys.pop("task") | {"train": "rows.jsonl", "eval": "rows.jsonl", "max_length": 32}
+    task = keys.pop("task") | {
+        "train": "rows.jsonl",
+        "eval": "rows.jsonl",
+        "score_trained_rows": True,
+        "max_length": 32,
+    }
     base = make_model(model, folder, num_hidden_layers=4)
     memory = {"kind": store, "shards": 2, "max_tokens": LIMIT}
     usual = {"max_steps": 2, "threads_per_replica": 1, "run_name": name}

@@ -41,7 +41,7 @@ def task(tmp_path: Path) -> dict[str, Any]:
     path = tmp_path / "pairs.jsonl"
     path.write_text("".join(json.dumps({"text": source, "summary": target}) + "\n" for source, target in PAIRS))
     keys = {"prompt": "{text}", "answer": "summary", "max_new_tokens": 4, "max_length": 16}
-    return {"train": str(path), "eval": str(path), **keys}
+    return {"train": str(path), "eval": str(path), "score_trained_rows": True, **keys}
 
 
 @pytest.mark.slow

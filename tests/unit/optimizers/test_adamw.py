@@ -287,7 +287,10 @@ def test_it_learns_and_exports_with(keys, tmp_path):
     if "kind" in keys:
         path = tmp_path / "rows.csv"
         path.write_text("text,label\n" + "a good film,good\nthe lazy dog,bad\n" * 4)
-        keys = {**keys, "task": {**keys.get("task", {}), "train": str(path), "eval": str(path)}}
+        keys = {
+            **keys,
+            "task": {**keys.get("task", {}), "train": str(path), "eval": str(path), "score_trained_rows": True},
+        }
     if "quantization" in keys:
         keys = {**keys, "base": str(make_model("llama", tmp_path / "wide", **QUANTIZABLE_SIZES))}
     run = adamw_run(tmp_path, **keys)

@@ -31,7 +31,7 @@ NOUNS = ("list", "dict", "file", "name", "number", "object", "string", "class", 
 ROWS = 100
 
 TEXT = {"kind": "causal_lm", "prompt": "{prompt}", "text_column": "chosen", "max_length": 32}
-DATA = {"train": "rows.jsonl", "eval": "rows.jsonl"}
+DATA = {"train": "rows.jsonl", "eval": "rows.jsonl", "score_trained_rows": True}
 PAIRS = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "max_length": 32}
 REWARD = {"kind": "reward", "prompt": "{prompt}", "reward": "zoray.rewards:overlap", "max_new_tokens": 4, "samples": 4}
 LABELS = {"kind": "classification", "prompt": "{prompt}", "label_words": {"0": "not", "1": "a"}, "examples": 0}

@@ -31,7 +31,13 @@ LLAMA = TEXT | {"rope_scaling": LLAMA_ROPE | {"original_max_position_embeddings"
 GEMMA = FAMILIES["Gemma 3"][1]
 GEMMA_ROPE = {"rope_local_base_freq": 7.0, "rope_scaling": {"rope_type": "linear", "factor": 4.0}}
 T5 = {"d_model": 32, "d_kv": 8, "d_ff": 48, "num_layers": 1, "num_heads": 4, "decoder_start_token_id": 0}
-CHATS = {"train": "../chats.jsonl", "eval": "../chats.jsonl", "text_column": "messages", "max_length": 48}
+CHATS = {
+    "train": "../chats.jsonl",
+    "eval": "../chats.jsonl",
+    "score_trained_rows": True,
+    "text_column": "messages",
+    "max_length": 48,
+}
 OWN_TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m['role'] }}: {{ m['content'] }}<|im_end|>{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant: {% endif %}"

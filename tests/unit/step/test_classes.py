@@ -50,7 +50,11 @@ def configure(folder, task, labels=LABELS, **keys):
         paths = {}
     elif "privacy" in keys:
         del paths["eval"]
-    keys = {"model": str(MODEL), "max_steps": 1, "task": paths | {"max_length": 32} | task} | keys
+    keys = {
+        "model": str(MODEL),
+        "max_steps": 1,
+        "task": paths | {"max_length": 32, "score_trained_rows": True} | task,
+    } | keys
     (folder / "run.yaml").write_text(dump_yaml(keys))
     return load(folder / "run.yaml")
 

@@ -201,7 +201,7 @@ def test_a_run_learns_without_a_backward_pass_and_leaves_an_ordinary_adapter(
     data = tmp_path / "rows.jsonl"
     rows = [{"text": text, "label": "good" if "good" in text else "bad"} for text in SENTENCES[4:6]]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows * 4))
-    task = {"train": str(data), "eval": str(data), **task}
+    task = {"train": str(data), "eval": str(data), "score_trained_rows": True, **task}
     base = None
     if model == "roberta":  # with smaller random weights, the first token hardly sees the others
         base = str(make_model(model, tmp_path, head="classification", initializer_range=0.3))

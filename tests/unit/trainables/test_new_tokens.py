@@ -37,7 +37,7 @@ def run_on_new_tokens(folder: Path, mean_resizing: bool = True, **keys: Any) -> 
     model.save_pretrained(folder / "base")
     data = folder / "answers.jsonl"
     data.write_text(4 * "".join(json.dumps({"ask": ask, "text": text}) + "\n" for ask, text in ANSWERS.items()))
-    task = {"train": str(data), "eval": str(data), "prompt": "{ask}\n", "max_length": 32}
+    task = {"train": str(data), "eval": str(data), "score_trained_rows": True, "prompt": "{ask}\n", "max_length": 32}
     return build_run(folder, base=str(folder / "base"), task=task, **keys)
 
 

@@ -209,7 +209,7 @@ def test_subspace_adapters_learn_chats_and_choices(kind: str, tmp_path: Path) ->
     chat = [{"role": "user", "content": "the film is"}, {"role": "assistant", "content": "good"}]
     data.write_text((json.dumps({"text": chat, "start": "the film is", "a": "good", "b": "bad"}) + "\n") * 8)
     task = {} if kind == "causal_lm" else {"prompt": "{start}", "choices": ["a", "b"], "answer": "a"}
-    task |= {"train": str(data), "eval": str(data), "max_length": 16}
+    task |= {"train": str(data), "eval": str(data), "score_trained_rows": True, "max_length": 16}
     run = build_run(
         tmp_path, kind=kind, base=str(base), task=task, trainable="subspace", method=None, learning_rate=None
     )

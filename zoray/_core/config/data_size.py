@@ -68,11 +68,19 @@ def mean_tokens(config: RunConfig, files: list[File], enough: float) -> float | 
         return None
     with printing_progress(config.hides_data):
         sums = [
-            _with_tokenizer(_sum_tokens, config.model_copy(update={"task": form}), of_form, enough)
+            with_tokenizer(_sum_tokens, config.model_copy(update={"task": form}), of_form, enough)
             for form, of_form in files_by_form(config.task, files, config.data_rules)
         ]
     examples, tokens = map(sum, zip(*sums, strict=True))
     return tokens / examples if examples else None
+
+
+def has_documents(task: TaskSection, files: list[File], rules: int) -> bool:
+    """Return whether files of one form have plain documents, as their first row tells."""
+    if not isinstance(task, CausalLMTask) or task.prompt is not None:
+        return False
+    cells, _ = next(read_rows(files, task.columns, rules=rules))
+    return _is_document(task, cells)
 
 
 def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) -> tuple[float, bool]:
@@ -105,12 +113,12 @@ def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[flo
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None
     try:
-        return _with_tokenizer(_encode_sample, config, files, enough)
+        return with_tokenizer(_encode_sample, config, files, enough)
     except ModelError:
         return None  # the run reports it, or checks the count
 
 
-def _with_tokenizer(
+def with_tokenizer(
     count: Callable[[RunConfig, list[File], float], _T], config: RunConfig, files: list[File], enough: float
 ) -> _T:
     """Call a function that loads the tokenizer, in a process of its own where that is possible."""

@@ -150,15 +150,15 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         "long_rows",
-        "TRL cuts the end, and drops a row that is then all prompt.",
-        "Beyond `task.max_length`, a prompt of over half that length loses its beginning first.",
+        "TRL cuts the end at 1,024 tokens, and drops a row that is then all prompt.",
+        "Rows stay whole by default. Beyond a given `task.max_length`, a long prompt loses its beginning first.",
         _may_chat,
         "some",
     ),
     Difference(
         "packed_documents",
         "TRL cuts each one, unless `packing` is set.",
-        "Documents are joined, and split into sequences of `task.max_length`. A shorter rest is left out.",
+        "Documents are joined, and split into sequences of `task.max_length`.",
         _has_documents,
     ),
     Difference(

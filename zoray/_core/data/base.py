@@ -29,6 +29,7 @@ from zoray._core.data.held_out import (
     Compared,
     also_trained,
     can_compare,
+    nothing_held_out,
     overlap_warning,
 )
 from zoray._core.data.parallel import Job, encode_all
@@ -51,7 +52,7 @@ from zoray._core.models.source import padding_id
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
-from zoray._core.system.files import cache_root
+from zoray._core.system.files import File, cache_root
 from zoray._core.system.progress import with_progress
 from zoray._core.user_code.functions import import_function
 from zoray._upload_names import with_submitted_names
@@ -70,7 +71,7 @@ _FEWEST_EVAL_BATCHES = 16
 """Batches that remain when they grow. Replicas divide them, and the standard error of a change comes from them."""
 
 _QUICKLY_COMPARED = 50_000
-"""Number of training examples that are compared with the held-out ones in a moment."""
+"""Number of training and held-out examples that are compared in a moment."""
 
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
 
@@ -113,6 +114,7 @@ class Task(ABC, Generic[_Section]):
 
     num_labels: int | None = None
     id2label: dict[int, str] | None = None
+    _left_out = 0
     _rules = 4  # of the shuffle, in a user's task that has examples of its own and skips this constructor
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -139,7 +141,14 @@ class Task(ABC, Generic[_Section]):
             self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.held_out, eval_limit)
         if config.task.eval is not None and config.task.eval_share:
             self._warn(UNUSED_SHARE)
-        self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples, config.data_rules)
+        self._is_trained = self._find_trained()
+        scored = np.flatnonzero(~self._is_trained | config.task.score_trained_rows)
+        if self._held_out is not None and not len(scored):
+            raise nothing_held_out()
+        if trained := np.flatnonzero(self._is_trained).tolist():
+            self._warn(overlap_warning(config.task, trained, len(self._is_trained)))
+        self._left_out = len(self._is_trained) - len(scored)
+        self._eval_ids = scored[fixed_sample(len(scored), config.max_eval_samples, config.data_rules)]
         self._eval_batch_size = config.rows_read
         if self._held_out is not None:
             # Batches of equal length need little padding.
@@ -148,7 +157,7 @@ class Task(ABC, Generic[_Section]):
             self._eval_batch_size = _eval_batch_size(config, sizes)
         self.train_size = len(self._train)
         self.eval_size = len(self._eval_ids)
-        if self.eval_size < len(self._held_out or ()):
+        if self.eval_size < len(scored):
             self._warn(sample_sentence(self.eval_size))
         self.warnings += config.size_warnings(self.train_size)
 
@@ -197,26 +206,13 @@ class Task(ABC, Generic[_Section]):
         if self._held_out is None:
             return ""
         measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
+        if self._left_out:
+            measured += f" without {self._left_out}"
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
 
-    def count_also_trained(self, only_if_quick: bool = False) -> int | None:
-        """Return how many of the evaluated examples are trained on too, or have such a prompt, and warn of them.
-
-        None means not compared: hidden data never are, and large data only on a machine that has all their tokens.
-        """
-        if self._held_out is None or self._config.hides_data or not can_compare(self.settings):
-            return None
-        if self.train_size > _QUICKLY_COMPARED and (only_if_quick or not self._train.is_here):
-            return None
-        is_evaluated = np.zeros(len(self._held_out), bool)
-        is_evaluated[self._eval_ids] = True
-        ids = np.flatnonzero(is_evaluated)
-        held_out = itertools.compress(_compared(self._held_out), is_evaluated)
-        training = with_progress(_compared(self._train), "comparing the held-out examples")
-        found = also_trained(held_out, training, self.settings, self.encoder.masked)
-        if found:
-            self._warn(overlap_warning(ids[found].tolist(), len(ids)))
-        return len(found)
+    def count_also_trained(self) -> int:
+        """Return how many of the evaluated examples are trained on too: none without `task.score_trained_rows`."""
+        return int(self._is_trained[self._eval_ids].sum())
 
     @cached_property
     def units(self) -> list[npt.NDArray[np.int64]]:
@@ -333,10 +329,7 @@ class Task(ABC, Generic[_Section]):
         parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
         signatures = [self._signature(), *(task._signature() for task, _, _ in parts if task is not self)]
         recipe = [signatures, split.cache_keys, count, seed if count else None]
-        key = local_key(files, recipe)
-        run = preparation.run_for(files)
-        shared = Shared(run, files, recipe, partial(split.files, path)) if run else None
-        cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, shared)
+        cache = self._cache(split, path, files, recipe)
         reading = partial(with_progress, share=lambda _: share_read(files))
 
         def make() -> Iterator[Example]:
@@ -357,12 +350,41 @@ class Task(ABC, Generic[_Section]):
                 examples = encode_all(job, rows, named(path), preparation.spread, cache, files)
                 yield from split.finish(task.encoder, examples, warnings.append)
 
-        examples = open_examples(key, make, warnings, cache=cache)
+        examples = open_examples(cache.folder.name, make, warnings, cache=cache)
         for warning in examples.warnings:
             self._warn(warning)
         if examples.cut:
             self._warn(cut_sentence(named(path), examples.cut, len(examples)))
         return examples
+
+    def _find_trained(self) -> npt.NDArray[np.bool_]:
+        """Return whether each held-out example, or its prompt, is trained on. Private rows must not decide that."""
+        held_out = self._held_out
+        task = self._config.task
+        if held_out is None or self._config.privacy or not can_compare(task):
+            return np.zeros(len(held_out or ()), bool)
+
+        def compare() -> npt.NDArray[np.bool_]:
+            training = with_progress(_compared(self._train), "comparing the held-out examples")
+            flags = np.zeros(len(held_out), bool)
+            flags[also_trained(_compared(held_out), training, self.settings, self.encoder.masked)] = True
+            return flags
+
+        if len(self._train) + len(held_out) <= _QUICKLY_COMPARED and self._train.is_here:
+            return compare()
+        # The flags are stored as the tokens of one example, so that a replica that joins need not read all data.
+        split = self.train_split
+        files = split.files(task.train)
+        recipe = ["also trained", self._train.digest, held_out.digest]
+        cache = self._cache(split, task.train, files, recipe)
+        stored = open_examples(cache.folder.name, lambda: [{"tokens": compare().astype(int).tolist()}], cache=cache)
+        return stored.column("tokens").numpy().astype(bool)
+
+    def _cache(self, split: Split, path: Paths, files: list[File], recipe: object) -> Cache:
+        """Return the place of what a recipe makes of the files of a path: on this machine, and perhaps with the run."""
+        run = current_preparation().run_for(files)
+        shared = Shared(run, files, recipe, partial(split.files, path)) if run else None
+        return Cache(cache_root() / split.cache_folder / local_key(files, recipe), split.cache_mode, shared)
 
     def _signature(self) -> str:
         """Return a hash of all that the examples of any rows in this task's form depend on."""

@@ -167,13 +167,13 @@ def also_trained(
         return _prompt_digests(example, task.max_length) if task.has_targets and not masked else []
 
     examples = [(_digest(example["tokens"]), prompts_of(example)) for example in held_out]
-    copies = dict.fromkeys((digest for digest, _ in examples), False)
+    copies = dict.fromkeys((digest for digest, _ in examples), 0)
     askers = dict.fromkeys((prompt for _, prompts in examples for prompt in prompts), 0)
     total = 0
     for example in training:
         total += 1
         if (digest := _digest(example["tokens"])) in copies:
-            copies[digest] = True
+            copies[digest] += 1
         for prompt in askers.keys() & prompts_of(example):
             askers[prompt] += 1
 
@@ -181,7 +181,10 @@ def also_trained(
         counts = [askers[prompt] for prompt in prompts] or [0]
         return 0 < counts[-1] < max(2, total) or any(0 < count <= max(8, total // 10) for count in counts[:-1])
 
-    return [index for index, (digest, prompts) in enumerate(examples) if copies[digest] or is_asked(prompts)]
+    def is_copy(digest: int) -> bool:
+        return copies[digest] > 0 if task.has_targets else 0 < copies[digest] < max(2, total)
+
+    return [index for index, (digest, prompts) in enumerate(examples) if is_copy(digest) or is_asked(prompts)]
 
 
 def _prompt_digests(example: Compared, max_length: int) -> list[int]:
@@ -196,14 +199,28 @@ def _digest(tokens: Integers) -> int:
     return xxhash.xxh3_64_intdigest(np.ascontiguousarray(tokens, "<i4").data)
 
 
-def overlap_warning(indices: Sequence[int], held_out: int, among: str = "") -> str:
+def overlap_warning(task: TaskSection, indices: Sequence[int], held_out: int, among: str = "") -> str:
     """Name the held-out examples that are trained on, of `held_out` that were compared with those `among`."""
     numbers = shorten([str(index + 1) for index in indices])
-    advice = "Remove them from one side, or let task.eval_share split the data of a new run."
-    return f"{overlap_sentence(len(indices), held_out, among)} They are number {numbers}. {advice}"
+    outcome = "so the held-out scores are too good" if task.score_trained_rows else "so they are left out of the scores"
+    return f"{_overlap(len(indices), held_out, among)}, {outcome}. They are number {numbers}."
 
 
-def overlap_sentence(count: int, held_out: int, among: str = "") -> str:
-    """Say how many held-out examples are trained on, or have a prompt that is."""
+def overlap_sentence(count: int, held_out: int) -> str:
+    """Say how many scored examples are trained on, or have a prompt that is."""
+    return f"{_overlap(count, held_out)}, so the held-out scores are too good."
+
+
+def nothing_held_out() -> DataError:
+    """Return the error for held-out examples that are all trained on."""
+    what = "All held-out examples, or their prompts, are also among the training examples."
+    advice = (
+        "Name other rows in task.eval, or leave it out and set task.eval_share=0.1. To score training rows on purpose, "
+        "set task.score_trained_rows=true."
+    )
+    return DataError(what, where="task.eval", advice=advice).free_of_data()
+
+
+def _overlap(count: int, held_out: int, among: str = "") -> str:
     also = f"{'or its prompt, is' if count == 1 else 'or their prompts, are'} also among the {among}training examples"
-    return f"{count:,} of {held_out:,} held-out examples, {also}, so the held-out scores are too good."
+    return f"{count:,} of {held_out:,} held-out examples, {also}"

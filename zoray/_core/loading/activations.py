@@ -49,7 +49,7 @@ def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
     token_bytes = _forward_bytes(config, shapes)
     if config.trainable_rule.is_linear_probe:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
-        reading = config.rows_read * config.task.max_length * token_bytes
+        reading = _at_once(config, config.rows_read * config.task.max_length) * token_bytes
         return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
     task = config.task
     if task.sampled_tokens and not config.engine_rule.has_server:
@@ -57,7 +57,13 @@ def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
         rows = points * config.plan.rows * task.rows_per_example
         reading = rows * (task.max_length - task.sampled_tokens) * token_bytes
         return rows * task.max_length * _cache_bytes(config, shapes) + max(reading, _drawing_bytes(rows, shapes))
-    return points * _tokens_of_batch(config) * token_bytes
+    return _at_once(config, points * _tokens_of_batch(config)) * token_bytes
+
+
+def example_bytes(config: RunConfig, shapes: Shapes, tokens: int) -> int:
+    """Return the bytes of the activations of one row of this length."""
+    config = config.model_copy(update={"task": config.task.model_copy(update={"max_length": tokens})})
+    return tokens * (_forward_bytes if config.plan.perturbed_forwards else _backward_bytes)(config, shapes)
 
 
 def forward_tokens(config: RunConfig) -> int:
@@ -112,11 +118,17 @@ def _tokens_of_batch(config: RunConfig) -> int:
     return config.plan.rows * config.task.rows_per_example * config.task.max_length
 
 
+def _at_once(config: RunConfig, tokens: int) -> int:
+    """Return the most tokens that run together, of a batch that `memory.max_tokens` splits, down to one example."""
+    task = config.task
+    return min(tokens, max(config.memory.max_tokens or tokens, task.rows_per_example * task.max_length))
+
+
 def _backward_tokens(config: RunConfig) -> int:
     """Return the most tokens of one backward pass. Sampled rows are split by a limit, down to one."""
     longest = config.task.max_length
     if not config.task.sampled_tokens:
-        return _tokens_of_batch(config)
+        return _at_once(config, _tokens_of_batch(config))
     return min(_tokens_of_batch(config), max(longest, config.memory.max_tokens or backward_tokens(longest)))
 
 

@@ -90,6 +90,8 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
                 choices = self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
                 example = self._concatenate(choices, right)
                 fault = _fault(items, whole, choices, right)
+                if example["cut"][0] and isinstance(items[0], Chat) and getattr(self.task, "skip_long_chats", False):
+                    fault = useless_rows.LONG_CHAT, ""
                 yield {**example, useless_rows.FAULT: useless_rows.fault_note(*fault, place)} if fault else example
 
     @property

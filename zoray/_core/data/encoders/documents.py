@@ -95,12 +95,17 @@ class Documents:
                 yield [*tokens, eos]
 
     def pack(
-        self, examples: Iterable[Example], length: int, warn: Callable[[str], None] | None = None
+        self, examples: Iterable[Example], length: int, warn_of_rest: Callable[[str], None] | None = None
     ) -> Iterator[Example]:
         """Pack the examples without a `start` into sequences of `length` tokens; pass the others on.
 
-        Each sequence begins with the BOS token, if the documents do. The tokens after the last full sequence are
-        dropped, unless there are no others. A warning says so if they are more than a hundredth of all.
+        Each sequence begins with the BOS token, if the documents do. The tokens after the last full sequence
+        become a shorter one.
+
+        Args:
+            warn_of_rest: For held-out text, of which only full sequences are scored, if there is one: the eval loss is
+                a mean over sequences, in which a few tokens would weigh as much as a full one. It gets a warning if the
+                rest is more than a hundredth of all.
         """
         bos = None
         count = 0
@@ -123,18 +128,21 @@ class Documents:
                 start = end
                 count += 1
             del rest[:start]
-        if count:
-            if warn and len(rest) > max(1, count * length / 100):  # a single one is the EOS token
-                what = f"The last {len(rest):,} tokens that were read of the column {self._column} are left out"
-                warn(f"{what}: documents are packed, and these do not fill a sequence of task.max_length.")
+        if count and warn_of_rest:
+            if len(rest) > max(1, count * length / 100):  # a single one is the EOS token
+                what = f"The last {len(rest):,} held-out tokens of the column {self._column} are not scored"
+                warn_of_rest(f"{what}: documents are packed, and these do not fill a sequence of task.max_length.")
             return
-        if len(rest) < 2:
+        if count and bos and rest and rest[: len(bos)] != bos:
+            rest = bos + rest
+        if len(rest) >= 2:  # the first token of a sequence is not predicted
+            yield {"tokens": rest, "start": [0], "cut": [0]}
+        elif not count:
             raise DataError(
                 "The documents have no text.",
                 where=f"column {self._column}",
                 advice="Name the column with the text in task.text_column.",
             )
-        yield {"tokens": rest, "start": [0], "cut": [0]}
 
     @versioned("self._rules", rules_3="_texts:never")
     def _has_ended(self, text: str) -> bool:

@@ -30,6 +30,10 @@ _THOUGHT_TOKENS = 512
 """Number of tokens that few thoughts stay below."""
 
 
+class PromptTooLong(DataError):
+    """A prompt leaves no room for its completion. It is not cut, because the reward would be for another question."""
+
+
 class _Prompt(NamedTuple):
     """A row's prompt.
 
@@ -91,7 +95,8 @@ class RewardEncoder(Encoder[RewardTask]):
                     count = len(ids) if is_whole else f"more than {len(ids)}"
                     what = f"The prompt {prompt.text!r:.60} has {count} tokens, and there is room for 1 to {room}."
                     advice = "Raise task.max_length, lower task.max_new_tokens" if ids else "Fill it in"
-                    raise DataError(what, where=place, advice=f"{advice}, or remove the row.")
+                    error = PromptTooLong if ids else DataError
+                    raise error(what, where=place, advice=f"{advice}, or remove the row.")
                 example: Example = {
                     "tokens": ids,
                     "start": [len(ids) - 1],

@@ -16,7 +16,7 @@ from zoray._core.data.encoders import formatted, refusals
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
-from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
+from zoray._core.data.encoders.useless_rows import FAULT, LONG_CHAT, counting_blank, counting_empty, fault_note
 from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, without_frame
@@ -45,7 +45,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         self._documents = Documents(tokenizer, self.task.text_column, self.rules)
         self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
         self._template_text = template_text(config, tokenizer)
-        self._warn: Callable[[str], None] | None = None
+        self._warn_of_rest: Callable[[str], None] | None = None
 
     @property
     def reads_all_columns(self) -> bool:
@@ -59,7 +59,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         rows = noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
         if self.task.prompt is not None:
             return rows
-        self._warn = warn  # for `finish`
+        self._warn_of_rest = warn if held_out else None  # for `finish`
         return self._documents.split(counting_blank(rows, [self.task.text_column], warn))
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
@@ -71,12 +71,17 @@ class CausalEncoder(Encoder[CausalLMTask]):
                     raise self.needs_pairs(first_place)
                 yield from ({"tokens": tokens} for tokens in self._documents.tokenize(chunk))
             else:
-                for examples in self.encode_mixed([self._pair_or_chat(*row) for row in chunk]):
-                    yield from examples
+                items = [self._pair_or_chat(*row) for row in chunk]
+                for item, examples in zip(items, self.encode_mixed(items), strict=True):
+                    for example in examples:
+                        if self.task.skip_long_chats and isinstance(item, Chat) and example["cut"][0]:
+                            yield {**example, FAULT: fault_note(LONG_CHAT, "", item.place)}
+                        else:
+                            yield example
 
     def finish(self, examples: Iterable[Example]) -> Iterator[Example]:
         """Pack documents."""
-        return self._documents.pack(examples, self.task.max_length, self._warn)
+        return self._documents.pack(examples, self.task.max_length, self._warn_of_rest)
 
     def _markup(self, cells: Cells, place: str) -> Iterator[str]:
         cell = cells[self.task.text_column]

@@ -16,7 +16,7 @@ from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import CONTINUED, Cells, Row
 from zoray._core.data.tokens import Example
 from zoray._core.lookup.versions import ANY_RULES, versioned
-from zoray.errors import DataError
+from zoray.errors import DataError, shorten
 
 FAULT = "\0fault"
 """A key of the examples that have one: see `fault_note`. It is counted, and not stored."""
@@ -28,12 +28,14 @@ SAME_TOKENS = "the tokenizer or the chat template removes the difference"
 ALL_EQUAL = "the same tokens in all choices"
 TIE = "the same tokens in the right choice and in a wrong one"
 EMPTY_CHOICE = "an empty right choice"
+LONG_CHAT = "a chat that is longer than task.max_length"
 
 _SAYS_NOTHING = "They teach the model to say nothing: remove them, unless you mean that."
 
 _ADVICE = {
     ALL_EQUAL: "No choice can be preferred to another: correct or remove them",
     TIE: "The right choice cannot win: correct or remove them",
+    LONG_CHAT: "Shorten them, or take a model with a longer context",
     EMPTY_CHOICE: _SAYS_NOTHING.removesuffix("."),
 }
 
@@ -49,14 +51,17 @@ def fault_note(fault: str, cause: str, place: str) -> tuple[int, ...]:
 def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rules: int) -> Iterator[Example]:
     """Yield examples without their `FAULT`. Warn when they end, or when the caller has read enough.
 
-    Held-out examples whose choices are all equal are left out: they would score the same for every model.
+    Held-out examples whose choices are all equal are left out: they would score the same for every model. So are
+    long chats, on both sides.
 
     Raises:
         DataError: No example is left.
     """
-    left_out = _not_evaluated(rules) if held_out else None
+    left_out = {LONG_CHAT: " They are left out."}
+    if held_out and _not_evaluated(rules):
+        left_out[ALL_EQUAL] = " Evaluations leave them out."
     counts: dict[str, Counter[str]] = {}
-    places: dict[str, str] = {}
+    places: dict[str, list[str]] = {}
     read = 0
     try:
         for example in examples:
@@ -66,16 +71,19 @@ def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rul
                 continue
             fault, cause, place = json.loads(bytes(iter(example[FAULT])))
             counts.setdefault(fault, Counter())[cause] += 1
-            places.setdefault(fault, place)
-            if fault != left_out:
+            places.setdefault(fault, []).append(place)
+            if fault not in left_out:
                 yield {name: values for name, values in example.items() if name != FAULT}
     finally:
         for fault, causes in counts.items():
-            what = f"{causes.total():,} of {read:,} rows have {fault}{_listed(causes)}; the first is {places[fault]}."
-            warn(f"{what} {_advice(fault, causes)}{' Evaluations leave them out.' if fault == left_out else ''}")
-    if left_out in counts and counts[left_out].total() == read:
-        what = f"All held-out rows have {left_out}{_listed(counts[left_out])}."
-        raise DataError(what, where=places[left_out], advice=_advice(left_out, counts[left_out]))
+            named = f": {shorten(places[fault])}" if fault == LONG_CHAT else f"; the first is {places[fault][0]}"
+            what = f"{causes.total():,} of {read:,} rows have {fault}{_listed(causes)}{named}."
+            warn(f"{what} {_advice(fault, causes)}{left_out.get(fault, '')}")
+    faults = [fault for fault in counts if fault in left_out]
+    if faults and sum(counts[fault].total() for fault in faults) == read:
+        has = " or ".join(fault + _listed(counts[fault]) for fault in faults)
+        what = f"All {'held-out' if held_out else 'training'} rows have {has}."
+        raise DataError(what, where=places[faults[0]][0], advice=_advice(faults[0], counts[faults[0]]))
 
 
 @versioned("rules", rules_3="_texts:not_evaluated")

@@ -80,6 +80,11 @@ def _is_hidden(name: str) -> bool:
     return name.startswith((".", "_", "~$"))  # the last is Excel's lock on an open workbook
 
 
+def split_of(name: str) -> str | None:
+    """Return the split that a file or a sheet is named after: `train`, `test`, `val`, `dev` or `eval`."""
+    return match[1] if (match := _SPLIT.search(name.lower())) else None
+
+
 def _require_one_split(files: list[File], path: str) -> None:
     """Refuse a mix of splits: held-out data must not be trained on, and the hub puts all into one folder."""
     prefixes = {}  # of a file of each split: its name up to the end of the split's

@@ -11,24 +11,36 @@ from itertools import islice
 from typing import IO, Any
 
 from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, table_rows, warn_of_title
+from zoray._core.data.readers.folders import split_of
 from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
 from zoray._core.system import files as stores
 from zoray.errors import DataError, shorten
 
 
 def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """Yield the rows of the first visible sheet that has the columns."""
+    """Yield the rows of all visible sheets that have the columns.
+
+    Raises:
+        DataError: The names of those sheets say that they are of different splits.
+    """
     with open_sheets(path) as sheets:
-        if not sheets:
-            return
-        chosen = next((sheet for sheet in sheets if find_header(sheet.top, columns) is not None), sheets[0])
-        if others := [repr(sheet.name) for sheet in sheets if sheet is not chosen]:
-            warn(f"{path}: only the sheet {chosen.name!r} was read; left out: {shorten(others)}.")
-        index = find_header(chosen.top, columns) or 0
-        if index:
-            warn_of_title(" ".join(chosen.top[0]), path, warn)
-        rows = islice(chosen.rows(), index, None)
-        yield from table_rows(next(rows), rows, columns, chosen.place, warn)
+        chosen = [sheet for sheet in sheets if find_header(sheet.top, columns) is not None] or sheets[:1]
+        names = shorten([repr(sheet.name) for sheet in chosen])
+        if len({split_of(sheet.name) or "train" for sheet in chosen}) > 1:
+            what = f"Several sheets have the columns, and their names suggest held-out rows in some: {names}."
+            advice = "Save each split as its own file, for task.train and task.eval. To read all, rename the sheets."
+            raise DataError(what, where=path, advice=advice)
+        if others := [repr(sheet.name) for sheet in sheets if sheet not in chosen]:
+            read = f"sheets {names} were" if len(chosen) > 1 else f"sheet {names} was"
+            warn(f"{path}: only the {read} read; left out: {shorten(others)}.")
+        elif len(chosen) > 1:
+            warn(f"{path}: all {len(chosen)} sheets were read: {names}.")
+        for sheet in chosen:
+            index = find_header(sheet.top, columns) or 0
+            if index:
+                warn_of_title(" ".join(sheet.top[0]), path, warn)
+            rows = islice(sheet.rows(), index, None)
+            yield from table_rows(next(rows), rows, columns, sheet.place, warn)
 
 
 @contextmanager

@@ -22,6 +22,10 @@ CellKind = Literal["text", "label", "value", "document"]
 
 CHAT_DESCRIPTION = "Put prompts that are texts into the model's chat template, if it has one. Messages always are."
 
+LENGTH_DESCRIPTION = (
+    "Longest sequence, in tokens. The default rises to cover the longest row, up to the model's context (docs/data.md)."
+)
+
 EMPTY_PROMPTS = (
     'If the environment makes up each task, give a row for each: a JSONL file with 1,000 lines {"prompt": ""}, or '
     'in Python [{"prompt": ""}] * 1000.'
@@ -119,13 +123,17 @@ class TaskSection(Section):
         gt=0,
         lt=1,
     )
+    score_trained_rows: bool = key(
+        False,
+        "Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out.",
+    )
     other_forms: list[dict[str, Any]] = key(
         [],
         "For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default: "
         "what their columns say (docs/data.md).",
         fixed=True,
     )
-    max_length: int = key(128, "Longest sequence, in tokens.", fixed=True, ge=2)
+    max_length: int = key(128, LENGTH_DESCRIPTION, fixed=True, ge=2)
     functions_dir: str | None = key(
         None, "Folder with the modules of your own functions and classes. Default: the run file's folder.", min_length=1
     )
@@ -305,7 +313,7 @@ class PromptTask(TaskSection):
         "the label word's place.",
         fixed=True,
     )
-    max_length: int = key(512, "Longest sequence, in tokens. Longer prompts lose their beginning.", fixed=True, ge=2)
+    max_length: int = key(512, f"{LENGTH_DESCRIPTION} Longer prompts lose their beginning.", fixed=True, ge=2)
 
     @property
     def columns(self) -> dict[str, CellKind]:

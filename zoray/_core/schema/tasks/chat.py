@@ -8,7 +8,7 @@ from pydantic import AfterValidator, JsonValue
 
 from zoray._core.schema.section import invalid, key
 
-CHAT_KEYS = ("task.chat_template", "task.chat_template_kwargs")
+CHAT_KEYS = ("task.chat_template", "task.chat_template_kwargs", "task.skip_long_chats")
 """Keys that a ledger records only if they are set."""
 
 
@@ -35,6 +35,15 @@ def template_key() -> Any:
         "config.yaml and its exports keep the text."
     )
     return key(None, description, fixed=True)
+
+
+def skip_key() -> Any:
+    """Declare `skip_long_chats`."""
+    description = (
+        "Leave out and name the chats that exceed `max_length`, instead of cutting them. It is filled in with a "
+        "default `max_length` that the model's context limits."
+    )
+    return key(False, description, fixed=True)
 
 
 def variables_key() -> Any:

@@ -9,8 +9,16 @@ from pydantic import field_validator, model_validator
 
 from zoray._core.schema.prompt import columns, label_text, optional_columns
 from zoray._core.schema.section import invalid, key
-from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, CellKind, PromptTask, RunKeys, TaskSection, require_room
-from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
+from zoray._core.schema.tasks.base import (
+    CHAT_DESCRIPTION,
+    LENGTH_DESCRIPTION,
+    CellKind,
+    PromptTask,
+    RunKeys,
+    TaskSection,
+    require_room,
+)
+from zoray._core.schema.tasks.chat import Template, Variables, skip_key, template_key, variables_key
 from zoray._core.schema.tasks.class_weight import ClassWeight, class_weight_key
 
 
@@ -21,7 +29,7 @@ class CausalLMTask(TaskSection):
 
     kind: Literal["causal_lm"] = key(..., "What kind of task.", fixed=True)
     text_column: str = key("text", "Column with the text, the completion or the chat.", fixed=True, min_length=1)
-    max_length: int = key(512, "Longest sequence, in tokens.", fixed=True, ge=2)
+    max_length: int = key(512, f"{LENGTH_DESCRIPTION} Documents are packed to this length.", fixed=True, ge=2)
     prompt: str | None = key(
         None,
         "What comes before the completion, with columns in braces: `{question}`. Each row is then one example, and the "
@@ -31,6 +39,7 @@ class CausalLMTask(TaskSection):
     chat: bool = key(False, CHAT_DESCRIPTION, fixed=True)
     chat_template: Template = template_key()
     chat_template_kwargs: Variables = variables_key()
+    skip_long_chats: bool = skip_key()
 
     @property
     def columns(self) -> dict[str, CellKind]:
@@ -202,6 +211,7 @@ class MultipleChoiceTask(PromptTask):
     chat: bool = key(False, CHAT_DESCRIPTION, fixed=True)
     chat_template: Template = template_key()
     chat_template_kwargs: Variables = variables_key()
+    skip_long_chats: bool = skip_key()
     choices: str | list[str] = key(
         ..., "A list of columns (`[choice1, choice2]`), or an expression for a list.", fixed=True, min_length=1
     )
