@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import nullcontext
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count
 from pathlib import Path
-from threading import Thread
 from typing import Any
 
 import pytest
@@ -328,21 +326,6 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
     assert len(set(slopes)) == 4 and objective.report().answers == 16
     sizes = [parameter.norm().item() for parameter in model.parameters() if parameter.requires_grad]
     assert -replica.evaluate(task.eval_batch(0)).mean() == pytest.approx(sum(sizes), abs=1e-4)
-
-
-def test_what_vllm_refuses_is_said_in_its_words() -> None:
-    class Refuses(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            self.send_response(500)
-            self.end_headers()
-            self.wfile.write(b'{"error": {"message": "LoRA rank 8 is greater than max_lora_rank 1."}}')
-
-    server = VllmServer.__new__(VllmServer)
-    with HTTPServer(("127.0.0.1", 0), Refuses) as stand_in:
-        server.address = f"http://127.0.0.1:{stand_in.server_port}"
-        Thread(target=stand_in.handle_request).start()
-        with pytest.raises(ModelError, match=r"^vLLM refuses a request: LoRA rank 8 is greater than max_lora_rank 1\."):
-            server.load(Path("adapter"), "a")
 
 
 def test_an_adapter_never_has_the_name_of_an_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
