@@ -8,11 +8,14 @@ from collections.abc import Iterable
 
 MASK = "***"
 
-_SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
+_SECRET_NAME = re.compile("TOKEN(?!IZ)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
 """Pattern of the names of environment variables whose values are secrets."""
 
 _SHORTEST_SECRET = 6
-"""Length of the shortest secret. Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
+"""Length of the shortest secret. Shorter values are switches."""
+
+_WORD_OR_NUMBER = re.compile(r"[A-Za-z_]{,11}|[\d.e+-]{,11}")
+"""Values that rows and prompts have by chance, as those of SORT_KEY=prompt and MAX_TOKENS=100000."""
 
 _LOGIN = re.compile(r"(?<=://)(?:[^\s/:\[]*:(?!\d+/)\S*|[^\s/]+)(?=@)")
 """The user and the password of a URL. A password may have slashes, as AWS's do, but `HOST:80/a@b` has only a path."""
@@ -37,8 +40,32 @@ def mask_addresses(text: str) -> str:
 
 def mask_secrets(text: str) -> str:
     """Mask the secrets of this process's environment, the logins and queries of URLs, and tokens."""
-    values = (os.environ.get(name, "").strip() for name in os.environ if _SECRET_NAME.search(name))
-    return _TOKEN.sub(MASK, mask_addresses(mask_values(text, values)))
+    return _TOKEN.sub(MASK, mask_addresses(mask_environment(text)))
+
+
+def mask_environment(text: str) -> str:
+    """Mask the secrets of this process's environment in a message."""
+    return mask_values(text, _secret_variables().values())
+
+
+def secrets_in(*texts: str) -> dict[str, str]:
+    """Return the secrets of this process's environment that a user's texts have, by the names of their variables."""
+    return {name: value for name, value in unmistakable_secrets().items() if any(value in text for text in texts)}
+
+
+def unmistakable_secrets() -> dict[str, str]:
+    """Return the secrets of this process's environment that no text has by chance, by the names of their variables."""
+    return {name: value for name, value in _secret_variables().items() if not _WORD_OR_NUMBER.fullmatch(value)}
+
+
+def _secret_variables() -> dict[str, str]:
+    """Return the variables that have a secret, and not the place of one, as GOOGLE_APPLICATION_CREDENTIALS has."""
+    values = {name: os.environ.get(name, "").strip() for name in sorted(os.environ) if _SECRET_NAME.search(name)}
+    return {name: value for name, value in values.items() if len(value) >= _SHORTEST_SECRET and not _is_place(value)}
+
+
+def _is_place(value: str) -> bool:
+    return (value.startswith(("s3://", "gs://")) and mask_addresses(value) == value) or os.path.exists(value)
 
 
 def mask_values(text: str, values: Iterable[str]) -> str:

@@ -16,6 +16,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from launch._internal.policy import policy_of
+from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.store.objects import Objects, in_parallel
@@ -102,6 +103,7 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
     def address(local: Input) -> str:
         source = _Input(local.path, local.files)
         if upload:
+            refuse_secrets_in_code(file for file in local.files if file.suffix == ".py")
             source.upload(Objects(runs))
         return f"{runs.rstrip('/')}/{source.name_of(local.path)}"
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import LOG
+from zoray._masking import mask_environment
 
 
 def file_logger(folder: RunFolder, writer: str = "coordinator", private: bool = False) -> logging.Logger:
@@ -15,9 +16,14 @@ def file_logger(folder: RunFolder, writer: str = "coordinator", private: bool = 
     logger.setLevel(logging.INFO)
     handler = folder.store.log_handler()
     date_format = "%Y-%m-%d --:--:--" if private else None
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s", date_format))
+    handler.setFormatter(_MaskingFormatter("%(asctime)s %(levelname)-7s %(message)s", date_format))
     logger.addHandler(handler)
     return logger
+
+
+class _MaskingFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return mask_environment(super().format(record))
 
 
 class LogLine(NamedTuple):

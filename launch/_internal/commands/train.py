@@ -108,7 +108,9 @@ def resume(
         require_one_run(run, output_dir, address, follows_ray_address=True)
     if server := job_server(address):
         from launch._internal.jobs import environment, submit
+        from zoray._core.config.no_secrets import refuse_secrets
 
+        refuse_secrets(overrides, "the command line")  # Ray keeps a job's command
         words = as_words(overrides, break_lock=break_lock, repair=repair)
         submit.resume(run, words, server, output_dir, follow, working_dir, environment.given(env or (), runtime_env))
         return

@@ -21,6 +21,7 @@ from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import is_private_file
 from launch._internal.terminal.console import size
 from zoray._core import __version__
+from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.config.uploads import UPLOAD, name_in_upload
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import exists
@@ -130,6 +131,7 @@ def upload_files(
     if secret := [str(file) for file in files.values() if is_private_file(file, hidden)]:
         what = f"{shorten(secret)} would be uploaded, and lies among hidden data or in the folder of a privacy key."
         raise ConfigError(what, advice="move it to another folder, or put it on the cluster")
+    refuse_secrets_in_code(file for file in files.values() if file.suffix == ".py")
     with tempfile.TemporaryFile() as archive:
         try:
             total = sum(file.stat().st_size for file in files.values())

@@ -25,6 +25,7 @@ from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import is_private_file
 from launch._internal.stored.summary import read_log
 from zoray._core.config.load import RunFile
+from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.schema import RunConfig
 from zoray._core.system.deleting import remove_empty
 from zoray._core.system.file_clients import as_pattern
@@ -152,6 +153,7 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
     if not files:
         print(f"{config_path} names no files of this machine: there is nothing to upload")
         return
+    refuse_secrets_in_code(file for file in files.values() if file.suffix == ".py")
     with pod:
         with pod.start("digests", stdin=PIPE, stdout=PIPE) as process:
             reply = process.communicate(json.dumps(list(files)).encode())[0]

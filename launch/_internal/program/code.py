@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from launch._internal.program.pickling import Pickled, own_folder, pickle_objects, starts_run
+from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.lookup.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.deleting import Proof, remove_file
@@ -77,7 +78,8 @@ class Code:
             named: The run's other modules, each with its folder. They are copied, because a run has one such folder.
 
         Raises:
-            ConfigError: An object cannot be pickled, or shares a module with stored code that it does not replace.
+            ConfigError: An object cannot be pickled, or shares a module with stored code that it does not replace. Or
+                the code has a secret that cannot be left to the environment.
         """
         groups = defaultdict[str, dict[str, Any]](dict)
         for name, value in self.objects.items():
@@ -111,6 +113,9 @@ class Code:
             for entry in new.values():
                 entry["originals"] = file_name(content)
         write_stub(stub_path(folder, STUB), entries | new)
+        refuse_secrets_in_code(
+            [*folder.rglob("*.py"), *(folder / file_name(pickled.content) for _, pickled in pickles)]
+        )
         digest = hashlib.sha256()
         for path in sorted(folder.rglob("*.py")):
             digest.update(bytes(path.relative_to(folder)) + path.read_bytes())

@@ -11,6 +11,7 @@ import enum
 import functools
 import io
 import operator
+import os
 import random
 import sys
 import threading
@@ -28,6 +29,7 @@ import cloudpickle
 
 from zoray._core.user_code.functions import copied, folder_of_own
 from zoray._core.user_code.pickles import STUB
+from zoray._core.user_code.secret_references import with_references
 from zoray._core.user_code.variables import instructions
 from zoray.errors import ConfigError, reason
 
@@ -92,7 +94,7 @@ def pickle_objects(objects: Mapping[str, object], keys: Mapping[str, str]) -> Pi
     libraries = {"cloudpickle", *(name.partition(".")[0] for name in uses.modules - own)} - {"__main__"}
     versions = {name: str(getattr(sys.modules.get(name), "__version__", "")) for name in sorted(libraries)}
     return Pickled(
-        content,
+        with_references(content),
         {name: version for name, version in versions.items() if version and name not in sys.stdlib_module_names},
         sorted(own),
         uses.restores,
@@ -197,7 +199,7 @@ class _Uses:
                     if name in variables and not (callable(variables[name]) or isinstance(variables[name], ModuleType)):
                         with suppress(Exception):  # then the import has to make it
                             content = _Uses().dumps(variables[name])
-                            pickles.setdefault(module, {})[name] = content
+                            pickles.setdefault(module, {})[name] = with_references(content)
         return pickles
 
     def _set(self, owner: object, name: str, value: Any, label: str, depth: int = _DEPTH) -> Iterator[_Call]:
@@ -252,6 +254,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         uses = self._uses
         if name := _global_generator(value):  # as in `from random import choice`; no episode would seed a copy
             return resolve_name, (name,)
+        if value is os.environ:  # as in `from os import environ`; a copy would have all variables
+            return resolve_name, ("os:environ",)
         if isinstance(value, functools.cached_property):  # it has a lock
             return type(value), (value.func,), {"attrname": value.attrname}
         if isinstance(value, ModuleType):

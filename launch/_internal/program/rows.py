@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from zoray._core.config.no_secrets import refuse_secrets
+from zoray._masking import unmistakable_secrets
 from zoray.errors import DataError, reason
 
 _log = logging.getLogger(__name__)
@@ -25,6 +27,7 @@ def write_rows(data: object, folder: Path, key: str) -> Path:
 
     Raises:
         DataError: It is no data set, is empty, or has a value that no file holds.
+        ConfigError: A cell has a secret of the environment.
     """
     import pyarrow as pa
 
@@ -137,6 +140,8 @@ def _write_tables(tables: Iterable[Any], schema: Any, path: Path, key: str) -> s
     count = 0
     with pyarrow.parquet.ParquetWriter(path, schema) as writer:
         for table in tables:
+            for name, column in zip(table.column_names, table.columns, strict=True):
+                refuse_secrets(_secrets_among(column), f"{key}, column {name}")
             writer.write_table(table)
             count += len(table)
     if not count:
@@ -162,14 +167,44 @@ def _write_dicts(given: Iterable[Any], path: Path, key: str, metadata: Mapping[b
         if len(table) == len(rows) and all(repr(old) == repr(new) for old, new in zip(rows, cells, strict=True)):
             return _write_tables([table], table.schema, path, key)
     with path.open("w") as file:
+        secrets = [json.dumps(secret)[1:-1] for secret in unmistakable_secrets().values()]
         for number, row in enumerate(rows, start=1):
             try:
-                file.write(json.dumps(row) + "\n")
+                line = json.dumps(row)
             except TypeError as error:
                 what = f"A row cannot be stored: {reason(error)}."
                 advice = "Convert that value to a text, a number, a list or a dict."
                 raise DataError(what, where=f"{key}, row {number}", advice=advice) from error
+            if any(secret in line for secret in secrets):
+                refuse_secrets(row, f"{key}, row {number}")
+            file.write(line + "\n")
     return ".jsonl"
+
+
+def _secrets_among(column: Any) -> list[str]:
+    """Return the secrets that the strings in a column of Arrow have, at any depth."""
+    import pyarrow as pa
+    import pyarrow.compute
+
+    kind = column.type
+    if isinstance(column, pa.ChunkedArray):
+        inner = column.chunks
+    elif kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+        secrets = unmistakable_secrets().values()
+        return [secret for secret in secrets if pa.compute.match_substring(column, secret).true_count]
+    elif kind == pa.string_view():
+        inner = [column.cast(pa.large_string())]
+    elif isinstance(column, pa.DictionaryArray):
+        inner = [column.dictionary]
+    elif isinstance(column, pa.MapArray):
+        inner = [column.keys, column.items]
+    elif isinstance(column, pa.StructArray):
+        inner = column.flatten()
+    elif isinstance(column, pa.ExtensionArray):
+        inner = [column.storage]
+    else:
+        inner = [column.flatten()] if pa.types.is_nested(kind) and hasattr(column, "flatten") else []
+    return [secret for array in inner for secret in _secrets_among(array)]
 
 
 def plain(value: Any) -> Any:

@@ -22,6 +22,7 @@ from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.base import LOG
 from zoray._core.system.deleting import Proof
+from zoray._masking import mask_environment
 from zoray.errors import ResourceError, RunError, ZorayError
 
 _POLL_SECONDS = 0.5
@@ -149,7 +150,7 @@ def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:
         text: What may be stored of the error's message.
     """
     at = datetime.now(UTC).isoformat(timespec="seconds")
-    content = f"{_START_ERROR}{folder.name} failed at {at}, with status {error.exit_code}: {text}\n"
+    content = f"{_START_ERROR}{folder.name} failed at {at}, with status {error.exit_code}: {mask_environment(text)}\n"
     with suppress(OSError, StorageError):
         store = RunFolder.at(folder.output_dir).store
         if read_start_error(folder) or not store.read(_error_file(folder)):

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from zoray._core.config.adapter import follow_adapter
+from zoray._core.config.no_secrets import refuse_secrets
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.path_variables import expand_paths, is_of_a_run
 from zoray._core.config.recipe_choice import advice_on_implied, implied_method
@@ -270,6 +271,8 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str], is_new_ru
             _respell_number(document, keys)
     folders = [folder, Path.cwd()]
     expand_paths(document, _PATHS, folders, is_new_run=is_new_run, is_own_file=is_own_file)
+    if is_new_run:
+        refuse_secrets(document.data)
     for keys in _PATHS:
         _resolve(document.data, keys, folders[::-1] if document.is_overridden(keys) else folders)
     _read_chat_template(document)
@@ -348,6 +351,8 @@ def _override(document: Document, text: str) -> None:
     """Write one `a.b=value` into the document."""
     name, separator, value = text.partition("=")
     keys = tuple(name.strip().split("."))
+    refuse_secrets(name, "the command line")
+    refuse_secrets(value, name)
     if not separator or not all(keys):
         advice = "Write key=value or a.b=value."
         raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)

@@ -29,6 +29,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from zoray._core.config.uploads import with_texts
 from zoray._core.ledger.log import Ledger
 from zoray._core.lookup.old_names import old_members
 from zoray._core.store import open_store
@@ -37,6 +38,7 @@ from zoray._core.store.base import StorageError as StorageError
 from zoray._core.store.base import storage_error as storage_error
 from zoray._core.store.folder import FolderStore
 from zoray._core.system.files import absolute, is_uri, resolved
+from zoray._masking import mask_values, unmistakable_secrets
 from zoray.errors import ConfigError, LedgerError, RunError
 
 if TYPE_CHECKING:
@@ -298,7 +300,7 @@ class RunFolder:
 
     def write_state(self, state: Mapping[str, Any]) -> None:
         """Write who runs the run and where, or how it ended."""
-        self.store.write_state(state)
+        self.store.write_state(_masked(state))
 
     def read_state(self) -> dict[str, Any]:
         """Return what `write_state` wrote last, or empty if that is nothing, or damaged."""
@@ -306,7 +308,7 @@ class RunFolder:
 
     def append(self, table: Table, row: Mapping[str, Any]) -> None:
         """Add a row, which has a `step`, to a table of metrics."""
-        self.store.append(table_name(table), json.dumps(row) + "\n")
+        self.store.append(table_name(table), json.dumps(_masked(row)) + "\n")
 
     def rows(self, table: Table) -> Iterator[dict[str, Any]]:
         """Yield the rows of a table by step; of several rows of a step, the last.
@@ -370,3 +372,9 @@ def new_name(config: RunConfig, stem: str) -> str:
 def table_name(table: Table) -> str:
     """Return the name of a table's text in a store."""
     return f"metrics/{table}.jsonl"
+
+
+def _masked(record: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a record without the environment's secrets, which an error or the reply of a tool may repeat."""
+    secrets = unmistakable_secrets().values()
+    return with_texts(json.loads(json.dumps(record)), lambda text: mask_values(text, secrets)) if secrets else record

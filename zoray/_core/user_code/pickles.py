@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any, NotRequired, TypedDict
 
 from zoray._core.lookup.versions import frozen_part
+from zoray._core.user_code.secret_references import MissingSecretError
 from zoray.errors import ConfigError, reason
 
 PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
@@ -149,6 +150,8 @@ def _objects(folder: str, entry: Entry, name: str) -> dict[str, Any]:
         raise ConfigError(what, where=str(path), advice=f"use {entry['python']} on every machine of this run")
     try:
         return _load(path)[0]
+    except MissingSecretError:
+        raise
     except Exception as error:
         what = f"{name} cannot be loaded: {type(error).__name__}: {reason(error)}."
         versions = " ".join(f"{library}=={version}" for library, version in entry["versions"].items())
