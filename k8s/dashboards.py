@@ -296,7 +296,6 @@ def backprop_panels() -> list[Panel]:
 
 def reward_panels() -> list[Panel]:
     """Rewards, and the completions that they are given to."""
-    samples = latest("sample_reward", "rank, completion")
     without_reward = f"{rate('failed_rewards_total')} / {rate('answers_total')}"
     return [
         graph(
@@ -327,7 +326,7 @@ def reward_panels() -> list[Panel]:
             ("cut replies", latest("episode_cut_replies")),
         ),
         *plain_panels("Rewards"),
-        run_table("Sample completions", samples, {"reward": ("none", samples)}).height(5),
+        graph("Best and worst completion", ("{{rank}}", latest("sample_reward", "rank"))),
     ]
 
 

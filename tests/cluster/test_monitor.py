@@ -28,9 +28,10 @@ def test_pages_and_metrics_come_through_the_dashboard(cluster, request):
     request.addfinalizer(monitor.terminate)  # if it were killed, its Prometheus would stay
     cluster.run("submit", "run.yaml", "run_name=a", "max_steps=10000", f"metrics_port={metrics_port}", address)
     until(lambda: f":{page_port}/" in cluster.output("monitor"), "the pages")
+    (pages,) = re.findall(rf"http://127.0.0.1:{page_port}/\S+", cluster.output("monitor"))
 
     def data(query):
-        return json.load(build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{page_port}/page.json{query}"))
+        return json.load(build_opener(ProxyHandler({})).open(f"{pages}page.json{query}"))
 
     def page():
         return data("?run=a")["runs"][0]

@@ -149,7 +149,8 @@ class Cluster:
     def status(self, run: str) -> Any:
         """What the run's coordinator replies at /status; None if there is none."""
         try:
-            url = json.loads(self.file(run, "state.json"))["metrics_url"].replace("/metrics", "/status")
+            state = json.loads(self.file(run, "state.json"))
+            url = state["metrics_url"].replace("/metrics", f"/{state['page_token']}/status")
             with self.network(), build_opener(ProxyHandler({})).open(url, timeout=5) as reply:
                 return json.load(reply)
         except (OSError, ValueError, KeyError):

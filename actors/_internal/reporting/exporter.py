@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
+from pathlib import PurePath
 from typing import Any
 
 import psutil
@@ -30,11 +32,6 @@ _BUCKETS = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 30
 _REPLICA_INTERVAL = 5.0
 """Seconds between two updates of the metrics that each replica has."""
 
-_SAMPLE_INTERVAL = 60.0
-"""Seconds between two sample completions. Each text is a new series for Prometheus."""
-
-_SAMPLE_LENGTH = 200
-
 _PRIVATE_RESOLUTION = 600
 """Seconds to which a private run rounds down the time of its last commit. The alert on stalls needs no more."""
 
@@ -50,7 +47,7 @@ _NO_FAULTS = ("checks", "steps_redone")
 
 @old_members(answered="count_completions")
 class Exporter:
-    """Metrics of one run. All have the label `run`."""
+    """Metrics of one run. All have the label `run`. They need no token, so no label has a text or a path."""
 
     def __init__(self, run: str, model: str, max_steps: int, estimator: str = "spsa") -> None:
         self.registry = CollectorRegistry()
@@ -60,7 +57,6 @@ class Exporter:
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         self._shard_sizes: dict[str, list[dict[str, float]]] = {}
         self._has_accuracy = False
-        self._samples_updated = -_SAMPLE_INTERVAL
         self._metrics = {
             metric.name: _KINDS[metric.kind](
                 f"zoray_{metric.name}", metric.help, ("run", *metric.labels), registry=self.registry
@@ -69,6 +65,8 @@ class Exporter:
         }
         self._of_columns = [metric for metric in exported() if metric.column and metric.name != LOSS.name]
         self._set_state("starting")
+        if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", model):  # as on the hub
+            model = PurePath(model.partition("?")[0]).name
         self._series("run_info", __version__, model, estimator).set(1)
         # A counter that starts at 0 shows its first increase. A gauge has no series before its first value, since a
         # loss of 0 would be the best there ever was.
@@ -245,11 +243,9 @@ class Exporter:
         self._series("answers_total").inc(report.answers)
         self._series("answer_tokens_total").inc(report.tokens)
         self._series("failed_rewards_total").inc(report.failed)
-        if math.isfinite(report.best[0]) and time.monotonic() - self._samples_updated >= _SAMPLE_INTERVAL:
-            self._samples_updated = time.monotonic()
-            self._clear("sample_reward")
-            for rank, (reward, text) in (("best", report.best), ("worst", report.worst)):
-                self._series("sample_reward", rank, text[:_SAMPLE_LENGTH]).set(reward)
+        if math.isfinite(report.best[0]):
+            self._series("sample_reward", "best").set(report.best[0])
+            self._series("sample_reward", "worst").set(report.worst[0])
 
     @old_arguments(rewards="metric")
     def committed(

@@ -2,16 +2,18 @@
 
 The HTTP server is for browsers, for Prometheus and for `zoray status`, `scale` and `stop`:
 
-    /, /page.json, /plotly.js                  the run's page; open to everybody
-    /metrics, /status                          open to everybody
+    /metrics                                   open to everybody
+    /PAGE_TOKEN/                               the run's page, with page.json, plotly.js and status below it
+    /status                                    needs the page's token or the run's
     /scale?replicas=12&memory=...&grow=true    needs the run's token
     /machines?exclude=w1,w2&admit=w3           needs the run's token
     /stop                                      needs the run's token
 
 The last four reply with a `RunStatus` as JSON, from before the change.
 
-The token is in the run's folder, in a file that only the owner of the run can read. A bucket has no token, because all
-its readers could use it: requests go through its relay.
+The page's token is in the run's state and log: whoever can read the run may see its page. The run's token is in a file
+that only the owner of the run can read. A bucket has none, because all its readers could use it: requests go through
+its relay.
 The server of a local run listens on loopback alone, that of a cluster on all interfaces.
 """
 
@@ -26,7 +28,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Protocol
 from urllib.parse import urlsplit
@@ -40,7 +42,7 @@ from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.gpu_metrics import read_gpus
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.page.data import encode, live_commands, run_data
-from actors._internal.reporting.page.site import Site
+from actors._internal.reporting.page.site import Site, require_token
 from actors._internal.reporting.public import public_status
 from actors._internal.reporting.record import RecordReader
 from actors._internal.reporting.scrapes import Scrapes
@@ -115,7 +117,7 @@ class Frontend:
         self._url = ""
 
     async def serve(self, last_url: str) -> None:
-        """Start the HTTP server, and write its URL into the state. A successor keeps the last port if it can."""
+        """Start the HTTP server, and write its URL into the state. A successor keeps the address if it can."""
         term = self._coordinator.term
         port = self._coordinator.config.metrics_port
         journal = self._coordinator.journal
@@ -126,15 +128,19 @@ class Frontend:
                 self._watchers.append(asyncio.create_task(self._watch_gpus()))
         self._watchers.append(asyncio.create_task(self._watch_machines()))
         term.check()  # the server writes a new token
+        token = secrets.token_hex(16)
         if term.is_takeover:
-            self._server = await serve_in_place(self._coordinator, port or urlsplit(last_url).port or 0, wait=port > 0)
+            token = self._coordinator.folder.read_state().get("page_token", token)
+            last_port = port or urlsplit(last_url).port or 0
+            self._server = await serve_in_place(self._coordinator, last_port, token, wait=port > 0)
         else:
-            self._server = serve(self._coordinator, port)
+            self._server = serve(self._coordinator, port, token)
         if port not in (0, actual := self._server.server_port):
             journal.warn(f"port {port} is still in use: metrics are on port {actual}")
         self._url = self._server.metrics_url
+        journal.progress = replace(journal.progress, page_token=token)
         journal.serving(self._url)
-        self.write_state("starting", metrics_url=self._url)
+        self.write_state("starting", metrics_url=self._url, page_token=token)
 
     def start_relay(self) -> None:
         """Begin to serve the users who reach the run's store, and not its cluster."""
@@ -175,7 +181,7 @@ class Frontend:
             # If they cannot, the replica has warned of it.
             if ledger.header["identity"]["proof"].get("by_row") and not config.engine_rule.is_external:
                 journal.say("self-check passed: this model can run several SPSA directions in one forward pass")
-        self.write_state("running", metrics_url=self._url)
+        self.write_state("running", metrics_url=self._url, page_token=journal.progress.page_token)
 
     def warn_of_idle_replicas(self, replicas: int, step: int) -> None:
         config = self._coordinator.config.model_copy(update={"grow": self._coordinator.grow})
@@ -266,24 +272,26 @@ def _machines_in(query: Mapping[str, str]) -> list[list[str]]:
 class Server:
     """Serves a coordinator in its event loop, from now until `close`."""
 
-    def __init__(self, coordinator: Controlled, listener: socket.socket) -> None:
+    def __init__(self, coordinator: Controlled, listener: socket.socket, page_token: str) -> None:
         self.server_port: int = listener.getsockname()[1]
         self._coordinator = coordinator
+        self._page_token = page_token
         self._token = secrets.token_urlsafe()
         coordinator.folder.store.keep_token(self._token)
         self.scrapes = Scrapes()
         self._reader = RecordReader(coordinator.folder)
         app = web.Application()
-        app.add_routes(Site(self._page).routes())
         routes = {
             "/metrics": self._metrics,
             "/status": self._status,
+            "/{token}/status": self._status,
             "/scale": self._scale,
             "/machines": self._machines,
             "/stop": self._stop,
         }
         for path, handler in routes.items():
             app.add_routes([web.get(path, handler, allow_head=False), web.post(path, handler)])
+        app.add_routes(Site(self._page, page_token).routes())
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
         self._starting = asyncio.create_task(self._start(listener))
 
@@ -313,7 +321,7 @@ class Server:
         commands = live_commands(status.run if private or address else self._coordinator.folder.reference, address)
         config = self._coordinator.config.model_dump(mode="json")
         run = await asyncio.to_thread(run_data, self._reader, status, commands, private, config)
-        return encode({"runs": [run], "links": {"Metrics": "metrics", "Status": "status"}})
+        return encode({"runs": [run], "links": {"Metrics": "../metrics", "Status": "status"}})
 
     async def _metrics(self, request: web.Request) -> web.Response:
         if "copy" not in request.query:  # the job's own copy is not a scrape that the run's end waits for
@@ -322,10 +330,11 @@ class Server:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _status(self, request: web.Request) -> web.Response:
+        require_token(request.match_info.get("token") or _bearer(request), self._page_token, self._token)
         return web.json_response(asdict(public_status(self._coordinator.status()), dict_factory=with_rewards_flag))
 
     async def _scale(self, request: web.Request) -> web.Response:
-        self._require_token(request)
+        require_token(_bearer(request), self._token)
         before = await self._status(request)
         try:
             replicas = int(request.query["replicas"])
@@ -342,7 +351,7 @@ class Server:
         return before
 
     async def _machines(self, request: web.Request) -> web.Response:
-        self._require_token(request)
+        require_token(_bearer(request), self._token)
         before = await self._status(request)
         try:
             self._coordinator.choose_machines(*_machines_in(request.query))
@@ -351,18 +360,17 @@ class Server:
         return before
 
     async def _stop(self, request: web.Request) -> web.Response:
-        self._require_token(request)
+        require_token(_bearer(request), self._token)
         before = await self._status(request)
         self._coordinator.stop()
         return before
 
-    def _require_token(self, request: web.Request) -> None:
-        given = request.headers.get("Authorization", "").encode(errors="replace")
-        if not secrets.compare_digest(given, f"Bearer {self._token}".encode()):
-            raise web.HTTPForbidden
+
+def _bearer(request: web.Request) -> str:
+    return request.headers.get("Authorization", "").removeprefix("Bearer ")
 
 
-def serve(coordinator: Controlled, port: int) -> Server:
+def serve(coordinator: Controlled, port: int, page_token: str) -> Server:
     """Start a server on a port, or on any free one (0). Call it in the coordinator's event loop.
 
     Raises:
@@ -378,10 +386,10 @@ def serve(coordinator: Controlled, port: int) -> Server:
             where="metrics_port",
             advice="choose another port, or 0 for any free one",
         ) from error
-    return Server(coordinator, listener)
+    return Server(coordinator, listener, page_token)
 
 
-async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Server:
+async def serve_in_place(coordinator: Controlled, port: int, page_token: str, wait: bool) -> Server:
     """Start a server on the port of the last coordinator, or else on any free one.
 
     Args:
@@ -390,9 +398,9 @@ async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Serv
     deadline = time.monotonic() + (_PORT_TIMEOUT if wait else 0.0)
     while True:
         with suppress(ResourceError):
-            return serve(coordinator, port)
+            return serve(coordinator, port, page_token)
         if time.monotonic() >= deadline:
-            return serve(coordinator, 0)
+            return serve(coordinator, 0, page_token)
         await asyncio.sleep(0.1)
 
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Protocol
+from urllib.parse import urljoin
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
 from zoray._core.lookup.old_names import old_arguments, old_members
@@ -74,6 +75,7 @@ class Progress:
         transfer_share: Share of the time of recent passes in which they waited for weights or activations. None for
             resident replicas, and while it is not known.
         first_step, last_step: Steps of the evaluations `first` and `last`.
+        page_token: Token that opens the run's page and `/status`. It allows no change.
     """
 
     step: int
@@ -125,6 +127,7 @@ class Progress:
     transfer_share: float | None = None
     first_step: int | None = None
     last_step: int | None = None
+    page_token: str = ""
 
     @property
     def step_examples(self) -> int:
@@ -143,8 +146,8 @@ class Progress:
 
     @property
     def page_url(self) -> str:
-        """Return the address of the run's page, or empty if it has no server."""
-        return self.metrics_url.removesuffix("metrics")
+        """Return the address of the run's page with its token, or empty if it has no server."""
+        return self.metrics_url and urljoin(self.metrics_url, f"./{self.page_token}/")
 
     @property
     def scope(self) -> str:

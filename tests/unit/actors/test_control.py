@@ -8,10 +8,14 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
+from urllib.parse import urlsplit
 
 import pytest
+from prometheus_client import generate_latest
 
 from actors._internal.reporting.exporter import Exporter
 from actors._internal.reporting.frontend import serve
@@ -46,14 +50,14 @@ def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
     coordinator: Any = Coordinator(tmp_path)
 
     async def check() -> None:
-        server = serve(coordinator, 0)
+        server = serve(coordinator, 0, "reader")
         port = server.server_port
         assert 'zoray_max_steps{run="r"} 9.0' in await ask(port, "/metrics", "")
-        progress = json.loads(await ask(port, "/status", ""))["progress"]
+        progress = json.loads(await ask(port, "/status", "reader"))["progress"]
         assert progress["step"] == 3 and progress["rewards"] is False
-        for path in ("/stop", "/scale?replicas=5"):
+        for path, token in product(("/stop", "/scale?replicas=5", "/machines?exclude=a"), ("a guess", "reader")):
             with pytest.raises(urllib.error.HTTPError, match="403"):
-                await ask(port, path, "a guess")
+                await ask(port, path, token)
         assert coordinator.asked == [] and coordinator.folder.token_path.stat().st_mode & 0o077 == 0
         for path in ("/stop", "/scale?replicas=5", "/scale?replicas=6&memory=%7Bkind%3A+streamed%7D"):
             await ask(port, path, coordinator.folder.token_path.read_text())
@@ -69,16 +73,44 @@ def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
     asyncio.run(check())
 
 
+def test_the_page_and_the_status_need_a_token(tmp_path: Path) -> None:
+    coordinator: Any = Coordinator(tmp_path)
+
+    async def check() -> None:
+        server = serve(coordinator, 0, "reader")
+        port = server.server_port
+        for start, name in product(("/", "//", "/guess/", "/%C3%A9/"), ("", "page.json", "status")):
+            with pytest.raises(urllib.error.HTTPError, match="403"):
+                await ask(port, start + name, "")
+        page = urlsplit(Progress(0, 9, metrics_url=server.metrics_url, page_token="reader").page_url).path
+        assert "<html" in await ask(port, page, "")
+        assert await ask(port, f"{page}status", "") == await ask(port, "/status", "reader")
+        assert await ask(port, "/status", coordinator.folder.token_path.read_text())
+        await server.close()
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(
+    ("model", "shown"), [("org/model", "org/model"), ("/home/private/model", "model"), ("s3://private/model/", "model")]
+)
+def test_the_metrics_have_no_completion_and_no_path(model: str, shown: str) -> None:
+    exporter = Exporter("r", model, 9)
+    exporter.count_completions(Mock(spread=1, answers=2, tokens=9, failed=0, best=(2, "private"), worst=(1, "private")))
+    metrics = generate_latest(exporter.registry).decode()
+    assert "private" not in metrics and f'model="{shown}"' in metrics and '{rank="best",run="r"} 2.0' in metrics
+
+
 def test_a_failure_waits_for_the_next_scrape_only_if_the_run_is_scraped(tmp_path: Path) -> None:
     coordinator: Any = Coordinator(tmp_path)
 
     async def check() -> None:
-        server = serve(coordinator, 0)
+        server = serve(coordinator, 0, "reader")
         await asyncio.wait_for(server.wait_for_scrape(), 10)
         assert "zoray_failure_timestamp_seconds{" not in await ask(server.server_port, "/metrics", "")
         coordinator.exporter.failed("numerics")
         waiting = asyncio.create_task(server.wait_for_scrape())
-        await ask(server.server_port, "/status", "")
+        await ask(server.server_port, "/status", "reader")
         assert not waiting.done()
         assert 'reason="numerics"' in await ask(server.server_port, "/metrics", "")
         await asyncio.wait_for(waiting, 10)

@@ -7,6 +7,8 @@ import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.error import HTTPError
+from urllib.parse import urljoin
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -92,6 +94,8 @@ def test_the_pages_need_no_other_program(tmp_path, monkeypatch, capsys):
     def look_and_interrupt(seconds: float) -> None:
         (url,) = re.findall(r"http://\S+", capsys.readouterr().out)
         replies.append(json.load(build_opener(ProxyHandler({})).open(f"{url}page.json")))
+        with pytest.raises(HTTPError, match="403"):
+            build_opener(ProxyHandler({})).open(urljoin(url, "/page.json"))
         raise KeyboardInterrupt
 
     monkeypatch.setenv("PATH", str(tmp_path))

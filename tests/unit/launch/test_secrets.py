@@ -4,6 +4,7 @@ import asyncio
 import json
 from pathlib import Path
 from unittest.mock import Mock
+from urllib.parse import urljoin
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -73,13 +74,13 @@ def test_nothing_that_a_run_shows_has_a_secret(tmp_path, monkeypatch):
     shown = {}
     close = Server.close
 
-    def read_routes(port):
-        for route in ("page.json", "status", "metrics?copy"):
-            with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/{route}") as reply:
+    def read_routes(page):
+        for route in ("page.json", "status", "/metrics?copy"):
+            with build_opener(ProxyHandler({})).open(urljoin(page, route)) as reply:
                 shown[route] = reply.read()
 
     async def read_and_close(server):
-        await asyncio.to_thread(read_routes, server.server_port)
+        await asyncio.to_thread(read_routes, server._coordinator.status().progress.page_url)
         await close(server)
 
     monkeypatch.setattr(Server, "close", read_and_close)
@@ -91,7 +92,7 @@ def test_nothing_that_a_run_shows_has_a_secret(tmp_path, monkeypatch):
     (events,) = Path("runs/first/tensorboard").glob("events.*")
     shown |= {path.name: path.read_bytes() for path in (Path("page.html"), events, *Path("adapter").iterdir())}
     assert [name for name, content in shown.items() if MARKER.encode() in content] == []
-    assert shown["README.md"] and shown["metrics?copy"] and b"--hf-token" in shown[events.name]
+    assert shown["README.md"] and shown["/metrics?copy"] and b"--hf-token" in shown[events.name]
     for name in ("page.json", "status", "page.html"):
         assert b"TimeoutError" in shown[name] and b"leaky_grader.py:11 in post" in shown[name]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
@@ -16,7 +17,7 @@ from aiohttp import web
 from zoray.errors import ResourceError, ZorayError
 
 Load = Callable[[tuple[str, ...]], Awaitable[bytes]]
-"""Returns the page's JSON for the runs that its address names, as in `/?run=a&run=b`."""
+"""Returns the page's JSON for the runs that its address names, as in `?run=a&run=b`."""
 
 _HERE = Path(__file__).parent
 
@@ -44,23 +45,31 @@ def document(data: bytes | None = None) -> str:
 
 
 class Site:
-    """Serves the page and its data. It never calls `load` twice at a time."""
+    """Serves the page and its data below `/TOKEN/`. It never calls `load` twice at a time.
 
-    def __init__(self, load: Load) -> None:
+    The token is in the path, so that the page's relative links carry it. A cookie would go to all ports of the host.
+    """
+
+    def __init__(self, load: Load, token: str) -> None:
         self._load = load
+        self._token = token
         self._lock = asyncio.Lock()
         self._recent: dict[tuple[str, ...], tuple[float, bytes]] = {}
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes, all of which only read."""
-        return [web.get(path, self._reply) for path in ("/", "/plotly.js", "/page.json")]
+        return [web.get("/{path:.*}", self._reply)]
 
     async def _reply(self, request: web.Request) -> web.StreamResponse:
+        token, slash, name = request.match_info["path"].partition("/")
+        require_token(token + slash, f"{self._token}/")
         try:
-            if request.path == "/":
+            if not name:
                 return web.Response(text=document(), content_type="text/html")
-            if request.path == "/plotly.js":
+            if name == "plotly.js":
                 return web.FileResponse(_library())
+            if name != "page.json":
+                raise web.HTTPNotFound
             body = await self._data(tuple(request.query.getall("run", ())))
             return web.Response(body=body, content_type="application/json", headers={"Cache-Control": "no-store"})
         except (ZorayError, OSError) as error:
@@ -73,6 +82,13 @@ class Site:
                 body = await self._load(runs)
                 self._recent[runs] = (time.monotonic() + _FRESH_SECONDS, body)
             return self._recent[runs][1]
+
+
+def require_token(given: str, *accepted: str) -> None:
+    """Refuse a request with status 403, unless it has given one of the accepted tokens."""
+    if not any(secrets.compare_digest(given.encode(errors="replace"), token.encode()) for token in accepted):
+        advice = "For a page, open the whole address that `zoray status` or `zoray monitor` prints."
+        raise web.HTTPForbidden(text=f"The token is missing or wrong. {advice}")
 
 
 def _library() -> Path:
