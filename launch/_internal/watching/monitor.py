@@ -231,7 +231,7 @@ def find_grafana() -> list[str] | None:
 
 
 def grafana_settings(folder: Path, port: int) -> dict[str, str]:
-    """Return the environment variables of Grafana: everybody on this machine may look."""
+    """Return the environment variables of Grafana: everybody on this machine may look, and nobody can log in."""
     settings = {
         "GF_PATHS_PLUGINS": str(folder / "grafana" / "plugins"),
         # An update unloads a bundled plugin before it finds that it may not replace it.
@@ -243,6 +243,9 @@ def grafana_settings(folder: Path, port: int) -> dict[str, str]:
         "GF_SERVER_HTTP_PORT": str(port),
         "GF_AUTH_ANONYMOUS_ENABLED": "true",
         "GF_AUTH_ANONYMOUS_ORG_ROLE": "Viewer",
+        # Its database may have the password `admin` from an earlier start, which no setting replaces.
+        "GF_AUTH_BASIC_ENABLED": "false",
+        "GF_AUTH_DISABLE_LOGIN_FORM": "true",
     }
     if os.path.isdir(_PACKAGED_PLUGINS):
         settings["GF_PATHS_BUNDLED_PLUGINS"] = _PACKAGED_PLUGINS

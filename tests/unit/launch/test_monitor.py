@@ -88,6 +88,12 @@ def test_a_packages_grafana_starts_without_its_wrapper_and_prometheus_outlives_i
     assert "updates: false" in printed[-1] and not capsys.readouterr().out
 
 
+def test_nobody_can_log_in_to_grafana(tmp_path):
+    settings = monitor.grafana_settings(tmp_path, 1)
+    assert (settings["GF_AUTH_BASIC_ENABLED"], settings["GF_AUTH_DISABLE_LOGIN_FORM"]) == ("false", "true")
+    assert settings["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
+
+
 def test_the_pages_need_no_other_program(tmp_path, monkeypatch, capsys):
     replies = []
 
