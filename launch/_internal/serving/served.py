@@ -9,14 +9,15 @@ import threading
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import closing
 from queue import SimpleQueue
 from tempfile import NamedTemporaryFile
 from typing import Any
 
 import torch
 from aiohttp import web
+from httpx2 import Response
 from pydantic import BaseModel, ConfigDict, ValidationError
-from requests import Response
 
 from actors._internal.worker.yielding import serving_request
 from launch._internal.results.stored import open_run, place_of, restore
@@ -214,8 +215,8 @@ class VllmServedModel(Served):
 
 
 def _pieces_of(response: Response) -> Pieces:
-    with response:
-        yield from response.iter_content(None)
+    with closing(response):
+        yield from response.iter_bytes()
 
 
 class _ClassifyRequest(BaseModel):

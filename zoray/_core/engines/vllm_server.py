@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -19,15 +18,15 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import httpx2
 import psutil
-import requests
 from filelock import FileLock
 
 from zoray._core.engines.vllm_command import server_arguments, server_program
 from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
-from zoray._core.system import direct_http, pulse
+from zoray._core.system import pulse
 from zoray._core.system.deleting import Proof, remove_tree
 from zoray._masking import argument_value, mask_secrets, mask_values
 from zoray.errors import EngineEnded, ModelError
@@ -72,8 +71,7 @@ class VllmServer:
         layers: Names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
 
     Attributes:
-        address: URL of its OpenAI-compatible API.
-        folder: Folder into which adapters are written.
+        folder: Folder with the server's socket, into which adapters are written. Only its owner can enter it.
 
     Raises:
         ModelError: vLLM is missing, or does not start.
@@ -81,9 +79,10 @@ class VllmServer:
 
     def __init__(self, config: EngineKeys, adapters: int, length: int | str, layers: Iterable[str] = ()) -> None:
         task: Any = config.task
-        port = _free_port()
-        self.address = f"http://127.0.0.1:{port}"
         self.folder = Path(tempfile.mkdtemp(prefix="zoray-", dir=_shared_memory_folder()))
+        # Every local user can reach a port, and vLLM's API key guards neither /adapters nor /invocations.
+        socket = self.folder / "socket"
+        self._client = _client_of(socket)
         self.sampling = {
             "max_tokens": task.max_new_tokens,
             "temperature": task.temperature,
@@ -102,7 +101,7 @@ class VllmServer:
             weight_files(config)  # download them now, or that would count toward the startup timeout
         watchdog = ["sh", "-c", _UNTIL_PARENT_ENDS, str(os.getpid()), str(self.folder)]
         model, *options = server_arguments(config, adapters, length, layers)
-        arguments = [model, "--host=127.0.0.1", f"--port={port}", *options]
+        arguments = [model, f"--uds={socket}", *options]
         with starting_alone(config.gpus_per_replica), self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [*watchdog, *program, *arguments],
@@ -166,24 +165,25 @@ class VllmServer:
     def unload(self, name: str) -> None:
         self._call("/v1/unload_lora_adapter", {"lora_name": name})
 
-    def send(self, path: str, body: Mapping[str, Any], stream: bool = False) -> requests.Response:
+    def send(self, path: str, body: Mapping[str, Any], stream: bool = False) -> httpx2.Response:
         """Send a request, and return the response. With `stream`, its body is still to be read.
 
         Raises:
             ModelError: vLLM refuses it.
             EngineEnded: vLLM has ended.
         """
-        options = {"data": json.dumps(body), "headers": {"Content-Type": "application/json"}, "stream": stream}
+        request = self._client.build_request("POST", path, content=json.dumps(body))
         try:
             with pulse.waiting(_USUAL_REQUEST_SECONDS):
-                return direct_http.request("POST", self.address + path, timeout=_REQUEST_SECONDS, **options)
-        except requests.HTTPError as error:
-            text = error.response.text
-            with suppress(ValueError, KeyError, TypeError):
-                text = json.loads(text)["error"]["message"]
-            raise ModelError(f"vLLM refuses a request: {text[:300]}", where=f"task.engine, {path}") from error
-        except OSError as error:
+                response = self._client.send(request, stream=stream)
+            if response.is_success:
+                return response
+            text = response.read().decode(errors="replace")
+        except httpx2.TransportError as error:
             raise EngineEnded(f"vLLM has ended: {self._first_error()}", where="task.engine") from error
+        with suppress(ValueError, KeyError, TypeError):
+            text = json.loads(text)["error"]["message"]
+        raise ModelError(f"vLLM refuses a request: {text[:300]}", where=f"task.engine, {path}")
 
     def close(self) -> None:
         """End the server and all that it has started, and delete its files."""
@@ -200,8 +200,8 @@ class VllmServer:
     def _wait_until_ready(self) -> None:
         deadline = time.monotonic() + _START_SECONDS
         while self._process.poll() is None and time.monotonic() < deadline:
-            with suppress(OSError):
-                direct_http.request("GET", f"{self.address}/health", timeout=5)
+            with suppress(httpx2.HTTPError):
+                self._client.get("/health", timeout=5).raise_for_status()
                 return
             time.sleep(0.5)
         if self._process.poll() is None:
@@ -245,6 +245,7 @@ def _environment(config: EngineKeys, python: str) -> dict[str, str]:
     required = {
         "PATH": os.pathsep.join([programs, *os.get_exec_path()]),  # vLLM runs `ninja` from its own environment
         "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True",
+        "VLLM_API_KEY": "",  # that of the user's own servers
         "VLLM_NO_USAGE_STATS": "1",
         "OMP_NUM_THREADS": str(config.threads_per_replica),
         "PYTHONPATH": "",
@@ -252,10 +253,16 @@ def _environment(config: EngineKeys, python: str) -> dict[str, str]:
     return {**defaults, **os.environ, **required}
 
 
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
+def _client_of(socket: Path) -> httpx2.Client:
+    # All rows are sent at once, and no connection is kept: vLLM may close an idle one just as it is used again.
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
+    return httpx2.Client(
+        transport=httpx2.HTTPTransport(uds=str(socket), limits=limits, trust_env=False),
+        base_url="http://vllm",
+        headers={"Content-Type": "application/json"},
+        timeout=httpx2.Timeout(_REQUEST_SECONDS, connect=None),  # with a timeout, a full backlog is an error at once
+        trust_env=False,
+    )
 
 
 def _shared_memory_folder() -> str | None:
