@@ -7,8 +7,6 @@ import os
 from pathlib import Path
 from typing import Any
 
-from requests import HTTPError
-
 from zoray._core.system import direct_http
 from zoray.errors import ResourceError, reason
 
@@ -61,7 +59,7 @@ class RunObjects:
         try:
             return direct_http.request(method, url, json=patch, headers=headers, verify=authority, timeout=10).json()
         except OSError as error:
-            if may_be_missing and isinstance(error, HTTPError) and error.response.status_code == 404:
+            if may_be_missing and getattr(getattr(error, "response", None), "status_code", None) == 404:
                 return None
             what = f"Kubernetes' API server has failed a request: {reason(direct_http.root_cause(error))}."
             advice = "apply all objects that `zoray render --plain` prints, and let pods reach the API server"

@@ -402,13 +402,14 @@ def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> s
 def _ask_hub(name: str, revision: str | None, retry: bool) -> str:
     from huggingface_hub import HfApi, utils
 
-    utils.validate_repo_id(name)
+    hub: Any = utils  # type checkers do not see its lazy exports
+    hub.validate_repo_id(name)
     count_waits_as_progress()
     url = f"{HfApi().endpoint}/api/models/{name}" + (f"/revision/{quote(revision, safe='')}" if revision else "")
     retries: Any = {"max_retries": 2} if retry else {"retry_on_exceptions": (), "retry_on_status_codes": ()}
     # `HfApi.model_info` does not retry, and all replicas of a run ask at the same time.
-    reply = utils.http_backoff("GET", url, headers=utils.build_hf_headers(), timeout=_TIMEOUT_SECONDS, **retries)
-    utils.hf_raise_for_status(reply)
+    reply = hub.http_backoff("GET", url, headers=hub.build_hf_headers(), timeout=_TIMEOUT_SECONDS, **retries)
+    hub.hf_raise_for_status(reply)
     info = reply.json()
     if info.get("gated"):
         HfApi().auth_check(name)
