@@ -25,10 +25,10 @@ QUICK_WORKERS ?= 2
 SLOW_WORKERS ?= 3
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
-test test-slow test-release release-marked test-previous test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
+test test-slow test-release release-marked test-environments test-vllm cluster newest other-rays: export RAY_worker_niceness = 0
 
 .PHONY: help .venv install quickstart quickstart-reward \
-	test test-slow test-release test-previous test-environments lowest newest vllm test-vllm \
+	test test-slow test-release test-environments lowest newest vllm test-vllm \
 	other-rays cluster kubernetes-image kubernetes kubernetes-short simulate soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
@@ -64,13 +64,10 @@ test-slow: .venv/.stamp ## the other tests of every change, also on several Ray 
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)" $(TESTS)
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: several hours
-	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-previous test-environments lowest newest other-rays release-pods
+	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-environments lowest newest other-rays release-pods
 
 release-marked: .venv/.stamp
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments $(TESTS)
-
-test-previous: .venv/.stamp ## the previous release's tests of public behavior, on today's code; TESTS="PATH -k WORD"
-	$(BIN)/python -m tests.compatibility.previous.tree $(PYTEST_OPTIONS) $(IN_WORKERS) $(QUICK_WORKERS) $(TESTS)
 
 # In a folder that only these tests see. The file has all that the packages need beyond .venv.
 .venv/environments/.stamp: tests/environments/requirements.txt .venv/.stamp

@@ -27,5 +27,3 @@ docs/design.md follows the stages inside a `Worker` and a `Committer`.
 To follow a replica from its start to its first pass, read `zoray._core.transport.records` and `cluster/handshake.py`.
 To follow a guest, begin with `joining/life.py`.
 """
-
-import zoray  # noqa: F401 (its hook for the names of earlier releases must come before any module of this package)

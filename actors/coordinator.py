@@ -191,7 +191,7 @@ class Coordinator:
                     self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
                     if isinstance(event, messages.MachinesSilent) and event.since:
                         self._summers.interrupt()
-                for action in actions if self._reports_first else _requests_first(actions):
+                for action in _requests_first(actions):
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
                     await self._compact(floor, clock())
@@ -215,7 +215,7 @@ class Coordinator:
                 if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
                     self._summers.spread(await self._commits(commit.step, commit.step + 1))
             case messages.Report(record):
-                for _ in range(0 if self._reports_first else _TURNS_TO_SEND):
+                for _ in range(_TURNS_TO_SEND):
                     await asyncio.sleep(0)
                 await self.report(record)
             case messages.Rewind(step):
@@ -315,7 +315,7 @@ class Coordinator:
                 await self._in_store(self.journal.carry_on_counting)
             await self._frontend.serve(before.get("metrics_url", ""))
             if resume:  # before the model is loaded, so that damaged files are reported at once
-                self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
+                self.ledger = await self._in_store(partial(self.folder.open_ledger, writable=True, quick=True))
                 handshake.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 handshake.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
                 self._keeper.claim(self.ledger.next_step)
@@ -433,10 +433,6 @@ class Coordinator:
             await self._in_store(self.folder.store.flush)
         if record.update is not None and not record.update.commit.applied:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
-
-    @property
-    def _reports_first(self) -> bool:
-        return type(self).report is not Coordinator.report
 
     def _set_growth(self, grow: bool | None) -> None:
         """Turn growth on or off, or raise a `ConfigError` before anything has changed. None keeps it as it is."""

@@ -32,7 +32,6 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.header import Header, Prepared
 from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
-from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import AT_STOP
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
@@ -65,7 +64,6 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 if TYPE_CHECKING:
     from actors._internal.worker.first_weights import FirstWeights
     from zoray._core.batches import Batches
-    from zoray._core.data.base import Task
     from zoray._core.data.parallel import Spread
     from zoray._core.replica import Replica
     from zoray._core.run.snapshot import Agreed, Uploads
@@ -76,7 +74,6 @@ _LOOK_TIMEOUT = 10.0
 """Seconds to find out which files a machine has."""
 
 
-@old_members(introduce="handshake", make_core_file="make_trainable_file", meet="open_rendezvous")
 class ReplicaActor:
     """One process of a replica: the whole replica, or one shard. `zoray._core.transport.records` lists its requests.
 
@@ -173,8 +170,6 @@ class ReplicaActor:
         data_digest: str = "",
         run: str = "",
         stores_tokens: bool = True,
-        *,
-        meeting: str | None = None,
     ) -> None:
         """Load the base model and the data. A process may be loaded again, also for another run.
 
@@ -186,7 +181,6 @@ class ReplicaActor:
             data_digest: Digest of the run's training data, if it is known.
             run: Path or URI of the run, where its machines share a cache of tokenized data. Empty if they share none.
             stores_tokens: Whether this process may write to that cache.
-            meeting: Earlier name of `rendezvous`.
 
         Raises:
             ZorayError: The model, the data and the configuration do not fit each other, or there is too little memory.
@@ -207,7 +201,6 @@ class ReplicaActor:
         from zoray._core.models.own_blocks import why_no_cuts
         from zoray._core.models.source import load_tokenizer
 
-        rendezvous = meeting or rendezvous
         self._unload()
         gc.collect()  # frees the model of the run before
         self.name = name
@@ -234,8 +227,7 @@ class ReplicaActor:
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
-            is_of_run = functools.partial(self._has_data, data_digest) if data_digest else None
-            open_task = functools.partial(load_task, config, tokenizer, preparation=preparation, is_of_run=is_of_run)
+            open_task = functools.partial(load_task, config, tokenizer, preparation=preparation)
             # The first replica tokenizes for all, while the others load the model. A classifier needs its data first in
             # every replica, because the labels decide the size of its head.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
@@ -275,8 +267,6 @@ class ReplicaActor:
         by_row: bool = False,
         base_digests: Mapping[str, str] | None = None,
         self_checks: Mapping[str, str] | None = None,
-        *,
-        core_file: bytes = b"",
     ) -> HandshakeReply:
         """Attach the trained parameters, run the self-check on the first batch, and describe the replica.
 
@@ -288,7 +278,6 @@ class ReplicaActor:
             by_row: Whether another replica has found that several directions can share a forward.
             base_digests: Digests of the base model that other replicas have computed, keyed by a cheaper checksum.
             self_checks: Results of earlier replicas' self-checks, for each kind of hardware and software.
-            core_file: Earlier name of `trainable_file`.
 
         Raises:
             ZorayError: The model cannot run, or there is too little memory.
@@ -299,7 +288,6 @@ class ReplicaActor:
         from zoray._core.replica import base_checksum
         from zoray._core.trainables.head_start import recorded_start
 
-        trainable_file = core_file or trainable_file
         with self._explained("loading the model", loading=True), self._reading_model():
             replica = make_replica(self.config, self._model, trainable_file, self.task.objective, self._make_memory)
             self._batches = make_batches(self.config, self.task, replica.model, self.config.device)
@@ -376,7 +364,6 @@ class ReplicaActor:
         prepared = self.worker.prepare()
         return prepared, (platform, replica.new_findings.model_dump_json()) if replica.new_findings else None
 
-    @old_signature("actors._internal.compat.calls:join_without_header")
     def join(self, header: Header, genesis: bytes, agreed: Agreed, floor: str = "") -> JoinReply:
         """Adopt the settings in the ledger's header, and load the newest valid snapshot, if there is one.
 
@@ -510,9 +497,6 @@ class ReplicaActor:
 
     def _redact_output(self) -> None:
         """Keep hidden data out of what this process prints. Only the subclass for Ray must, as Ray collects output."""
-
-    def _has_data(self, digest: str, task: Task) -> bool:
-        return self._redaction.data_facts(task).digest == digest
 
     def _spread(self, run: str) -> Spread:
         """Return the function that tokenizes large data in parallel: in forks here, as tasks in the Ray subclass."""

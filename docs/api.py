@@ -13,8 +13,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import zoray  # noqa: F401 (its hook finds `zoray.config`)
-
 _PAGE = {
     "Training": {
         "zoray.train": "",

@@ -46,7 +46,7 @@ Paths may have environment variables, as in `output_dir: ${SCRATCH}/runs` or `$S
 - Variables are expanded once, on the machine where you type the command. That holds for `submit` and `render` too.
 - A variable that is unset or empty is an error.
 - A local file or folder that exists with a `$` in its name keeps that name.
-- A run's `config.yaml` is never expanded. Neither is a copy: any file with both `data_rules` and `model_rules`.
+- A run's `config.yaml` is never expanded. Neither is a copy: any file with the key `format`.
 
 A key that is "for `spsa`" or "for `backprop`" is refused in a run of the other estimator.
 """

@@ -73,19 +73,19 @@ def quantiles(metric: str) -> list[Query]:
 
 
 def progress(by: str = "run") -> str:
-    """Return the share of a run that is done. Runs of earlier releases report only their steps, which are all alike."""
-    return f"({latest('progress_steps', by)} or {latest('committed_steps', by)}) / {latest('max_steps', by)}"
+    """Return the share of a run that is done."""
+    return f"{latest('progress_steps', by)} / {latest('max_steps', by)}"
 
 
 def batch(by: str) -> str:
-    """Return the distinct examples of a step. Earlier releases count each once for every direction."""
-    return f"({latest('step_distinct_examples', by)} or {latest('step_examples', by)})"
+    """Return the distinct examples of a step."""
+    return latest("step_distinct_examples", by)
 
 
 def speed(by: str = "run") -> str:
-    """Return the distinct examples per second. Gauges follow a scaling at once; the first releases have a counter."""
+    """Return the distinct examples per second. Gauges follow a scaling at once, unlike a counter's rate."""
     steps = f"{latest('examples_per_second', by)} / {latest('step_examples', by)}"
-    return f"{batch(by)} * {steps} or {rate('examples_total', by)}"
+    return f"{batch(by)} * {steps}"
 
 
 def only(estimator: str, expression: str) -> str:

@@ -12,7 +12,7 @@ import typer
 from rich.console import Console
 
 from launch._internal.commands import job
-from launch._internal.commands.cluster import download, logs, render, submit, upload
+from launch._internal.commands.cluster import logs, render, submit, upload
 from launch._internal.commands.prepare import doctor, init, keygen, plan, preview, tune
 from launch._internal.commands.results import (
     answers,
@@ -42,8 +42,6 @@ _PANELS: dict[str, list[Callable[..., None]]] = {
 }
 """The commands, as `zoray --help` groups them."""
 
-_FORMER_NAMES: dict[str, Callable[..., None]] = {"log": ledger, "download": download}
-"""Commands of earlier releases. They keep working, and the help does not list them."""
 
 _RENAMED = {"listing": "list", "evaluate": "eval"}
 """Command names that are Python builtins, by the name of their function."""
@@ -96,8 +94,6 @@ def _add_commands() -> None:
         for command in commands:
             settings = {"ignore_unknown_options": command in _OVERRIDES_LIKE_OPTIONS}
             app.command(_RENAMED.get(command.__name__), rich_help_panel=panel, context_settings=settings)(command)
-    for name, command in _FORMER_NAMES.items():
-        app.command(name, hidden=True)(command)
     app.add_typer(pod_commands.app, name="pod", hidden=True)
     app.add_typer(job.app, name="job", hidden=True)
 

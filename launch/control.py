@@ -298,7 +298,7 @@ class Run:
             [<class 'str'>, <class 'str'>]
         """
         self.folder.require_ledger()
-        with self.folder.store.open_ledger(quick=True) as ledger:
+        with self.folder.open_ledger(quick=True) as ledger:
             weights = (step, ledger.head if step is None else None)
         if self._generator is None or self._generator[0] != weights:
             self._generator = None  # two models may not fit into memory

@@ -1,7 +1,7 @@
 """Zoray fine-tunes language models by exchanging seeds and scalars, on machines that come and go.
 
-This package offers the names below, `zoray.rewards` and `zoray.errors`. It imports neither Ray nor torch.
-`zoray.train` starts a run, and `zoray.train_steps` trains without Ray.
+This package offers the names below, `zoray.config`, `zoray.rewards` and `zoray.errors`. Importing it loads neither Ray
+nor torch. `zoray.train` starts a run, and `zoray.train_steps` trains without Ray.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 from zoray._core import __version__
-from zoray.compat import aliases
 
 if TYPE_CHECKING:
     from launch.control import Run as Run
@@ -64,9 +63,9 @@ _HOMES = {
 _OF_LAUNCH = {"Run": "launch.control:Run", "open": "launch.control:open", "train": "launch.control:train"}
 """They are not in `__all__`: `from zoray import *` must neither hide Python's `open` nor take the name `launch`."""
 
-__all__ = [*_HOMES, "__version__"]
+_MODULES = ("config", "errors", "rewards")
 
-aliases.install()
+__all__ = [*_HOMES, "__version__"]
 
 
 def __getattr__(name: str) -> Any:
@@ -74,8 +73,12 @@ def __getattr__(name: str) -> Any:
     if name in _OF_LAUNCH:
         import_module("zoray.own_process").require_own_packages()
         return resolve_name(_OF_LAUNCH[name])
-    return resolve_name(_HOMES[name]) if name in _HOMES else aliases.former_submodule("zoray", name)
+    if name in _MODULES:
+        return import_module(f"zoray.{name}")
+    if name in _HOMES:
+        return resolve_name(_HOMES[name])
+    raise AttributeError(f"module 'zoray' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return [*__all__, *_OF_LAUNCH, "errors", "rewards"]
+    return [*__all__, *_OF_LAUNCH, *_MODULES]

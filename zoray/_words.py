@@ -7,6 +7,7 @@ operators and symbols stay. In doubt, two spellings count as different.
 from __future__ import annotations
 
 import unicodedata
+from collections import Counter
 
 import regex
 
@@ -55,6 +56,12 @@ def split_words(text: str) -> list[str]:
     dropped = _AROUND_A_FORMULA if _FORMULA.search(text) else _OF_PROSE
     tokens = [match["unit"] or match[0].lower() for match in _TOKEN.finditer(text) if not match[0].isspace()]
     return [token for token in tokens if not dropped.fullmatch(token)] or tokens
+
+
+def words_f1(predicted: list[str], reference: list[str]) -> float:
+    """Return the F1 score of some words. They count as often as they occur."""
+    common = (Counter(predicted) & Counter(reference)).total()
+    return 2 * common / (len(predicted) + len(reference)) if common else 0.0
 
 
 def _normalized(text: str) -> str:

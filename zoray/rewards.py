@@ -25,17 +25,16 @@ import resource
 import signal
 import sys
 import tempfile
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from zoray._llm_judge import llm_judge as llm_judge
 from zoray._sandbox import sandboxed_python
-from zoray._words import split_words
+from zoray._words import split_words, words_f1
 
 # Stored runs know this module by `_REWARDS_DIGEST` in `zoray._core.user_code.functions`. So a function that scores
-# differently needs new `data_rules`.
+# differently needs a new value there.
 
 _FENCED = re.compile(r"(?<![^\s:])```[ \t]*(\w*)[^`\n]*\n(.*?)(?:```|\Z)", re.DOTALL)
 
@@ -175,7 +174,7 @@ def f1(text: str, answers: Sequence[str]) -> float:
         >>> f1("It is Paris", ["Paris", "Rome"])
         0.5
     """
-    return max(_f1(words(text), words(answer)) for answer in answers)
+    return max(words_f1(words(text), words(answer)) for answer in answers)
 
 
 def _texts(cell: Any) -> list[str]:
@@ -196,11 +195,6 @@ def _assertions(cell: Any) -> list[str]:
             if isinstance(parsed, list):
                 return _texts(parsed)
     return _texts(cell)
-
-
-def _f1(predicted: list[str], reference: list[str]) -> float:
-    common = (Counter(predicted) & Counter(reference)).total()
-    return 2 * common / (len(predicted) + len(reference)) if common else 0.0
 
 
 def _valid_json(text: str, schema: dict[str, Any]) -> float:

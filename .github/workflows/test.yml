@@ -83,7 +83,6 @@ jobs:
           - {target: release-marked, tests: tests/cluster}
           - {target: release-marked, tests: tests/benchmarks}
           - {target: release-marked, tests: --ignore tests/unit --ignore tests/cluster --ignore tests/benchmarks}
-          - {target: test-previous}
           - {target: test-environments}
           - {target: lowest}
           - {target: newest}

@@ -43,7 +43,7 @@ def peak(data: Path, trainable: str, train: bool) -> float:
         list(LocalRun(config, task, model).steps())
         return peak_memory()
     for step in range(STEPS):
-        examples = task.longest_first(sample_ids(config.seed, task.train_size, step, 64, config.data_rules))
+        examples = task.longest_first(sample_ids(config.seed, task.train_size, step, 64))
         for ids in examples.reshape(-1, 8):
             batch = task.batch([*ids, *ids])
             with torch.no_grad():

@@ -86,7 +86,7 @@ def lora_steps(
         model_loss = PackedLoss(model, shifted=True, head=model_loss.head)
     for step in range(config.max_steps):
         optimizer.param_groups[0]["lr"] = rate * (1 - step / config.max_steps)
-        examples = task.longest_first(sample_ids(config.seed, task.train_size, step, batch_size, config.data_rules))
+        examples = task.longest_first(sample_ids(config.seed, task.train_size, step, batch_size))
         targets = 0
         torch.set_flush_denormal(True)  # denormal gradients would make the baseline slower than it has to be
         for ids in examples.reshape(-1, min(4, batch_size)):

@@ -52,14 +52,14 @@ spec:
         - alert: ZorayRunStalled
           # No commit for 15 minutes, and for ten times as long as a step takes on average. The first step has an hour:
           # it comes after the first evaluation, and a linear probe's first step reads all examples. A batch that has
-          # grown takes longer than the average, and completes the run in fewer steps. Earlier releases report neither.
+          # grown takes longer than the average, and completes the run in fewer steps.
           expr: >-
             (
               time() - zoray_last_commit_timestamp_seconds
               > clamp_min(10 * zoray_step_duration_seconds_sum / zoray_step_duration_seconds_count, 900)
               or time() - zoray_last_commit_timestamp_seconds > 3600 and zoray_step_duration_seconds_count == 0
             )
-            and (zoray_progress_steps or zoray_committed_steps) < zoray_max_steps
+            and zoray_progress_steps < zoray_max_steps
             unless time() - zoray_last_commit_timestamp_seconds <= 10 * zoray_next_step_seconds
           for: 1m
           labels:

@@ -132,7 +132,7 @@ def with_inputs_at(config: RunConfig, place: Callable[[Input], str]) -> RunConfi
     task: dict[str, Paths] = with_models(config.task, lambda model: moved(model, _model_files))
     for key in policy_of(config).bucket_data:
         if paths := getattr(config.task, key):
-            data_files = partial(_data_files, rules=config.data_rules, held_out=key == "eval")
+            data_files = partial(_data_files, held_out=key == "eval")
             addresses = [moved(path, data_files) for path in listed(paths)]
             task[key] = addresses if isinstance(paths, list) else addresses[0]
     folder = config.task.functions_dir or "."
@@ -164,11 +164,11 @@ def _model_files(folder: Path) -> list[Path]:
     return [Path(file.path) for file in list_files(str(folder)) if not file.name.startswith(".")]
 
 
-def _data_files(path: Path, rules: int, held_out: bool) -> list[Path]:
+def _data_files(path: Path, held_out: bool) -> list[Path]:
     """Return only what is read: a folder may have other things too."""
     from zoray._core.data.source import find_files
 
-    files = {Path(file.path) for file in find_files(str(path), rules=rules, held_out=held_out)}
+    files = {Path(file.path) for file in find_files(str(path), held_out=held_out)}
     folders = {path, *(file.parent for file in files)} if path.is_dir() else set()
     return sorted(files | {folder / name for folder in folders for name in _DATASET_FILES if (folder / name).is_file()})
 

@@ -22,10 +22,10 @@ from launch.control import Run
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Request, error
 from tests.support.commands import read_until, running_ray, start, zoray
-from tests.support.newest_rules import find_files, read_rows
 from tests.support.ray_runs import flip, until, until_active
 from tests.support.run_builder import build_run, write_config
 from zoray._core.config.load import load
+from zoray._core.data.source import find_files, read_rows
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.objects import Objects
 from zoray._core.system.files import local_copy

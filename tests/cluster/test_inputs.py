@@ -12,9 +12,9 @@ import psutil
 import pytest
 import yaml
 
-from tests.support.newest_rules import sample_ids
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, until
+from zoray._core.data.examples import sample_ids
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

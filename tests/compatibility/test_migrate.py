@@ -10,17 +10,17 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from launch._internal.compat.legacy.config import translate
-from launch._internal.compat.migrate import migrate
 from launch._internal.compat.summary import summarize
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
+from launch._internal.results.migrate import migrate
 from launch._internal.results.verify import verify
 from launch._internal.terminal.outcome import outcome
 from tests.support.commands import ZORAY
 from tests.support.paths import MODEL
 from zoray._core.config.yaml12 import read_document
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.upgrade.first_config import translate
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, RunError
 

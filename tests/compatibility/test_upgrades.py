@@ -10,10 +10,11 @@ from launch._internal.results.export import export
 from launch._internal.training.train import resume
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
+from zoray.config import load
 from zoray.errors import ZorayError
 
 HERE = Path(__file__).parent

@@ -14,10 +14,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from launch._internal.program.rows import write_rows
 from tests.oracle.rows import Row
-from tests.support.newest_rules import find_files
 from zoray._core.config.load import load
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.load import load_task
+from zoray._core.data.source import find_files
 from zoray._core.schema import RunConfig
 from zoray.errors import ZorayError
 

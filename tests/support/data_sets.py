@@ -1,9 +1,9 @@
 """Rows of data sets, and what a run learns from them or warns of."""
 
 from tests.support.chats import EOS
-from tests.support.newest_rules import find_files
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.load import load_task
+from zoray._core.data.source import find_files
 from zoray._core.models.source import load_tokenizer
 
 CHAT = {"messages": [{"role": "user", "content": "Day?"}, {"role": "assistant", "content": "Monday."}]}

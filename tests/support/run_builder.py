@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from tests.support.local_run import LocalRun
+from tests.support.snapshots import save
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.batches import Batches
 from zoray._core.config.load import load
@@ -24,7 +25,6 @@ from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
 from zoray._core.schema import RunConfig
-from zoray.compat._snapshots import save
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}

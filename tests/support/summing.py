@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from tests.support.numpy_rounding import NumpyRounding
 from zoray._core.codecs.rounding import rotations
 from zoray._core.optimizers.adamw import AdamW
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import EncodedGradient, PassResult, Step
 from zoray._core.step import Committer
-from zoray.compat._rounding import NumpyRounding
 
 BLOCKS = 12
 STEP = Step(0, 0.01)

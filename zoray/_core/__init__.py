@@ -3,4 +3,9 @@
 Programs import from `zoray`. docs/design.md has the order in which to read this code.
 """
 
-__version__ = "0.9.0"
+from typing import Final
+
+__version__ = "0.10.0.dev0"
+
+FORMAT: Final = 10
+"""Format of the runs that this release stores. `zoray._core.run.upgrade` reads the earlier ones."""

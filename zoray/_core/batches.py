@@ -74,7 +74,7 @@ class Batches:
 
     def _probe_examples(self) -> npt.NDArray[np.int64]:
         count = min(self.task.train_size, len(self._plan.passes) * self._config.per_direction_batch_size)
-        return sample_ids(self._config.seed, self.task.train_size, 0, count, self.task.encoder.rules)
+        return sample_ids(self._config.seed, self.task.train_size, 0, count)
 
     def _on_device(self, batch: Batch) -> Batch:
         memory = self._config.memory

@@ -8,8 +8,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from zoray._core.lookup.old_names import old_arguments
-
 
 @dataclass(frozen=True, slots=True)
 class Metric:
@@ -39,14 +37,6 @@ class Metric:
 
 LOSS = Metric("loss", 1)
 REWARD = Metric("reward", -1)
-
-
-def with_rewards_flag(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Make a status's dict for `dataclasses.asdict`. Its JSON has the flag `rewards` beside each `metric`."""
-    fields = dict(items)
-    if "metric" in fields:
-        fields["rewards"] = fields["metric"]["name"] == REWARD.name
-    return fields
 
 
 ClassCounts = tuple[tuple[int, int, int], ...]
@@ -89,7 +79,6 @@ class Evaluation:
             _total_counts(parts),
         )
 
-    @old_arguments(rewards="metric")
     def text(self, metric: Metric) -> str:
         """Format the metric with its standard error, the accuracy and the score."""
         text = metric.text(self.loss)
@@ -148,7 +137,7 @@ def _sum(values: Iterable[float]) -> float:
 def comparable_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the rows of `evaluations.jsonl` that measure what the last one does.
 
-    Rows of earlier releases have no digest, and are told apart by their number of examples.
+    Rows without a digest are told apart by their number of examples.
     """
     rows = list(rows)
     if not rows or not rows[-1].get("data"):

@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.ledger.commits import MAX_DIRECTIONS
-from zoray._core.lookup.versions import versioned
 from zoray._core.pacing.pace import Extent
 from zoray._core.schema.rules import StepShape
 
@@ -248,12 +247,11 @@ def step_batches(task: Task, examples: Indices, places: Iterable[Sequence[int]],
 
     if len(np.unique(examples)) == len(examples):
         return [task.divisible_batch(examples[list(own)], step) for own in places]
-    pairs = np.stack([examples, count_repeats(examples, task.encoder.rules)], axis=1)
+    pairs = np.stack([examples, count_repeats(examples)], axis=1)
     return [Divisible(partial(_batch, task, step), pairs[list(own)]) for own in places]
 
 
-@versioned("rules", rules_3="_policy_gradient:no_repeats")
-def count_repeats(examples: Indices, rules: int) -> Indices:
+def count_repeats(examples: Indices) -> Indices:
     """Return for each example how often it has occurred earlier in the step: [7, 3, 7] -> [0, 0, 1]."""
     seen: Counter[int] = Counter()
     repeats = np.zeros_like(examples)

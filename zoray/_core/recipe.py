@@ -27,11 +27,11 @@ from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
 from zoray._core.gradients.groups import GroupedSpsa, GroupPlan
+from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.lookup.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
-from zoray._core.lookup.versions import frozen_part
 from zoray._core.methods.descent import Mezo
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
@@ -41,8 +41,9 @@ from zoray._core.schema.names import find_part
 from zoray._core.schema.privacy import private_probe_defaults, with_private_backprop_defaults
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
-from zoray._core.schema.spsa import CRITICAL_DIRECTIONS, found_rate_defaults, is_new_run, rate_warnings
+from zoray._core.schema.spsa import CRITICAL_DIRECTIONS, found_rate_defaults, rate_warnings
 from zoray._core.schema.tasks import section_of
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ class Recipes(RecipeRules[RunConfig]):
             ModelError: The teacher is missing, or has another vocabulary.
         """
         from zoray._core.rollouts.player import Player
-        from zoray._core.rollouts.reading import turn_reader
+        from zoray._core.rollouts.reading import TurnReader
         from zoray._core.rollouts.rewards import Rewarded
         from zoray._core.rollouts.scoring import Scoring
         from zoray._core.rollouts.tool_loop import Tools
@@ -107,8 +108,8 @@ class Recipes(RecipeRules[RunConfig]):
         if not scorers:
             what = f"Nothing scores the episodes: {keys.environment} has no method get_reward."
             raise ConfigError(what, where="task.environment", advice="add one, or name a function in task.reward")
-        scoring = Scoring(scorers, config.reward_names, config.data_rules, keys.temperature, config.has_adapter)
-        player = Player(task.generator, tools, make_engine(config).make_sampler(), turn_reader(config, task))
+        scoring = Scoring(scorers, config.reward_names, keys.temperature, config.has_adapter)
+        player = Player(task.generator, tools, make_engine(config).make_sampler(), TurnReader(config, task))
         return Rewarded(player, scoring)
 
 
@@ -131,7 +132,7 @@ def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: 
         return Recipe(DirectionPlan(passes), Examples(), Spsa(), ScalarCodec(passes), MethodOptimizer(Mezo()))
     loss = Likelihood()
     codec = optimizer.make_codec(budget, "mean", loss)
-    estimator = Backprop(loss, optimizer.fast_passes, model_rules=RunConfig.model_fields["model_rules"].default)
+    estimator = Backprop(loss, optimizer.fast_passes)
     return Recipe(ExamplePlan(passes, 1), loss.source(), estimator, codec, optimizer)
 
 
@@ -164,7 +165,7 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        kind: type[ExamplePlan] = frozen_part("_hybrid:HybridPlan") if config.lower_blocks == "spsa" else ExamplePlan
+        kind: type[ExamplePlan] = HybridPlan if config.lower_blocks == "spsa" else ExamplePlan
         balanced = optimizer_class(vars(config)).fast_passes and config.task.architecture == "causal"
         plan = kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
         return private.private_plan(plan, config) if config.privacy else plan
@@ -183,7 +184,7 @@ class BackpropRecipes(Recipes):
             matrices_only=config.trainable == "full",
             checkpointing=bool(config.gradient_checkpointing),
             memory_share=memory_share(config),
-            model_rules=config.model_rules,
+            blocks_by_lists=Trait.LISTED_BLOCKS in config.traits,
             wants_tree=passes_share_prefixes(config),
             may_overlap=config.loss in ("likelihood", "dpo") and not config.memory.max_tokens,
         )
@@ -194,8 +195,11 @@ class BackpropRecipes(Recipes):
             noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
             in_parts = private.PrivateCodec(codec, config.privacy.parts)
             return Recipe(plan, source, noised(estimator, config), in_parts, optimizer, text)
-        recipe = Recipe(plan, source, estimator, codec, optimizer, text)
-        return frozen_part("_hybrid:with_spsa_below")(recipe, config) if config.lower_blocks == "spsa" else recipe
+        if config.lower_blocks == "spsa":
+            hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
+            text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
+            return Recipe(plan, source, hybrid, HybridCodec(codec), HybridOptimizer(optimizer, config.peak_rate), text)
+        return Recipe(plan, source, estimator, codec, optimizer, text)
 
     @classmethod
     def objective(cls, config: RunConfig) -> Objective | None:
@@ -206,7 +210,7 @@ class BackpropRecipes(Recipes):
         """Add the defaults of the task, and those of privacy."""
         given = section_of(given.get("task")).for_backprop(given)
         allows_probe = given.get("optimizer") == "adamw" and given.get("loss") in (None, "likelihood")
-        return with_private_backprop_defaults(given, given.get("data_rules"), allows_probe)
+        return with_private_backprop_defaults(given, allows_probe)
 
     @classmethod
     def loss_for_pairs(cls, given: Mapping[str, Any]) -> str | None:
@@ -310,7 +314,7 @@ class SpsaRecipes(Recipes):
             return math.inf  # the added noise outweighs that of the directions
         if config.trainable_rule.is_linear_probe:
             return 0.0  # curvature limits its steps, so one of any size counts as one
-        return CRITICAL_DIRECTIONS if is_new_run(vars(config)) else math.inf
+        return CRITICAL_DIRECTIONS
 
     @classmethod
     def check(cls, config: RunConfig) -> None:

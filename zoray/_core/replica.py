@@ -26,7 +26,6 @@ from zoray._core.forward.self_check.findings import Findings
 from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
-from zoray._core.lookup.old_names import old_members
 from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
 from zoray._core.memory.history import WeightHistory
 from zoray._core.memory.optimizer_state import OptimizerState
@@ -43,13 +42,6 @@ MakeProber = Callable[[nn.Module, Directions, Objective], Any]
 """Factory of a stand-in for `Prober`, with its `losses` and `evaluate`. It runs the model elsewhere, as in vLLM."""
 
 
-@old_members(
-    sketcher="backward_runner",
-    prepared_sketcher="prepared_runner",
-    proof="self_check",
-    prove="run_self_check",
-    optimizer_state="zoray.compat._members:optimizer_state",
-)
 class Replica:
     """One copy of a model's weights, which measures slopes and applies commits.
 
@@ -97,8 +89,6 @@ class Replica:
     has_base = True
     """Whether the model has its frozen weights too. Without them, the replica can only apply commits."""
 
-    _digest_rules = 1
-
     def __init__(
         self,
         model: nn.Module,
@@ -123,7 +113,7 @@ class Replica:
         self.incomplete_update = False
         self.objective = objective or Objective()
         self._loss = loss
-        self._engine = engine or getattr(objective, "engine", None)  # where programs of 0.2.0 put it
+        self._engine = engine
         self.self_check: SelfCheck | None = None
         self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
         self.known_by_row: bool | None = None  # `self_check.by_row` of another replica, which saves a trial
@@ -374,27 +364,23 @@ class Replica:
         of_first_rank = self.memory.total(of_copy if self.memory.rank == 0 else 0)
         return (self.memory.total(of_part + of_copy - of_first_rank) + of_first_rank) % 2**64
 
-    def base_digest(self) -> int:
-        """Return a checksum of all current parameters and persistent buffers, trained or frozen."""
+    def base_digest(self, by_index: bool = True) -> int:
+        """Return a checksum of all current parameters and persistent buffers, trained or frozen.
+
+        Args:
+            by_index: Whether to hash the index of each weight. A ledger's header has the faster checksum without that.
+        """
         memory = self.memory
         memory.free_copies()
         if not memory.runs_jointly:
-            return memory.total(base_digest(self.model, self._digest_rules))
+            return memory.total(base_digest(self.model, by_index))
         owners = {name: memory.owner_of(module) for name, module in self.model.named_modules(remove_duplicate=False)}
         by_owner = Counter[int | None]()
-        for name, digest in _base_digests(self.model, self._digest_rules):
+        for name, digest in _base_digests(self.model, by_index):
             while name not in owners:
                 name = name.rpartition(".")[0]
             by_owner[owners[name]] += digest
         return self._total(by_owner[memory.rank], by_owner[None])
-
-    def recorded_base_digest(self, model_rules: int) -> int:
-        """Return `base_digest` with the hash function of a run's `model_rules`. Rules 6 and later use a faster one."""
-        self._digest_rules = model_rules  # not passed on: a subclass's `base_digest` takes no argument
-        try:
-            return self.base_digest()
-        finally:
-            del self._digest_rules
 
     def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
         """Replace the weights and the optimizer's moments with those of a snapshot (checkpoint) of `step`."""
@@ -481,20 +467,20 @@ def _same_batch(one: Batch, other: Batch) -> bool:
     return one.keys() == other.keys() and all(are_equal(one[name], tensor) for name, tensor in other.items())
 
 
-def base_digest(model: nn.Module, model_rules: int = 1) -> int:
+def base_digest(model: nn.Module, by_index: bool = True) -> int:
     """Return the digest (checksum) of a model's parameters and persistent buffers.
 
     For a sharded model, return the digest of this process's shards; those of all processes add up modulo 2^64. It reads
     the weights in memory and not their files, so that it also covers changes after loading.
     """
-    return sum(digest for _, digest in _base_digests(model, model_rules))
+    return sum(digest for _, digest in _base_digests(model, by_index))
 
 
-def _base_digests(model: nn.Module, model_rules: int) -> Iterator[tuple[str, int]]:
+def _base_digests(model: nn.Module, by_index: bool) -> Iterator[tuple[str, int]]:
     tensors = list(_base_tensors(model))
     ticker = Ticker()
     for number, (name, tensor) in enumerate(tensors, start=1):
-        yield name, base_tensor_digest(name, *own_part(tensor), model_rules)
+        yield name, base_tensor_digest(name, *own_part(tensor), by_index)
         ticker.say("{}", share_line("hashing the weights", number / len(tensors)))
 
 

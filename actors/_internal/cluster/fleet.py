@@ -21,7 +21,6 @@ from zoray._core.codecs.columns import Columns
 from zoray._core.codecs.jobs import OneSummer, Summers
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import membership, messages
 from zoray._core.protocol.growth import Workforce
@@ -61,15 +60,6 @@ _REPORT_INTERVAL = 15.0
 """Seconds between two reports of a replica: its memory, and completions of prompts."""
 
 
-@old_members(
-    core_file="trainable_file",
-    introductions="handshakes",
-    handshakes="handshake.replies",
-    trainable_file="handshake.trainable_file",
-    dtype="handshake.dtype",
-    comparison="handshake.comparison",
-    data_digest="handshake.data_digest",
-)
 class Fleet:
     """All replicas of a run. It does nothing before `start`.
 
@@ -87,7 +77,6 @@ class Fleet:
         on_change: Function that is called when `members` has changed, before anything is done about it.
     """
 
-    @old_signature("actors._internal.compat.calls:fleet_with_pool")
     def __init__(
         self, config: RunConfig, snapshots: str, journal: Journal, events: Events, transport: Transport
     ) -> None:
@@ -152,7 +141,6 @@ class Fleet:
         self.members.hosts = self._transport.take_over()  # replicas may be adopted before the first look at machines
         self._count_processes()
 
-    @old_signature("actors._internal.compat.calls:start_without_term")
     async def start(self, term: Term, handover: Handover | None = None) -> HandshakeReply:
         """Start the first replicas, or adopt those of the handover, and wait until one of them has the model.
 

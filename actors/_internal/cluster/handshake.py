@@ -16,9 +16,9 @@ from actors._internal.storage.routes import SnapshotRoutes
 from actors._internal.storage.self_checks import SelfChecks
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.lookup.old_names import old_members
 from zoray._core.protocol.messages import replica_guest
 from zoray._core.run.identity import check_newcomer
+from zoray._core.run.upgrade.data_digests import record_digest
 from zoray._core.schema import RunConfig
 from zoray._core.schema.head_start import head_start
 from zoray._core.system.progress import Throttle
@@ -35,7 +35,6 @@ _COMMITS_WITH_FIRST_REQUEST = 2
 """Most commits that come along with a replica's first work, in place of a request of their own."""
 
 
-@old_members(data_digest="actors._internal.compat.calls:data_digest")
 class Handshake:
     """Brings replicas into one run. A replica that has been through it before does no part of it again.
 
@@ -197,7 +196,12 @@ class Handshake:
         who = f"replica {replica.name}"
         check_newcomer(reply.identity, config, who)
         kept = replica.checked(reply, config, self.recorded)
+        is_known = self.comparison.digests.get(config.site or "")
         self.comparison.add(config, reply, who)
+        if self.recorded is not None and not is_known:
+            store = self._journal.folder.store
+            record = partial(record_digest, self.recorded, store, config.site or "", reply.identity.data)
+            self._journal.warn(*await store.off_loop(record))
         self._journal.note_held_out(config.site or "", reply.eval_digest)
         if reply.also_trained is not None and not replica_guest(replica.name):
             self._journal.also_trained = reply.also_trained

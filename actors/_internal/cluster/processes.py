@@ -23,7 +23,6 @@ from actors._internal.cluster.claims import read_pulse, take_progress_note
 from actors._internal.cluster.objects import SharedCommits, with_handle
 from actors._internal.cluster.pool import NAMESPACE, ReplicaPool
 from zoray._core.codecs.slices import Cut
-from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.wire import encode_request
@@ -38,7 +37,6 @@ _RESERVE_TIMEOUT = 15.0
 _RESERVE_INTERVAL = 0.05
 
 
-@old_members(call="actors._internal.compat.calls:pickled_call")
 class ReplicaProcesses(Link):
     """The link to a replica on Ray.
 
@@ -53,7 +51,6 @@ class ReplicaProcesses(Link):
     lost = RayError
     unreachable = ActorUnavailableError  # Ray reports a dead machine only after a minute
 
-    @old_signature("actors._internal.compat.calls:processes_on_one_node")
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
         super().__init__(name, nodes, config, term)
         self.actors: list[Any] = []

@@ -15,12 +15,12 @@ from actors._internal.joining.gate import Gate, is_plain
 from actors._internal.joining.site_file import Site, at_site
 from actors._internal.reporting.trackers import chosen, installed
 from zoray._core import __version__
-from zoray._core.config.load import from_document, stored_document, validate_keys
+from zoray._core.config.load import from_document, validate_keys
 from zoray._core.config.yaml12 import Document, Keys, parse
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.upgrade import todays_config
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
-from zoray._core.schema.keys import ONLY_IF_SET
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.base import CONFIG
 from zoray._core.system.files import absolute, is_uri
@@ -120,8 +120,7 @@ def for_takeover(folder: RunFolder, accepted: Accepted, offer: Offer) -> RunConf
     given = {_key_of(text)[0] for text in offer.overrides}
     names = [name for name in RunConfig.model_fields if is_plain(name) and name not in given]
     pinned = accepted.for_lead
-    # Such a key is missing from the file if a resume has set it back to its default.
-    keys = pinned.model_dump(mode="json", exclude=set(ONLY_IF_SET).intersection(names))
+    keys = pinned.model_dump(mode="json")
     keys |= {name: document.data[name] for name in names if name in document.data}
     config = validate_keys(Document(document.source, keys))
     for key, old, new in changed(pinned.with_dtype(config.dtype), config):
@@ -153,7 +152,7 @@ def on_machines(accepted: Accepted, offer: Offer, gpus: int) -> GuestTerms:
 
 
 def _require_same_version(folder: RunFolder) -> None:
-    """Refuse a run whose lead has another version. A lead of 0.4.0 tells its version only in the handshake."""
+    """Refuse a run whose lead has another version."""
     state = folder.read_state()
     version = state.get("version", __version__)
     # Any version may continue a run, so that of an earlier lead does not count.
@@ -166,7 +165,7 @@ def _read(folder: RunFolder) -> tuple[Document, bytes]:
     """Return a run's config.yaml, unchecked, and its bytes."""
     with folder.store.local_file(CONFIG) as path:
         stored = path.read_bytes()
-        document = stored_document(path)
+        document = todays_config(path, folder.store)
     document.source = folder.store.locate(CONFIG)
     return document, stored
 

@@ -10,7 +10,6 @@ from statistics import median_low
 from actors._internal.reporting.device_count import capacity_of
 from actors._internal.reporting.growth import Stretch, steps_ahead
 from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.attendance import awaited_sites
 from zoray._core.protocol.decide import COUNTED_STEPS
 from zoray._core.protocol.membership import Membership
@@ -23,7 +22,6 @@ from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
 
-@old_arguments(introductions="handshakes")
 def describe(
     run: str,
     finish: Finish | None,

@@ -18,7 +18,6 @@ from actors._internal.reporting.metrics import exported
 from actors._internal.reporting.status import Progress, Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
-from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.protocol.membership import Membership, ReplicaPhase
 from zoray._core.protocol.messages import Counters, StepRecord, replica_guest
 from zoray._core.protocol.roster import gpu_of, machine_of
@@ -45,7 +44,6 @@ _NO_FAULTS = ("checks", "steps_redone")
 """The `Counters` that have a metric of their own."""
 
 
-@old_members(answered="count_completions")
 class Exporter:
     """Metrics of one run. All have the label `run`. They need no token, so no label has a text or a path."""
 
@@ -213,7 +211,6 @@ class Exporter:
         if waiting_share is not None:
             self._set(transfer_wait_ratio=waiting_share)
 
-    @old_arguments(found="evaluation", rewards="metric")
     def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS, step: int | None = None) -> None:
         """Record a complete evaluation, of the weights at a step."""
         if step is not None:
@@ -247,7 +244,6 @@ class Exporter:
             self._series("sample_reward", "best").set(report.best[0])
             self._series("sample_reward", "worst").set(report.worst[0])
 
-    @old_arguments(rewards="metric")
     def committed(
         self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
     ) -> None:

@@ -50,7 +50,6 @@ from actors._internal.reporting.status import RunStatus
 from actors._internal.reporting.waiting import Delay
 from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
-from zoray._core.evaluation import with_rewards_flag
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish
@@ -331,7 +330,7 @@ class Server:
 
     async def _status(self, request: web.Request) -> web.Response:
         require_token(request.match_info.get("token") or _bearer(request), self._page_token, self._token)
-        return web.json_response(asdict(public_status(self._coordinator.status()), dict_factory=with_rewards_flag))
+        return web.json_response(asdict(public_status(self._coordinator.status())))
 
     async def _scale(self, request: web.Request) -> web.Response:
         require_token(_bearer(request), self._token)

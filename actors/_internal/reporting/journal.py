@@ -27,7 +27,6 @@ from actors._internal.reporting.waiting import NO_DELAY, Delay, Splitter
 from actors._internal.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.ledger.log import Ledger
-from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import pace_before
 from zoray._core.protocol.messages import Finish, StepRecord
@@ -51,7 +50,6 @@ _SAMPLE_LENGTH = 1000
 """Number of characters of a completion that the table of steps keeps."""
 
 
-@old_members(answered="record_completions")
 class Journal:
     """Writes down what the coordinator reports.
 
@@ -71,7 +69,6 @@ class Journal:
             its hash beside a digest.
     """
 
-    @old_arguments(rewards="metric")
     def __init__(
         self,
         folder: RunFolder,
@@ -99,7 +96,6 @@ class Journal:
         self._is_takeover = False
         self._eval_digest = ""
         self._held_out_digests: dict[str, str] = {}
-        self._stored_digests: list[str] = []
         self._tokens = 0.0
         self._step_factor = 0.0
         self._sent = 0
@@ -152,7 +148,7 @@ class Journal:
         Args:
             tokens: Number of training tokens in a step of the first size.
             weights, trainable: Numbers of the model's weights, and of those that are trained.
-            eval_digest: Digest of what evaluations measure. Equivalent ones of earlier releases follow, after spaces.
+            eval_digest: Digest of what evaluations measure.
             train_size: Number of training examples, or 0 if it is not told.
         """
         self._growth.train_size = train_size
@@ -164,8 +160,7 @@ class Journal:
         self.warn(*self._trackers.warnings)
         is_comparable = True
         evaluations = list(self.folder.rows("evaluations"))
-        self._stored_digests = list(dict.fromkeys(row.get("data", "") for row in reversed(evaluations)))
-        self._eval_digest = eval_digest = self._as_stored(eval_digest)
+        self._eval_digest = eval_digest
         for row in evaluations:
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
@@ -302,11 +297,6 @@ class Journal:
         for handler in self._log.handlers:
             handler.close()
 
-    def _as_stored(self, digests: str) -> str:
-        """Return that of some equivalent digests which the run's evaluations had last, or else the first."""
-        stored = (digest for data in self._stored_digests for digest in digests.split() if digest in data)
-        return next(stored, digests.partition(" ")[0])
-
     def _read_losses(self, recent: deque[dict[str, Any]]) -> Iterator[tuple[int, float]]:
         """Yield steps with their losses, and leave the last rows in `recent`. A long table is only sampled."""
         for row in self.folder.sample("steps"):
@@ -331,7 +321,7 @@ class Journal:
         return {
             "sites": {site: _columns(evaluation) for site, evaluation in by_site.items()},
             # Totals over different sites are not compared, and sites are no random parts that give a standard error.
-            "data": " ".join(f"{site}:{self._as_stored(self._held_out_digests[site])}" for site in by_site),
+            "data": " ".join(f"{site}:{self._held_out_digests[site]}" for site in by_site),
             "part_losses": (),
         }
 

@@ -153,7 +153,7 @@ def _use_of(replica: str, state: State) -> str | _Attempt:
 
 
 def seconds_in(row: Mapping[str, Any]) -> dict[str, float]:
-    """Return a row's machine-seconds by use. Rows of private runs, and from before release 0.7.0, have none."""
+    """Return a row's machine-seconds by use. A row may have none, as those of private runs."""
     return {use: row[column] for use, column in _COLUMNS.items() if column in row}
 
 

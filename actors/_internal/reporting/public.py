@@ -15,7 +15,7 @@ _OUTPUT = re.compile(r"; its output ends: .*")
 """What a user's code has printed. Python's warnings and tracebacks quote their lines of source there."""
 
 _SOURCE = re.compile(r"(:\d+ in [\w<>]+): .*?(?= -> [^\s'\"]+:\d+ in |$)")
-"""A frame with its line of source, as the log of a run of 0.7.0 has it."""
+"""A frame with its line of source, which a stored log may have."""
 
 _ENGINE_ARGS = re.compile(r"(engine_args\b[^\n\[]*)\[.*\]")
 """The lists in a message which says that `task.engine_args` has changed, or is not accepted."""

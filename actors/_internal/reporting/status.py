@@ -10,7 +10,6 @@ from typing import Any, Protocol
 from urllib.parse import urljoin
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
-from zoray._core.lookup.old_names import old_arguments, old_members
 
 Points = tuple[tuple[float, float], ...]
 
@@ -28,8 +27,6 @@ class Split:
     wait: float = 0.0
 
 
-@old_members(rewards="zoray.compat._members:rewards")
-@old_arguments(rewards="metric")
 @dataclass(frozen=True, slots=True)
 class Progress:
     """Where a run is.

@@ -20,7 +20,6 @@ from actors._internal.reporting.overview import flatten
 from actors._internal.reporting.public import public_keys
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.evaluation import LOSS, Evaluation, Metric
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.messages import Counters
 from zoray._core.rollouts.statistics import OF_FUNCTION
 from zoray._core.run.folder import RunFolder
@@ -93,7 +92,6 @@ class Trackers:
         if (int(row["step"]) + 1) % _EVERY == 0:
             self._log_rows()
 
-    @old_arguments(found="evaluation")
     def evaluation(self, step: int, evaluation: Evaluation, metric: Metric = LOSS) -> None:
         """Log an evaluation of the weights at `step`."""
         values = {"eval/loss": evaluation.loss, "eval/standard_error": evaluation.standard_error}

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, NamedTuple, TextIO
 
 from zoray._core.evaluation import CompletionReport, Evaluation
 from zoray._core.ledger.header import RecordedPrivacy
-from zoray._core.lookup.versions import frozen_part
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed, named
@@ -90,7 +89,7 @@ class Redaction:
 
     def data_facts(self, task: Task) -> DataFacts:
         """Return what the coordinator may know of a task's data."""
-        return DataFacts(task.train_size, task.digest, task.tokens_per_example, _eval_digests(task), {}, [])
+        return DataFacts(task.train_size, task.digest, task.tokens_per_example, task.eval_digest, {}, [])
 
     def data_warnings(self, texts: Sequence[str]) -> Sequence[str]:
         """Return what may be said of warnings about the data."""
@@ -216,7 +215,7 @@ class _Private(_HiddenData):
 
         curator = Curator(self._config, task)
         header = {"privacy": curator.record}
-        return DataFacts(curator.record["count"], curator.data_name, 0.0, _eval_digests(task), header, curator.warnings)
+        return DataFacts(curator.record["count"], curator.data_name, 0.0, task.eval_digest, header, curator.warnings)
 
     def caveats(self) -> list[str]:
         return [
@@ -299,8 +298,3 @@ def _log_path() -> Path:
 def _open_log() -> TextIO:
     _log_path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     return _log_path().open("a", buffering=1, encoding="utf-8", errors="backslashreplace")
-
-
-def _eval_digests(task: Task) -> str:
-    """Return the digest of what evaluations measure, and after spaces those that earlier releases had for the same."""
-    return " ".join([task.eval_digest, *frozen_part("_evaluations:earlier_digests")(task)])

@@ -233,10 +233,10 @@ def migrate(
     address: Address = None,
     env: Env = None,
 ) -> None:
-    """Convert a run from before release 0.2.0 into a new run. The original is not changed."""
+    """Convert a run in Zoray's first format into a new run. The original is not changed."""
     words = as_words(overrides, to=to)
     if read_on_cluster(address, output_dir, "migrate", [run], words, env=env):
         return
-    from launch._internal.compat import migrate
+    from launch._internal.results import migrate
 
     migrate.migrate(run, to, output_dir, overrides or [])

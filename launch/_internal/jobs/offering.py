@@ -31,7 +31,7 @@ OUTPUT = "output.txt"
 RESULT = "result"
 
 PIECE_VARIABLE = "ZORAY_PIECE_BYTES"
-"""Variable with which a client asks for pieces. It is no option, because a head of release 0.6.0 would refuse that."""
+"""Variable with the size of the pieces in which a client wants a reply's files."""
 
 _LEAST_WAIT = 600.0
 _SLOWEST_LINK = 100_000

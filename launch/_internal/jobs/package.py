@@ -89,7 +89,7 @@ def upload_rows(server: JobServer, path: str) -> tuple[str, list[str]]:
     local = Path(path).expanduser().absolute()
     if not exists(local):
         return path, []
-    found = find_files(str(local), rules=RunConfig.model_fields["data_rules"].default)
+    found = find_files(str(local))
     files = {name_in_upload(Path(file.path), Path.cwd()): Path(file.path) for file in found}
     advice = "put the rows into a bucket, or name a path that only the head has"
     uri = upload_files(server, files, path, set(), advice)

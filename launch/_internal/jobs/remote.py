@@ -30,7 +30,7 @@ _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed",
 
 _SHOWN = ("date", "model", "held_out")
 _FROM_FOLDER = (*_SHOWN, "held_out_step", "held_out_loss", "held_out_accuracy")
-"""The fields of a listed run that only its folder tells. A head of release 0.6.0 lacks the first three."""
+"""The fields of a listed run that only its folder tells."""
 
 _LAST_LINES = 40
 

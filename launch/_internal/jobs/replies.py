@@ -106,10 +106,10 @@ def _receive(
         files: Mapping[str, tuple[int, str]] = index["files"]
         total = sum(size for size, _ in files.values())
         with transfer_progress("fetching", total) as advance:
-            for name, (size, digest) in files.items():
+            for name, (_, digest) in files.items():
                 if name.startswith("/") or ".." in PurePosixPath(name).parts:
                     raise _broken(server, f"{name!r} is not within its folder")
-                pieces = index["pieces"][name] if "pieces" in index else [(name, size)]  # 0.6.0 offers whole files
+                pieces = index["pieces"][name]
                 _download(server, job, link, [Piece(*fields) for fields in pieces], staging / name, advance)
                 if digest_of(staging / name) != digest:
                     raise _broken(server, f"{PurePosixPath(name).name} has another SHA-256 than on the head")

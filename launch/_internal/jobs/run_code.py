@@ -12,10 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from actors._internal.joining.code import named_functions
-from zoray._core.config.load import stored_document
 from zoray._core.config.uploads import as_submitted, within_upload
 from zoray._core.run.folder import RunFolder
-from zoray._core.store.base import CONFIG
 from zoray._core.system.files import is_uri, local_copy
 from zoray._core.user_code.copies import imported_files
 from zoray._core.user_code.functions import has_module
@@ -58,8 +56,8 @@ class RunCode(NamedTuple):
 
 def code_of(run: RunFolder) -> RunCode | None:
     """Return a run's modules, or None if it has none, or has them with the pickles of `zoray.train`."""
-    with run.store.local_file(CONFIG) as path:
-        keys = stored_document(Path(path)).data
+    with run.document() as (document, _):
+        keys = document.data
     task = keys.get("task")
     if not isinstance(task, dict) or not isinstance(folder := task.get("functions_dir"), str):
         return None

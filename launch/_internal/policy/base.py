@@ -54,14 +54,13 @@ class DataPolicy:
         from zoray._core.data.readers.missing_column import naming_keys
         from zoray._core.data.source import find_files, keeps_empty_rows, read_rows
 
-        rules = self.config.data_rules
-        files = find_files(paths, rules=rules, held_out=held_out)
+        files = find_files(paths, held_out=held_out)
         with redacted_unless_terminal(self.config):
-            for form, of_form in files_by_form(self.config.task, files, rules):
-                rows = read_rows(of_form, form.columns, rules=rules, keep_empty=keeps_empty_rows(form, rules))
+            for form, of_form in files_by_form(self.config.task, files):
+                rows = read_rows(of_form, form.columns, keep_empty=keeps_empty_rows(form))
                 for cells, place in islice(naming_keys(rows, form), _ROWS):
                     if isinstance(form, LabelWordsTask):
-                        number_of_label(form, cells, place, rules)
+                        number_of_label(form, cells, place)
 
     # Which commands may use the data.
 

@@ -220,7 +220,7 @@ def _line(error: ConfigError | DataError) -> str:
 
 
 def _mechanisms(header: Header) -> str:
-    """Return a table from which epsilon can be computed. A ledger of release 0.3.0 lacks its values."""
+    """Return a table from which epsilon can be computed. It is empty if the header lacks the values."""
     records = {site: facts.get("privacy") for site, facts in header.get("sites", {}).items()}
     rows = [
         f"| {data} | {record['noise_multiplier']} | {part['sampling_rate']} | {part['sums']} | {record['count']} "

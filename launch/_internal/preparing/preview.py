@@ -293,7 +293,7 @@ class _Preview:
         task = self._config.task
         return [
             (self._encoder if form is task else encoder_of_form(self._config, form, self._tokenizer), files)
-            for form, files in files_by_form(task, split.files(path), self._config.data_rules)
+            for form, files in files_by_form(task, split.files(path))
         ]
 
     def _examples(

@@ -23,12 +23,20 @@ class TaskKeys(TypedDict, total=False):
     """Held-out data, named as `train` is."""
     eval_share: float | None
     """Share of the rows of `train` that are held out, and not trained on. Rows with one prompt land on one side."""
+    split_by: Literal["prompt", "row"]
+    """What `eval_share` keeps on one side: all rows with one `prompt`, or only equal rows. With `row`, a held-out
+    prompt may be trained on.
+    """
+    score_trained_rows: bool
+    """Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out."""
     other_forms: Sequence[Mapping[Any, Any]]
     """For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default:
     what their columns say (docs/data.md).
     """
     max_length: int
-    """Longest sequence, in tokens."""
+    """Longest sequence, in tokens. The default rises to cover the longest row, up to the model's context
+    (docs/data.md). Documents are packed to this length.
+    """
     functions_dir: Path | None
     """Folder with the modules of your own functions and classes. Default: the run file's folder."""
     text_column: str
@@ -45,6 +53,10 @@ class TaskKeys(TypedDict, total=False):
     """
     chat_template_kwargs: Mapping[Any, Any] | None
     """Variables of the chat template, as `{enable_thinking: true}`. A column of this name wins."""
+    skip_long_chats: bool
+    """Leave out and name the chats that exceed `max_length`, instead of cutting them. It is filled in with a default
+    `max_length` that the model's context limits.
+    """
     text_pair_column: str | None
     """Column with the second text, for pairs."""
     label_column: str
@@ -117,6 +129,10 @@ class TaskKeys(TypedDict, total=False):
     """Further arguments of `vllm serve`, as `--quantization=awq`."""
     reward_timeout: float
     """Seconds after which a call of a reward function or judge is given up."""
+    unsandboxed_code: bool
+    """Whether `zoray.rewards:tests` runs the model's code without a sandbox, so that it can read and delete your
+    files, and use the network. Needed where bubblewrap does not work (docs/reward.md).
+    """
     prompts: Any
     """With a reward, another name of `train`."""
 
@@ -142,10 +158,6 @@ class RunKeys(TypedDict, total=False):
     """
     teacher_revision: str | None
     """As `revision`, for the teacher."""
-    model_rules: Literal[1, 2, 3, 4, 5, 6, 7]
-    """Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the
-    version that it began with.
-    """
     dtype: Literal["auto", "float32", "bfloat16", "float16"]
     """Data type of the weights. `auto`: float32 on CPUs; on GPUs bfloat16, if the first replica's GPU has it
     (docs/gpus.md). The run's config.yaml records the choice.
@@ -179,10 +191,6 @@ class RunKeys(TypedDict, total=False):
     """Seconds after which steps go on without a site that has no replica. Default: they wait."""
     site: str | None
     """For commands that read data, such as `preview` and `eval`: this machine's site."""
-    data_rules: Literal[1, 2, 3, 4, 5, 6, 7]
-    """Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it
-    began with.
-    """
     privacy: Mapping[Any, Any] | None
     """Differential privacy: `{epsilon: 3, delta: 1.0e-5}`. It changes some defaults (docs/privacy.md)."""
     objective: Code
@@ -256,8 +264,8 @@ class RunKeys(TypedDict, total=False):
     """Seed of the directions, the data order and new weights."""
     max_steps: int
     """Length of the run, in steps of the first batch. A larger batch counts as the steps whose work it does, so the
-    run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch, at most 1,000
-    steps; 100 with `head` and `subspace`.
+    run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch; 100 steps with
+    `head` and `subspace`.
     """
     num_train_epochs: float | None
     """Epochs of the run, whatever the batch becomes. `max_steps` is computed from them, unless it is given."""
@@ -372,3 +380,7 @@ class RunKeys(TypedDict, total=False):
     """Port of `/metrics` and `/status`; 0: any free one."""
     report_to: str | Sequence[str]
     """Experiment trackers: one, a list, or `all` that are installed."""
+    format: Literal[10]
+    """Written by Zoray into a run's config.yaml: the format of the stored run."""
+    inherited: Mapping[Any, Any] | None
+    """Written by Zoray for a run of an [earlier release](operations.md#older-runs)."""

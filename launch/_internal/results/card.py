@@ -65,7 +65,7 @@ def whole_prompt(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer
 
 
 def completed_header(folder: RunFolder, config: RunConfig, ledger: Ledger, tokenizer: Any, trust: bool) -> Header:
-    """Return the ledger's header with the prompt of label words; with `trust`, also with an older run's tools."""
+    """Return the ledger's header with the prompt of label words; with `trust`, also with any tools that it lacks."""
     header = ledger.header.copy()
     task = config.task
     if isinstance(task, LabelWordsTask):
@@ -112,8 +112,8 @@ def compare_with_run(config: RunConfig, header: Header, exported: Any) -> str | 
     tokenizer = load_tokenizer(config.model_keys)
     held_out = task.eval is not None
     with quiet(), suppress(ZorayError):  # an export needs no data, so they may have changed
-        files = find_files(paths, rules=config.data_rules, held_out=held_out, warn=_ignore)
-        for form, of_form in files_by_form(task, files, config.data_rules):
+        files = find_files(paths, held_out=held_out, warn=_ignore)
+        for form, of_form in files_by_form(task, files):
             keys = config.model_copy(update={"task": form})
             encoder = make_encoder(keys, tokenizer)
             if "prompt" in header and encoder.task.prompt != header["prompt"]:

@@ -78,16 +78,16 @@ def _questions(config: RunConfig, forms: list[Form]) -> Iterator[_Question]:
     classes = read_classes(config) if isinstance(task, ClassificationTask) else None
     split = make_split(config, _ignore, held_out=True)
     assert task.held_out is not None
-    for section, files in files_by_form(task, split.files(task.held_out), config.data_rules):
+    for section, files in files_by_form(task, split.files(task.held_out)):
         form = next(form for form in forms if form.task == section)
         keys: Any = section
         for cells, place in split.rows(encoder_of_form(config, section, tokenizer), files, _ignore):
             if classes is not None:
                 names, right = classes.names, set(classes.of_cell(cells[keys.label_column], keys, place))
             elif isinstance(keys, LabelWordsTask):
-                names, right = list(keys.label_words), {number_of_label(keys, cells, place, config.data_rules)}
+                names, right = list(keys.label_words), {number_of_label(keys, cells, place)}
             else:
-                names, right = choices_of(keys, cells, place, config.data_rules)
+                names, right = choices_of(keys, cells, place)
             yield _Question(form, (cells, place), names, right)
 
 

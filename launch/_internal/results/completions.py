@@ -93,7 +93,7 @@ def _text(tokenizer: Any, tokens: list[int]) -> str:
 def _questions(config: RunConfig, forms: list[Form], tokenizer: Any, predictor: Predictor) -> Iterator[_Question]:
     task = config.task
     split = make_split(config, _ignore, held_out=task.held_out is not None)
-    for section, files in files_by_form(task, split.files(task.held_out or task.train), config.data_rules):
+    for section, files in files_by_form(task, split.files(task.held_out or task.train)):
         form = next(form for form in forms if form.task == section)
         keys = config.model_copy(update={"task": section})
         encoder = make_encoder(keys, tokenizer)

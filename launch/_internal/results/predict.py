@@ -74,7 +74,6 @@ class _Job:
         step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
         require_step(ledger, step)
         self.step = ledger.next_step if step is None else step
-        self._rules = config.data_rules
         self._forms = forms_of(folder, config, ledger)
         self._sources: list[tuple[Form, Callable[[], Iterable[Row]]]] = []
         self.types: dict[str, Any] = {}
@@ -84,11 +83,11 @@ class _Job:
     def read(self, path: str) -> None:
         """Take the rows of a file, a folder, a pattern or a data set of the hub."""
         first = self._forms[0]
-        data_files = find_files(path, rules=self._rules, warn=_warn)
+        data_files = find_files(path, warn=_warn)
         for file in data_files:
 
             def rows(warn: Callable[[str], None] = lambda _: None, file: files.File = file) -> Iterator[Row]:
-                return read_whole_rows(file, first.columns, first.task.classifies, self._rules, warn)
+                return read_whole_rows(file, first.columns, first.task.classifies, warn)
 
             self._add(file.path, rows(_warn), rows)
         if len(data_files) == 1:

@@ -113,7 +113,6 @@ class Predictor:
     def __init__(self, folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None) -> None:
         replica = restore(folder, config, ledger, step)
         self.step = replica.step
-        self._rules = config.data_rules
         self._model: Any = replica.model
         if config.trainable_rule.is_linear_probe:  # it takes features, and not tokens
             device = place_of(replica)
@@ -150,11 +149,9 @@ class Predictor:
             raise cells.error
         cells = {name: None if isinstance(cell, float) and math.isnan(cell) else cell for name, cell in cells.items()}
         kinds = form.task.columns
-        needed = {
-            name: checked_cell(cells, name, kinds.get(name, "value"), place, self._rules) for name in form.columns
-        }
+        needed = {name: checked_cell(cells, name, kinds.get(name, "value"), place) for name in form.columns}
         empty = [name for name, cell in needed.items() if cell is None]
-        if not empty and all(map(is_blank, needed.values())) and not keeps_empty_rows(form.task, self._rules):
+        if not empty and all(map(is_blank, needed.values())) and not keeps_empty_rows(form.task):
             empty = list(needed)
         if empty:
             raise DataError("The cell is empty.", where=f"{place}, column {empty[0]}")

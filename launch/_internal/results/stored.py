@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,11 @@ from zoray._core.data.load import load_task
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
 from zoray._core.ledger.floor import FOLDER, SPARE
+from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading.adapter import adapter_replica
+from zoray._core.loading.drawn_adapters import as_drawn
 from zoray._core.loading.load import load_model, make_replica
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.models.mapped import GO_TO_FILES
 from zoray._core.models.source import find
@@ -40,8 +41,8 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.schema.section import listed, named
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.schema.traits import Trait
 from zoray._core.store.base import CONFIG
-from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import exists
 from zoray._core.system.progress import printing_progress
 from zoray.errors import DataError, LedgerError, ModelError, ResourceError, RunError
@@ -84,13 +85,13 @@ def _salvaged(folder: RunFolder, config: RunConfig) -> Ledger:
         return open_ledger(folder)  # it says why there is none
     # Before the ledger is read: a run in progress records later steps.
     reached = max((row["step"] for row in folder.scan("digests")), default=0)
-    ledger = open_salvaged(folder.store)
+    ledger = folder.salvaged_ledger()
     if reached > ledger.next_step:
         with suppress(OSError):
             newest = max(Shelf(folder, config).look(reached, None).usable, default=0)
             if newest > ledger.next_step:
                 ledger.close()
-                ledger = open_salvaged(folder.store, newest)
+                ledger = folder.salvaged_ledger(newest)
     for text in ledger.warnings:
         _warn(text)
     if reached > ledger.next_step:
@@ -103,7 +104,7 @@ def _warn(text: str) -> None:
 
 
 def add_adapter_copy(target: RunFolder, folder: RunFolder, config: RunConfig, ledger: Ledger) -> None:
-    """Give a run of release 0.6.0, or its copy, the adapter that it has continued, or warn that it lacks it."""
+    """Give a run, or its copy, the adapter that it has continued if it has kept none, or warn."""
     if config.adapter_keys is None or copy_of(target, "adapter"):
         return
     try:
@@ -145,7 +146,9 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
             model.to(config.device)
         return make_replica(config, model, folder.read_trainable_file(ledger))
 
-    return _as_recorded(load, config, ledger)
+    if Trait.LIBRARY_INITIALIZATION in config.traits and config.trainable_name == "lora":
+        return as_drawn(load, ledger.header["identity"]["base"])
+    return load()
 
 
 def replica_without_base(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica | None:
@@ -169,12 +172,6 @@ def _prepare_loading(config: RunConfig, ledger: Ledger) -> None:
     check_settings(ledger.header, read_settings(config.model_keys), str(ledger.path))
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-
-
-@versioned("config.model_rules", rules_1="_adapters:as_recorded")
-def _as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
-    """Load the weights that the ledger began with. They are the same on every machine."""
-    return load()
 
 
 def labels_of(ledger: Ledger) -> dict[str, Any]:
@@ -213,13 +210,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") 
     preparation = Preparation(RunTokens(run, may_write=False) if run else None)
     try:
         with redacted_unless_terminal(config), printing_progress(config.hides_data):
-            task = load_task(
-                with_held_out_forms(config),
-                tokenizer,
-                for_training=False,
-                preparation=preparation,
-                is_of_run=None if config.hides_data else lambda task: task.digest == ledger.header["identity"]["data"],
-            )
+            task = load_task(with_held_out_forms(config), tokenizer, for_training=False, preparation=preparation)
     except DataError as error:
         section = policy_of(config).data_section()
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}
@@ -232,11 +223,22 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") 
     before = ledger.header["labels"]
     same = (task.num_labels, classes) == (before["num_labels"], before["id2label"] or {})
     if has_examples(config):
-        same &= task.digest == ledger.header["identity"]["data"]
+        same &= _has_examples_of_run(task, ledger.header)
     if not same:
         what = "The training data have changed since the run, which takes its prompts or classes from them."
         raise LedgerError(what, where=named(config.task.train), advice="name the old data: task.train=PATH")
     return task
+
+
+def _has_examples_of_run(task: Task, header: Header) -> bool:
+    """Return whether the few-shot examples are the run's, as far as its header tells. Warn if it cannot tell."""
+    if digest := header["identity"]["data"]:
+        return task.digest == digest
+    if "prompt" in header:
+        return bool(getattr(task.encoder.task, "prompt", None) == header["prompt"])
+    if task.digest not in header["former_data"].values():
+        _warn("the run has not recorded its few-shot examples. They are right only if its training data are unchanged")
+    return True
 
 
 def has_examples(config: RunConfig) -> bool:

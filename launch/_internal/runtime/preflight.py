@@ -57,7 +57,7 @@ def check_inputs(config: RunConfig) -> None:
     check_class_weight(config)
     config.task.try_functions()
     if isinstance(config.task, RewardTask):
-        _try_imports(config.task, config.data_rules)
+        _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
     # Only a dry run tells whether a model has scales to train, and whether an adapter fits it.
@@ -81,7 +81,7 @@ def _check_head_of_adapter(config: RunConfig) -> None:
         )
 
 
-def _try_imports(task: RewardTask, rules: int) -> None:
+def _try_imports(task: RewardTask) -> None:
     """Import each of the task's functions in a process of its own, as replicas will."""
     for name in listed(task.reward):
         if is_model(name):
@@ -91,7 +91,7 @@ def _try_imports(task: RewardTask, rules: int) -> None:
         else:
             RewardProcess(name, task.reward_timeout, task.functions_dir).close()
     if task.has_turns:
-        ToolProcesses(task.toolbox, task.tool_timeout, rules).close()
+        ToolProcesses(task.toolbox, task.tool_timeout).close()
     if task.judge:
         JudgeProcess(task.judge, task.reward_timeout, task.functions_dir).close()
 

@@ -79,6 +79,6 @@ def _token_bytes(config: RunConfig) -> int:
     total = 0
     for paths in filter(None, (listed(config.task.train), listed(config.task.eval))):
         with suppress(ZorayError, OSError):  # the run reports it
-            files = find_files(paths, rules=config.data_rules) if all(map(exists, paths)) else []
+            files = find_files(paths) if all(map(exists, paths)) else []
             total += sum(file.size * (_COMPRESSION if file.name.endswith(_COMPRESSED) else 1) for file in files)
     return total

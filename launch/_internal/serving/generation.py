@@ -17,12 +17,12 @@ from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import for_request, own_template, template_text
 from zoray._core.data.tokens import common_tokens, prompt_ids, token_ids, without_frame
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.checks import max_positions
 from zoray._core.models.seq2seq import generate
 from zoray._core.models.source import padding_id
 from zoray._core.run.usage.conventions import merges_white_space, stop_texts
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import DataError, ModelError
 
 _GREEDY_BELOW = 1e-5
@@ -61,7 +61,7 @@ class Prompts:
         self, model: Any, tokenizer: Any, config: RunConfig | None = None, variables: Mapping[str, Any] | None = None
     ) -> None:
         self._config = config
-        self._rules = config.data_rules if config else RunConfig.model_fields["data_rules"].default
+        self._doubles_bos = config is not None and Trait.DOUBLE_BOS in config.traits
         self._encoder = None if config is None else Encoder(config, tokenizer)
         self._variables = dict(variables or {})
         if config and "tools" not in template_text(config, tokenizer):
@@ -97,15 +97,17 @@ class Prompts:
     def _template(self) -> ChatTemplate:
         if self._encoder:
             return self._encoder.template
-        return ChatTemplate(self._tokenizer, "the model", rules=self._rules)
+        return ChatTemplate(self._tokenizer, "the model")
 
     def _encode(self, text: str) -> list[int]:
         """Return the tokens that training makes of a plain prompt."""
         if self._is_seq2seq:
-            return token_ids(self._tokenizer, without_frame(self._tokenizer, [text], self._rules), special=True)[0]
-        tokens = _continued_tokens(self._tokenizer, text, self._rules)
+            return token_ids(self._tokenizer, without_frame(self._tokenizer, [text]), special=True)[0]
+        if self._doubles_bos:
+            return token_ids(self._tokenizer, [text], special=True)[0]
+        tokens = prompt_ids(self._tokenizer, [text])[0]
         if self._merges_white_space and text[-1:].isspace():
-            answered = _continued_tokens(self._tokenizer, f"{text}a", self._rules)
+            answered = prompt_ids(self._tokenizer, [f"{text}a"])[0]
             return tokens[: common_tokens(tokens, answered)] or tokens
         return tokens
 
@@ -141,11 +143,6 @@ class Prompts:
             what = f"The model's maximum context length is {self._context} tokens; {asked}."
             raise RequestError(what, name, "context_length_exceeded")
         return Prompt(tokens, max_tokens, self._stops)
-
-
-@versioned("rules", rules_1="_data:served_tokens")
-def _continued_tokens(tokenizer: Any, text: str, rules: int) -> list[int]:
-    return prompt_ids(tokenizer, [text])[0]
 
 
 @dataclass(frozen=True)

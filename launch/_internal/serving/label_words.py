@@ -57,7 +57,7 @@ class ServedLabelWords(ServedClassifier):
 
     @cached_property
     def _encoder(self) -> Encoder:
-        """Return the run's encoder. An older run with few-shot examples needs its training data for that."""
+        """Return the run's encoder. Few-shot examples that the header lacks come from the training data."""
         tokenizer = load_tokenizer(self._config.model_keys)
         with open_ledger(self._folder) as ledger:
             prompt = whole_prompt(self._folder, self._config, ledger, tokenizer)

@@ -235,7 +235,6 @@ class ServedClassifier(Served):
         assert isinstance(config.task, ClassificationTask)
         trainable = make_trainable(config)
         self._task = config.task
-        self._rules = config.data_rules
         self._tokenizer = load_tokenizer(config.model_keys)
         self._logits = trainable.compared_logits(self.model)
         inner: Any = trainable.inner_model(self.model)
@@ -265,7 +264,7 @@ class ServedClassifier(Served):
 
     def _predict(self, texts: str | Sequence[str]) -> dict[str, Any]:
         first, *second = [texts] if isinstance(texts, str) else texts
-        encoded = tokenize_texts(self._tokenizer, [first], second or None, self._task.max_length, self._rules)
+        encoded = tokenize_texts(self._tokenizer, [first], second or None, self._task.max_length)
         if not encoded["input_ids"][0]:
             raise RequestError(f"The text {first!r:.40} has no tokens.", "input")
         ids = encoded["input_ids"]

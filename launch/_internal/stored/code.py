@@ -36,11 +36,8 @@ class Outline(NamedTuple):
 
 def stored_keys(folder: RunFolder) -> dict[str, Any]:
     """Return the keys of a run's config.yaml, unchecked."""
-    from zoray._core.config.load import stored_document
-
-    folder.require_current()
-    with folder.store.local_file(folder.config_name) as path:
-        return stored_document(path).data
+    with folder.document() as (document, _):
+        return document.data
 
 
 def outline(folder: RunFolder) -> Outline:

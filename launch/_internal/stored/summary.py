@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, is_dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -17,7 +17,6 @@ from actors._internal.reporting.machine_time import latest_totals, seconds_in
 from actors._internal.reporting.overview import overview
 from actors._internal.reporting.status import Progress, RunStatus, after_row
 from launch._internal.stored.code import Outline, outline, stored_keys
-from zoray._core.evaluation import REWARD, Metric, with_rewards_flag
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.base import LOG
@@ -83,7 +82,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
             state = "damaged"
             text = "it ended before its first step; remove its folder, and start it anew"
     last = folder.last("steps") or {}
-    if last.get("signal_share") == 0 and last.get("gradient_rms"):  # release 0.5.0 stored a guess for SPSA
+    if last.get("signal_share") == 0 and last.get("gradient_rms"):  # without a measured signal they are guesses
         last = {name: value for name, value in last.items() if name not in ("noise_scale", "useful_replicas")}
     progress = after_row(with_figures_of(Progress(0, 0), last), last)
     done = progress.done
@@ -127,18 +126,7 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
 
 def to_json(value: object) -> str:
     """Return one line of JSON; numbers that are not finite are null."""
-    return pydantic_core.to_json(_as_dicts(value), inf_nan_mode="null").decode()
-
-
-def _as_dicts(value: object) -> object:
-    """Return records as dicts, with the flag `rewards` beside each `metric`."""
-    if isinstance(value, list):
-        return [_as_dicts(item) for item in value]
-    if is_dataclass(value) and not isinstance(value, type):
-        return asdict(value, dict_factory=with_rewards_flag)
-    if isinstance(value, dict) and isinstance(value.get("metric"), Metric):
-        return {**value, "rewards": value["metric"].name == REWARD.name}
-    return value
+    return pydantic_core.to_json(value, inf_nan_mode="null").decode()
 
 
 def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:

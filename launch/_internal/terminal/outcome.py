@@ -20,7 +20,6 @@ from zoray._core.config.uploads import JOB_CONFIG
 from zoray._core.data.held_out import overlap_sentence
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.run.folder import RunFolder, table_name
 from zoray._core.run.retention import best_of, best_step, eval_losses, left_out_steps
 from zoray._core.schema import RunConfig
@@ -28,7 +27,6 @@ from zoray._core.store.base import CONFIG
 from zoray.errors import shorten
 
 
-@old_arguments(rewards="metric")
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     """Say what training has achieved up to a step: the held-out scores after and before."""
     rows = list(folder.rows("evaluations"))

@@ -149,8 +149,8 @@ def _data(config: RunConfig) -> _Data:
 
         def rows(held_out: bool) -> Iterator[tuple[object, object]]:
             paths = task.held_out if held_out and task.held_out else task.train
-            files = find_files(paths, rules=config.data_rules, held_out=held_out and task.eval is not None)
-            for form, of_form in files_by_form(task, files, config.data_rules):
+            files = find_files(paths, held_out=held_out and task.eval is not None)
+            for form, of_form in files_by_form(task, files):
                 encoder = encoder_of_form(config, form, tokenizer)
                 yield from ((encoder, row) for row in encoder.read(of_form, lambda _: None, held_out))
 

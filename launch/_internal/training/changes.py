@@ -36,8 +36,8 @@ def resumed_config(folder: RunFolder, overrides: list[str]) -> RunConfig:
         config = folder.config(overrides)
     except ConfigError:
         # The error would advise our name for another trainer's key, only for the next resume to refuse that.
-        with suppress(ConfigError), folder.store.local_file(folder.config_name) as path:
-            _refuse_change(folder, as_advised(path, overrides))
+        with suppress(ConfigError), folder.document() as stored:
+            _refuse_change(folder, as_advised(*stored, overrides))
         raise
     _refuse_change(folder, config)
     return config

@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -18,32 +19,27 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.training.changes import keeping_advice
 from launch._internal.training.guest_lead import other_job
 from launch._internal.training.train import Stopped, continue_run, is_being_prepared, train
+from zoray._core import __version__
 from zoray._core.config.load import RunFile
-from zoray._core.config.recognize import fill_in_pass_size
 from zoray._core.config.uploads import INPUTS, UPLOAD
 from zoray._core.ledger.floor import FOLDER
-from zoray._core.lookup.versions import Rule
 from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.run.kept_inputs import COPY_NAME
 from zoray._core.run.own_files import RUN, Listing
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed, with_rules_of
-from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths
+from zoray._core.schema.fixed import as_settled, changed
+from zoray._core.schema.pass_size import PASS_SIZE_KEYS
 from zoray._core.system.files import resolved
 from zoray.errors import ConfigError, RunError, ZorayError
+
+_SECTIONS = ("task", "quantization", "privacy")
+"""The sections whose keys have defaults of their own."""
 
 LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
 
 MAKING_SECONDS = 1.0
 """Seconds in which a process that has just made a run's folder takes its lock, or hands it to the coordinator."""
-
-_CORRECTED_DEFAULTS = {
-    "calibrated": ("directions",),
-    "head": ("directions", "directions_per_pass"),
-    "scales": ("epsilon",),
-}
-"""For each trainable, the keys whose default in 0.6.0 depended on which other keys were written down."""
 
 
 def train_or_resume(config_path: str, overrides: list[str]) -> None:
@@ -81,7 +77,7 @@ class NamedRun:
 
     def as_begun(self) -> RunConfig:
         """Return the configuration with which the run goes on. It raises if that would compute something else."""
-        return _as_begun(self.folder, self._config, self._path, self._overrides, self._file.has_rate)
+        return _as_begun(self.folder, self._config, self._path, self._file)
 
     def start_or_continue(self) -> None:
         """Do what `train_or_resume` does once no other job has the run."""
@@ -107,24 +103,17 @@ class NamedRun:
             raise
 
 
-def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[str], has_rate: bool) -> RunConfig:
+def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) -> RunConfig:
     """Return a run file's configuration with what was settled when the run began.
 
     Raises:
         RunError: It would compute something else.
     """
     begun = folder.config()
-    pass_size = _begun_pass_size(begun, config)
-    # The rules decide the keys that the file leaves to its data, and what the name of a trainable means.
-    if (begun.data_rules, begun.model_rules) != (config.data_rules, config.model_rules):
-        rules = [f"data_rules={begun.data_rules}", f"model_rules={begun.model_rules}"]
-        unset = _written_defaults(begun, config, path, overrides)
-        overrides = [*overrides, *unset, *rules]
-        config = RunFile(path, overrides).complete()
-    if former := _defaults_of_0_6(folder, begun, config):
-        config = RunFile(path, [*overrides, *former]).complete()
-    config = config.model_copy(update=pass_size)
-    config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
+    if _release_of(folder) != __version__:
+        config = _with_begun_defaults(begun, config, file.given)
+    config = config.model_copy(update=_begun_pass_size(begun, config))
+    config = lengthened(begun, as_settled(begun, with_threads_of(begun, config)), file.has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
         raise RunError(
@@ -135,41 +124,18 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[s
     return config
 
 
-def _written_defaults(begun: RunConfig, config: RunConfig, path: str, overrides: list[str]) -> list[str]:
-    """Return overrides that remove SPSA's keys, if all have today's defaults and an older run has other values.
-
-    `zoray render` and `zoray submit` write the defaults out, and the run must get those of its own rules.
-    """
-    keys = [*config.recipe_rules.keys, "learning_rate"]
-    if config.estimator != "spsa" or all(getattr(begun, key) == getattr(config, key) for key in keys):
-        return []
-    unset = [f"{key}=null" for key in [*keys, *(["max_steps"] if config.expected_examples else [])]]
-    with suppress(ConfigError):  # the file needs one of them
-        return [] if changed(config, RunFile(path, [*overrides, *unset]).complete()) else unset
-    return []
-
-
-def _defaults_of_0_6(folder: RunFolder, begun: RunConfig, config: RunConfig) -> list[str]:
-    """Return overrides with the values of a run of 0.6.0, for the keys in which the file has a corrected default.
-
-    The value tells a default, and not the lack of the key: `zoray render` writes all defaults out.
-    """
-    if (begun.estimator, config.estimator) != ("spsa", "spsa"):
-        return []
-    config = config.with_dtype(begun.dtype)
-    kept = {}
-    for key in _CORRECTED_DEFAULTS.get(config.trainable_name, ()):
-        with suppress(ValidationError):  # the default does not fit the file's other keys
-            if getattr(config, key) == getattr(RunConfig.model_validate({**config.model_dump(), key: None}), key):
-                kept[key] = getattr(begun, key)
-    differing = [key for key, value in kept.items() if value != getattr(config, key)]
-    if not differing or _release_of(folder) != "0.6.0":
-        return []
-    for key in differing:
-        note = f"note: the run keeps its {key} of {kept[key]}; a new run would have {getattr(config, key)}"
-        plain_console(stderr=True).print(note)
-    length = ["max_steps=null"] if config.expected_examples else []  # it was computed from the size of a step
-    return [*(f"{key}={value}" for key, value in kept.items()), *length]
+def _with_begun_defaults(begun: RunConfig, config: RunConfig, written: Mapping[str, Any]) -> RunConfig:
+    """Return the run's configuration with only the keys that the file writes: releases differ in their defaults."""
+    keys = begun.model_dump()
+    for name, value in config.model_dump().items():
+        given = written.get(name)
+        if isinstance(given, dict) and isinstance(keys.get(name), dict) and name in _SECTIONS:
+            keys[name] |= {key: value[key] for key in value if given.get(key) is not None}
+        elif given is not None:
+            keys[name] = value
+    with suppress(ValidationError):  # the file asks for another run, and the caller names the key
+        return RunConfig.model_validate(keys)
+    return config
 
 
 def _release_of(folder: RunFolder) -> str:
@@ -181,20 +147,18 @@ def _release_of(folder: RunFolder) -> str:
 def _begun_pass_size(begun: RunConfig, config: RunConfig) -> dict[str, int]:
     """Return the run's size of a pass, if the file has a default on GPUs that may differ from the run's.
 
-    That of sampling follows `replicas`, and that of long rows is newer than some runs. The value tells a default,
-    and not the lack of the key: `zoray render` and `zoray submit` write all defaults out.
+    That of sampling follows `replicas`. The value tells a default, and not the lack of the key: `zoray render` and
+    `zoray submit` write all defaults out.
     """
     key = PASS_SIZE_KEYS.get(config.estimator)
     samples_on_gpus = config.task.generates and (begun.gpus_per_replica or config.gpus_per_replica)
-    is_newer = follows_lengths(config) and not Rule.PASS_BY_TOKENS.holds_in(begun)
-    if key is None or not (samples_on_gpus or is_newer) or begun.estimator != config.estimator:
+    if key is None or not samples_on_gpus or begun.estimator != config.estimator:
         return {}
     old = getattr(begun, key)
     new = getattr(config, key)
-    if old == new or (is_newer and old < new):
+    if old == new:
         return {}
     unwritten = {**config.model_dump(), key: None}
-    fill_in_pass_size(unwritten)
     with suppress(ValidationError):  # the default does not fit the file's other keys
         if new == getattr(RunConfig.model_validate(unwritten), key):
             plain_console(stderr=True).print(f"note: the run keeps its {key} of {old}; a new run would have {new}")

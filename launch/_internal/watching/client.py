@@ -48,11 +48,6 @@ class RunClient:
         if grow is not None:
             with_growth(self.folder.config(), grow)
             query["grow"] = grow
-        if grow and "grow" not in json.loads(self._request({"path": "/status"})):  # it would ignore the request
-            what = f"{self.folder.name} is in progress under an earlier release of Zoray, whose batch cannot grow."
-            run = self.folder.reference
-            advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
-            raise RunError(what, where=self.folder.address, advice=advice)
         return self._ask("/scale", **query)
 
     def choose_machines(self, exclude: Sequence[str], admit: Sequence[str]) -> None:
@@ -60,10 +55,6 @@ class RunClient:
         from actors._internal.storage.scaling import check_machines
 
         status = json.loads(self._request({"path": "/status"}))
-        if "machines" not in status:
-            what = f"{self.folder.name} is in progress under an earlier release of Zoray, which excludes no machines."
-            advice = "stop the run, resume it with this release, and try again"
-            raise RunError(what, where=self.folder.address, advice=advice)
         check_machines(exclude, admit, status["machines"] | status.get("gpus", {}))
         self._ask("/machines", exclude=",".join(exclude), admit=",".join(admit))
 

@@ -72,7 +72,7 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     if folder.store.in_progress() and not folder.store.has_ledger():
         raise RunError(f"The run {folder.name} is still starting.", where=folder.address, advice="try again soon")
     folder.require_ledger()
-    ledger = folder.store.open_ledger(quick=quick)
+    ledger = folder.open_ledger(quick=quick)
     for text in ledger.warnings:
         plain_console(stderr=True).print(f"warning: {text}")
     return ledger

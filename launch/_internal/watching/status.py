@@ -176,7 +176,7 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
 
 
 def _is_out_of_reach(folder: RunFolder, step: int) -> bool:
-    """Return whether a step is below the floor and has no snapshot. Release 0.5.0 could pass the best step."""
+    """Return whether a step is below the floor and has no snapshot."""
     secured = snapshot_steps(folder.store.locate(FOLDER))
     if not secured or step in secured:
         return False

@@ -38,8 +38,10 @@ from tests.support.quantized_stores import quantized_config, trained
 from tests.support.renamed import renamed
 from tests.support.run_builder import write_config
 from tests.support.sharded_adapters import check_continued_adapter
+from tests.support.snapshots import save
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
+from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
 from zoray._core.memory.arrival import noting_progress
@@ -56,8 +58,6 @@ from zoray._core.rollouts.groups import with_samples
 from zoray._core.run.snapshot import load_newest
 from zoray._core.step import Committer, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
-from zoray.compat._hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
-from zoray.compat._snapshots import save
 from zoray.errors import ModelError, NumericsError
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 import torch
 
+from tests.support.numpy_rounding import NumpyRounding
 from zoray._core.codecs.rounding import LARGEST, Rounding, rotations
 from zoray._core.codecs.slopes import SlopeCodec, commit_integers
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.records import EncodedGradient
-from zoray.compat._rounding import NumpyRounding
 
 
 def heavy_tailed(blocks):

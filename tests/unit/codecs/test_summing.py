@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.support.numpy_rounding import NumpyRounding
 from tests.support.protocol import Run, of
 from tests.support.summing import BLOCKS, STEP, committer, message, messages
 from zoray._core.codecs import columns
@@ -21,7 +22,6 @@ from zoray._core.protocol import messages as m
 from zoray._core.protocol.attendance import Sites
 from zoray._core.records import AWAITED, NOT_FINITE, EncodedGradient, PassResult, Step
 from zoray._core.replica import Replica
-from zoray.compat._rounding import NumpyRounding
 
 ALL_BITS = pytest.mark.parametrize("bits", [1, 2, 4, 8])
 

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 
 from docs.configuration import markdown
 from tests.support.paths import ROOT
-from zoray._core.config.load import dump, load, with_memory
+from zoray._core.config.load import dump, with_memory
 from zoray._core.config.validation_errors import REMOVED_KEYS
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
+from zoray._core.schema.fixed import as_settled, changed, fixed_keys
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import CausalLMTask, LabelWordsTask
+from zoray.config import load
 from zoray.errors import ConfigError
 
 MINIMAL = """\
@@ -345,5 +346,5 @@ def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):
     new, stored = load(path), load(path, stored=True)
     assert (new.data_rules, stored.data_rules) == (7, 1)
     assert ("data_rules", 1, 7) in changed(stored, new)
-    assert changed(stored, with_rules_of(stored, new)) == []
+    assert changed(stored, as_settled(stored, new)) == []
     assert fixed_keys(new)["data_rules"] == 7 and "data_rules" not in fixed_keys(stored)

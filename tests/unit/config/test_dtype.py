@@ -2,8 +2,9 @@
 
 import pytest
 
-from zoray._core.config.load import dump, load
-from zoray._core.schema.fixed import changed, with_rules_of
+from zoray._core.config.load import dump
+from zoray._core.schema.fixed import as_settled, changed
+from zoray.config import load
 from zoray.errors import ConfigError
 
 
@@ -37,7 +38,7 @@ def test_a_run_keeps_its_dtype_on_any_machine_and_with_its_own_file(read, dtype)
     recorded = dump(read("gpus_per_replica=1", f"dtype={dtype}"))
     begun = read(text=recorded, stored=True)
     assert read("gpus_per_replica=0", text=recorded, stored=True).dtype == dtype
-    assert changed(begun, with_rules_of(begun, file)) == []
+    assert changed(begun, as_settled(begun, file)) == []
 
 
 def test_ray_has_no_one_and_a_half_gpus(read):

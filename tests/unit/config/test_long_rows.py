@@ -11,10 +11,11 @@ from launch._internal.training.repeat import _as_begun
 from launch.cli import app
 from tests.support.paths import MODEL
 from tests.support.tiny_models import make_model
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema.fixed import changed
+from zoray.config import load
 from zoray.errors import RunError
 
 pytestmark = pytest.mark.slow

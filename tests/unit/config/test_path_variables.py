@@ -9,7 +9,8 @@ import pytest
 
 from launch._internal.program.arguments import as_arguments
 from tests.support.paths import MODEL
-from zoray._core.config.load import RunFile, dump, load
+from zoray._core.config.load import RunFile, dump
+from zoray.config import load
 from zoray.errors import ConfigError
 
 KEYS = {"model": str(MODEL), "task": {"kind": "causal_lm", "train": "rows.jsonl"}, "method": "mezo", "max_steps": 2}

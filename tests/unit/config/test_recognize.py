@@ -15,9 +15,10 @@ from launch._internal.preparing.preview import preview
 from tests.support.chat_templates import ROLE_IN_BRACKETS
 from tests.support.chats import EOS, SHAREGPT, TWO_TURNS, assistant
 from tests.support.paths import MODEL
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
+from zoray.config import load
 from zoray.errors import ConfigError
 
 ASKED = f"[user]\nDay?{EOS}[assistant]\n"

@@ -17,12 +17,13 @@ from launch._internal.serving.served import Served
 from tests.support.chat_templates import CALLS, CONTENT, SWITCH, SYSTEM, TEMPLATES, TOKENS, template, when
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.data.chat.messages import prompt_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.load import load_task
 from zoray._core.data.tokens import trained_mask
 from zoray._core.schema import RunConfig
+from zoray.config import load
 from zoray.errors import ConfigError, DataError, ModelError
 
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)

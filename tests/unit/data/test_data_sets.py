@@ -12,12 +12,12 @@ import pytest
 from launch._internal.inputs import local_files
 from launch._internal.preparing.preview import preview
 from tests.support.data_sets import CHAT, learned, opened
-from tests.support.newest_rules import DATA_RULES
 from tests.support.paths import MODEL
 from zoray._core.config import data_size as _data_size
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.data.encoders.choices import choices_of
 from zoray._core.schema.fixed import fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError, DataError, ZorayError
 
 ALPACA = {"instruction": "Hour?", "output": "Noon.", "text": "formatted"}
@@ -191,5 +191,5 @@ def test_choices_and_answers_of_other_types(configure, options, answer, keys, ri
     row = {"options": options, "label": answer}
     task = configure({"a.jsonl": [row]}, "task.prompt=Which?", "task.choices=options", *keys).task
     with nullcontext() if right else pytest.raises(DataError, match=repr(answer)):
-        choices, numbers = choices_of(task, row, "here", DATA_RULES)
+        choices, numbers = choices_of(task, row, "here")
         assert [choices[number] for number in numbers] == [right]

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from launch._internal.policy.uploads import local_matches
 from launch.cli import app
-from tests.support.newest_rules import find_files
 from tests.support.paths import ROOT
 from tests.support.without_ray import without_ray
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
+from zoray._core.data.source import find_files
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError, DataError

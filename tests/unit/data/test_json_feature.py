@@ -6,10 +6,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.newest_rules import find_files, read_rows
 from tests.support.paths import MODEL
 from zoray._core.config.load import load
 from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.source import find_files, read_rows
 
 CALL = {"name": "pick", "arguments": {"kind": "pear"}}
 ROWS = [

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.support.data_files import write_labels
-from tests.support.newest_rules import number_of_label
 from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.labels import number_of_label
 from zoray._core.data.load import load_task
 from zoray._core.schema import RunConfig
 from zoray.errors import DataError

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.newest_rules import find_files, read_rows
 from tests.support.programs.capped import read_capped
 from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW
+from zoray._core.data.source import find_files, read_rows
 
 RUN = "model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: t}\n"
 

@@ -5,10 +5,10 @@ import json
 import pytest
 from transformers import AutoTokenizer
 
-from tests.support.newest_rules import find_files
 from tests.support.paths import ROOT
 from zoray._core.config.load import load
 from zoray._core.data.encoders import make_encoder
+from zoray._core.data.source import find_files
 from zoray.errors import DataError
 
 MODEL = str(ROOT / "tests" / "model")

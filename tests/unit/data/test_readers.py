@@ -18,10 +18,9 @@ import pyarrow.feather
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.newest_rules import DATA_RULES, find_files, read_rows
 from tests.support.paths import ROOT
 from zoray._core.data.readers import delimited, json_rows
-from zoray._core.data.source import CONTINUED
+from zoray._core.data.source import CONTINUED, find_files, read_rows
 from zoray.errors import DataError
 
 COLUMNS = {"text": "text", "label": "label"}
@@ -35,7 +34,7 @@ def read(path, columns=COLUMNS, **options):
     """The rows as tuples, and the warnings."""
     warnings = []
     files = find_files(str(path), warn=warnings.append, **options)
-    rows = read_rows(files, columns, warn=warnings.append, rules=options.get("rules", DATA_RULES))
+    rows = read_rows(files, columns, warn=warnings.append)
     return [tuple(cells[name] for name in columns) for cells, _ in rows], warnings
 
 

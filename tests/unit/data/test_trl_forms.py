@@ -6,10 +6,10 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from tests.support.newest_rules import find_files
 from tests.support.paths import ROOT
 from zoray._core.config.load import load
 from zoray._core.data.encoders import make_encoder
+from zoray._core.data.source import find_files
 from zoray._core.data.tokens import trained_mask
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("adds_bos", [False, True])]

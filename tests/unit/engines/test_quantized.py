@@ -20,12 +20,12 @@ from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
+from zoray._core.engines.dequantizing import QuantizedLinear, dequantize, load_quantized
 from zoray._core.engines.vllm_prober import split_across_devices
 from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.trainables.subspace_layers import add_subspaces, subspaces_of
-from zoray.compat._quantized import QuantizedLinear, dequantize, load_quantized
 from zoray.errors import ModelError
 
 SIZES = {

@@ -8,8 +8,9 @@ from launch._internal.compat.submit import train_command
 from launch._internal.doctor.sample import sample_config
 from launch._internal.training.tune import _load
 from tests.support.advice import write_inputs
-from zoray._core.config.load import RunFile, dump, load
+from zoray._core.config.load import RunFile, dump
 from zoray._core.schema.fixed import changed
+from zoray.config import load
 from zoray.errors import ConfigError
 
 TEXTS = "model: model\noptimizer: adamw\ntask: {train: texts.jsonl, eval: texts.jsonl, score_trained_rows: true}\n"

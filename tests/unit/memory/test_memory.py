@@ -13,6 +13,7 @@ from torch import nn
 
 from tests.support.directions import commit_of
 from tests.support.memory import batch_of, load
+from tests.support.snapshots import save
 from tests.support.tiny_models import TinyModel
 from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.memory.disk import is_on_disk, loading_to_disk
@@ -21,7 +22,6 @@ from zoray._core.replica import Replica
 from zoray._core.run.snapshot import load_newest
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import out_of_memory
-from zoray.compat._snapshots import save
 from zoray.errors import ConfigError, ResourceError
 
 

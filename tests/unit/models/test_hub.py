@@ -14,13 +14,13 @@ from huggingface_hub.utils import httpx
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from tests.support.configs import model_config
-from tests.support.newest_rules import base_digest
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import meta_model
 from zoray._core.models.source import Snapshot, find_snapshot, pin_revision
+from zoray._core.replica import base_digest
 from zoray.errors import LedgerError, ModelError, ResourceError
 
 NAME, OLD, NEW = "some/model", "a" * 40, "b" * 40

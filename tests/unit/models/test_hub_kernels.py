@@ -10,8 +10,8 @@ from transformers.integrations import hub_kernels
 
 from tests.support.configs import model_config
 from tests.support.tiny_models import make_model
+from zoray._core.engines.dequantizing import load_quantized
 from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
-from zoray.compat._quantized import load_quantized
 from zoray.errors import ModelError
 
 

@@ -9,13 +9,14 @@ import pytest
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
-from tests.support.newest_rules import base_digest
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import QUANTIZABLE_SIZES, make_model
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.loading.load import load_model
 from zoray._core.models.bnb import quantized_layers
-from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
+from zoray._core.replica import base_digest
+from zoray._core.schema.fixed import as_settled, changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError, LedgerError
 
 LORA = {"lora": {"r": 1, "target_modules": "all-linear"}}
@@ -76,7 +77,7 @@ def test_an_older_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[st
     run = build_run(tmp_path, trainable="lora", quantization={"bits": 4}, model_rules=3, max_steps=1)
     assert types_of(run.model) == {"fp4"} and "quantization.type" not in fixed_keys(run.config)
     same_file_today = load(tmp_path / "tiny.yaml", ["model_rules=4"])
-    assert not changed(run.config, with_rules_of(run.config, same_file_today))
+    assert not changed(run.config, as_settled(run.config, same_file_today))
     export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
     assert '"fp4"' in "".join(capsys.readouterr())
     stored = run.folder.path / "config.yaml"

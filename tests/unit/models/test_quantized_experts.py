@@ -14,7 +14,6 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from launch._internal.results.verify import verify
 from tests.support.families import TOKEN_IDS, exported, load_plain, logits, make_family
-from tests.support.newest_rules import base_digest
 from tests.support.run_builder import build_run, write_config
 from zoray._core.batches import Batches
 from zoray._core.config.load import load
@@ -27,6 +26,7 @@ from zoray._core.loading.load import load_model, load_placed, make_replica
 from zoray._core.models.checkpoint import load_checkpoint, meta_model
 from zoray._core.models.experts import experts_to_quantize
 from zoray._core.models.source import load_tokenizer
+from zoray._core.replica import base_digest
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 BATCH = {"input_ids": TOKEN_IDS, "attention_mask": torch.ones_like(TOKEN_IDS), "labels": TOKEN_IDS}

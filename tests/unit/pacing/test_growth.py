@@ -179,7 +179,7 @@ def test_a_run_follows_its_schedule(kind: str) -> None:
                 assert in_passes == [2] * math.ceil(size / 2) and len(examples) == 2
             else:
                 assert in_passes == [per_unit * min(2, size - first) for first in range(0, size, 2)]
-            assert sorted(examples) == sorted(ids_after(config.seed, rows, read, len(examples), config.data_rules))
+            assert sorted(examples) == sorted(ids_after(config.seed, rows, read, len(examples)))
             read += len(examples)
         assert commits[-1].pace.examples == read
 

@@ -20,12 +20,13 @@ from tests.support.private_classes import private_keys
 from tests.support.private_runs import alone, vectors
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import make_model
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
 from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError
 
 WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}

@@ -10,7 +10,7 @@ import pytest
 from actors._internal.worker.redaction import redaction_for
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import configure, notes, run_file, write_rows
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.gradients.curator import dealt
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol.messages import AppendCommit, Assign, Item, Kind, ReplicaLost, ReplicaReady, Reply
@@ -19,7 +19,8 @@ from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import encode_reply
 from zoray._core.records import PassResult
 from zoray._core.run.coordination import protocol_settings
-from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
+from zoray._core.schema.fixed import as_settled, changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError
 
 SPSA = {"optimizer": None, "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 8}
@@ -168,8 +169,8 @@ def test_a_stored_run_keeps_its_parts(folder):
     (folder / "config.yaml").write_text(dump(new).replace("  parts: 8\n", ""))
     old = load(folder / "config.yaml", stored=True)
     assert len(old.passes) == 1 and "privacy.parts" not in fixed_keys(old)
-    assert not changed(old, with_rules_of(old, new))
-    assert changed(old, with_rules_of(old, configure(folder, {"parts": 2}, batch_size=1024)))
+    assert not changed(old, as_settled(old, new))
+    assert changed(old, as_settled(old, configure(folder, {"parts": 2}, batch_size=1024)))
 
 
 class Coordinator:

@@ -18,6 +18,7 @@ from tests.support.protocol import of
 from tests.support.simulation.model import spsa
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
+from zoray._core.gradients.hybrid import HybridCodec, HybridOptimizer
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.gradients.policy_gradient import PolicyGradient
 from zoray._core.gradients.private import PrivateCodec
@@ -35,7 +36,6 @@ from zoray._core.recipe import plain_recipe
 from zoray._core.records import NOT_FINITE, EncodedGradient, PassResult
 from zoray._core.run.folder import RunFolder
 from zoray._core.step import Committer
-from zoray.compat._hybrid import HybridCodec, HybridOptimizer
 from zoray.errors import RunError
 
 

@@ -17,11 +17,11 @@ from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from tests.support.configs import model_config
-from tests.support.newest_rules import base_digest
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
+from zoray._core.loading.drawn_adapters import UniformKernel
 from zoray._core.loading.load import load_model
-from zoray.compat.rules_1._adapters import UniformKernel
+from zoray._core.replica import base_digest
 from zoray.errors import DataError, LedgerError, ModelError, RunError
 
 LORA = {"lora": {"r": 2}}

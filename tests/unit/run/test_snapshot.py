@@ -16,6 +16,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from tests.support.replicas import new_replica
 from tests.support.s3 import S3
+from tests.support.snapshots import save
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
@@ -23,7 +24,6 @@ from zoray._core.run import snapshot
 from zoray._core.run.snapshot import Agreed, load_newest, replay
 from zoray._core.system import files as stores
 from zoray._core.system.deleting import Proof
-from zoray.compat._snapshots import save
 from zoray.errors import LedgerError, RunError
 
 

@@ -16,11 +16,12 @@ from launch._internal.training.repeat import lengthened
 from launch._internal.training.train import check_length
 from launch._internal.training.tune import _load
 from tests.support.paths import MODEL
-from zoray._core.config.load import RunFile, dump, load, with_memory
+from zoray._core.config.load import RunFile, dump, with_memory
 from zoray._core.ledger.commits import Pace
 from zoray._core.plan import ExamplePlan
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
+from zoray._core.schema.fixed import as_settled, changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError, RunError
 
 HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the, max_length: 64}}\nmax_steps: 400\n"
@@ -93,7 +94,7 @@ def test_every_copy_keeps_the_schedule() -> None:
         with_memory(config, "{kind: resident}"),
     ]
     assert all(other == config and other.later_sizes == LATER for other in copies)
-    assert with_rules_of(config.with_dtype("float16"), config).later_sizes == LATER
+    assert as_settled(config.with_dtype("float16"), config).later_sizes == LATER
     assert config != config.with_fixed_batch() == loaded(ADAMW + "gpus_per_replica: 1")
 
 

@@ -15,11 +15,12 @@ from tests.support.policy_gradient import start_with_rewards
 from tests.support.prompts import opened
 from tests.support.reward_tasks import ROWS, TASK
 from tests.support.tensor_sizes import SHAPES
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.loading.activations import pass_bytes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
+from zoray.config import load
 from zoray.errors import RunError
 
 SPSA = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}

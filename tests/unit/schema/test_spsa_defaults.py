@@ -10,7 +10,7 @@ from launch._internal.training.repeat import _as_begun
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_config
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods.base import Slopes
 from zoray._core.pacing.pace import Pacing
@@ -19,6 +19,7 @@ from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
 from zoray._core.schema.spsa import CRITICAL_DIRECTIONS
+from zoray.config import load
 from zoray.errors import RunError
 
 NOTHING = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size", "directions_per_pass"])

@@ -2,9 +2,10 @@
 
 import pytest
 
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError
 
 TEXT = "{kind: causal_lm, train: t}"

@@ -13,9 +13,10 @@ from launch._internal.serving.served import Served
 from launch._internal.stored.summary import stored_status
 from launch._internal.watching.status import show_end
 from tests.support.run_builder import build_run
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import dump
 from zoray._core.plan import _dealt
 from zoray._core.schema.fixed import changed, fixed_keys
+from zoray.config import load
 from zoray.errors import ConfigError
 
 

@@ -12,10 +12,9 @@ from torch.nn import functional
 
 from tests.support.architectures import batch_for, make
 from tests.support.directions import bits, commit_of
-from tests.support.newest_rules import base_digest
 from zoray._core.forward.loss import RowLosses
 from zoray._core.methods.probes import commit
-from zoray._core.replica import Replica
+from zoray._core.replica import Replica, base_digest
 from zoray._core.update.apply import CommitGroup
 from zoray.errors import NumericsError
 

@@ -11,10 +11,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from launch._internal.results.export import export
-from tests.support.newest_rules import find_files, read_rows
 from tests.support.run_builder import build_run
 from tests.support.s3 import S3
 from tests.support.tiny_models import SENTENCES
+from zoray._core.data.source import find_files, read_rows
 from zoray._core.models.source import find
 from zoray._core.schema import RunConfig
 from zoray._core.system import files as stores

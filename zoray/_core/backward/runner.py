@@ -38,7 +38,6 @@ from zoray._core.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
 from zoray._core.forward.self_check.questions import answer
 from zoray._core.forward.self_check.tree import ask_tree
 from zoray._core.ledger.commits import Ranks
-from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.blocks import listed_modules, parameters_by_block
 from zoray._core.memory.process_group import peer_failed
@@ -62,7 +61,6 @@ class _Part(NamedTuple):
     parameters: list[nn.Parameter]
 
 
-@old_members(run="zoray.compat._members:run")
 class BackwardRunner:
     """Runs the backward passes of a replica.
 
@@ -99,7 +97,6 @@ class BackwardRunner:
         """Return the estimate of whether a pass needs checkpointing."""
         return Headroom(self._model, self.fused and all(map(self._fused_layers.is_lean, self._blocks)))
 
-    @old_signature("zoray.compat._calls:can_pack_without_trial")
     def can_pack(self, batch: Batch, follows_trees: Callable[[nn.Module, Batch], bool]) -> bool:
         """Test whether the model gives the same outputs for packed rows as for padded ones.
 

@@ -8,8 +8,7 @@ from itertools import takewhile
 from torch import nn
 
 from zoray._core.directions import shape_of
-from zoray._core.lookup.versions import versioned
-from zoray._core.memory.blocks import text_blocks
+from zoray._core.memory.blocks import listed_modules, text_blocks
 from zoray.errors import ConfigError
 
 
@@ -23,35 +22,32 @@ def freeze_all_but_matrices(model: nn.Module, new: Sequence[str]) -> None:
             parameter.requires_grad_(False)
 
 
-def lower_parameters(model: nn.Module, top_blocks: int | None, rules: int = 3) -> dict[str, nn.Parameter]:
+def lower_parameters(model: nn.Module, top_blocks: int | None, by_lists: bool = False) -> dict[str, nn.Parameter]:
     """Return the trained parameters that come before the top blocks, by name, or none if `top_blocks` is None.
 
     Args:
-        rules: The run's `model_rules`.
+        by_lists: Whether the run has `Trait.LISTED_BLOCKS`.
 
     Raises:
         ConfigError: No trained block lies below the top ones.
     """
     if top_blocks is None:
         return {}
-    blocks = [block for block in _blocks(model, rules) if any(p.requires_grad for p in block.parameters())]
+    candidates = listed_modules(model) if by_lists else text_blocks(model)
+    blocks = [block for block in candidates if any(p.requires_grad for p in block.parameters())]
     if top_blocks >= len(blocks):
         what = f"The model has {len(blocks)} blocks with trained weights, so none lies below the top {top_blocks}."
         raise ConfigError(what, where="backprop_blocks", advice="Give fewer, or leave the key out to train all blocks.")
-    lower = _below(model, blocks[-top_blocks:], rules)
+    lower = _below(model, blocks[-top_blocks:], by_lists)
     return {name: p for name, p in model.named_parameters() if p.requires_grad and p in lower}
 
 
-@versioned("rules", rules_2="_models:blocks")
-def _blocks(model: nn.Module, rules: int) -> list[nn.Module]:
-    return text_blocks(model)
-
-
-@versioned("rules", rules_2="_models:below")
-def _below(model: nn.Module, top: list[nn.Module], rules: int) -> set[nn.Parameter]:
+def _below(model: nn.Module, top: list[nn.Module], by_lists: bool) -> set[nn.Parameter]:
     """Return all parameters but those of the top blocks, and of the final norm and the head after them."""
     upper = {parameter for block in top for parameter in block.parameters()}
     before = set(takewhile(lambda parameter: parameter not in upper, model.parameters()))
+    if by_lists:
+        return before
     # A model may register matrices after its blocks that it runs before them, such as Gemma's inputs for each layer.
     stack = next(
         parent for parent in model.modules() if any(top[-1] in child.children() for child in parent.children())

@@ -6,7 +6,6 @@ import re
 from typing import Any
 
 from zoray._core.data.chat.messages import is_chat
-from zoray._core.lookup.versions import ANY_RULES
 
 TaskKeys = dict[str, Any]
 
@@ -43,10 +42,10 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
             return {"kind": "multiple_choice", "prompt": task["prompt"], "choices": pair, "answer": pair[0]}
         return {"kind": "causal_lm", "text_column": completion or "text"}
     if "text_column" in task:
-        is_text = not is_chat(cells.get(str(task["text_column"])), ANY_RULES)
+        is_text = not is_chat(cells.get(str(task["text_column"])))
         return {"kind": "classification", "label_column": label} if label and is_text else {"kind": "causal_lm"}
 
-    chat = next((names[name] for name in CHATS if name in names and is_chat(values[names[name]], ANY_RULES)), None)
+    chat = next((names[name] for name in CHATS if name in names and is_chat(values[names[name]])), None)
     prompt = _prompt_keys(names, _first(names, PROMPTS))
     if not (prompt and completion) and _first(names, _ARTICLES) and _first(names, _SUMMARIES):
         prompt = _prompt_keys(names, _first(names, _ARTICLES))

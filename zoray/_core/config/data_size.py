@@ -19,8 +19,7 @@ from zoray._core.data.forms import files_by_form
 from zoray._core.data.held_out import needs_other_columns, rows_of_side
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.readers.missing_column import naming_keys
-from zoray._core.data.source import Cells, Row, keeps_empty_rows, lookahead_rules, read_rows
-from zoray._core.lookup.versions import ANY_RULES, versioned
+from zoray._core.data.source import Cells, Row, keeps_empty_rows, read_rows
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
@@ -51,9 +50,8 @@ def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple
     """Return the number of examples, or any number beyond `enough`, and whether it is an estimate."""
     with printing_progress(config.hides_data):
         counts = [
-            _by_tokens(config.model_copy(update={"task": form}), of_form, enough)
-            or _by_rows(form, of_form, enough, config.data_rules)
-            for form, of_form in files_by_form(config.task, files, config.data_rules)
+            _by_tokens(config.model_copy(update={"task": form}), of_form, enough) or _by_rows(form, of_form, enough)
+            for form, of_form in files_by_form(config.task, files)
         ]
     return sum(count for count, _ in counts), any(is_estimate for _, is_estimate in counts)
 
@@ -69,27 +67,27 @@ def mean_tokens(config: RunConfig, files: list[File], enough: float) -> float | 
     with printing_progress(config.hides_data):
         sums = [
             with_tokenizer(_sum_tokens, config.model_copy(update={"task": form}), of_form, enough)
-            for form, of_form in files_by_form(config.task, files, config.data_rules)
+            for form, of_form in files_by_form(config.task, files)
         ]
     examples, tokens = map(sum, zip(*sums, strict=True))
     return tokens / examples if examples else None
 
 
-def has_documents(task: TaskSection, files: list[File], rules: int) -> bool:
+def has_documents(task: TaskSection, files: list[File]) -> bool:
     """Return whether files of one form have plain documents, as their first row tells."""
     if not isinstance(task, CausalLMTask) or task.prompt is not None:
         return False
-    cells, _ = next(read_rows(files, task.columns, rules=rules))
+    cells, _ = next(read_rows(files, task.columns))
     return _is_document(task, cells)
 
 
-def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) -> tuple[float, bool]:
+def _by_rows(task: TaskSection, files: list[File], enough: float) -> tuple[float, bool]:
     examples = 0.0
     is_estimate = False
-    keep_empty = keeps_empty_rows(task, rules)
+    keep_empty = keeps_empty_rows(task)
     others = needs_other_columns(task)
-    rows = read_rows(files, dict.fromkeys(task.columns, "value"), others, rules=rules, keep_empty=keep_empty)
-    for cells, _ in with_progress(rows_of_side(naming_keys(rows, task), task, held_out=False, rules=rules), _COUNTING):
+    rows = read_rows(files, dict.fromkeys(task.columns, "value"), others, keep_empty=keep_empty)
+    for cells, _ in with_progress(rows_of_side(naming_keys(rows, task), task, held_out=False), _COUNTING):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
             is_estimate = True
@@ -100,16 +98,12 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
     return examples, is_estimate
 
 
-@versioned("config.data_rules", rules_2="_tables:unchecked")
 def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool] | None:
     """Count with the run's encoder, unless each row is one example or the tokenizer is not here."""
     task = config.task
     if not isinstance(task, CausalLMTask):
         return None
-    rules = lookahead_rules(config.data_rules)
-    first_rows = islice(
-        naming_keys(read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules), task), _SAMPLE_ROWS
-    )
+    first_rows = islice(naming_keys(read_rows(files, dict.fromkeys(task.columns, "value")), task), _SAMPLE_ROWS)
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None
     try:
@@ -179,7 +173,7 @@ def _lengths(encoder: Encoder, rows: list[Row]) -> Iterator[int]:
     if isinstance(task, ClassificationTask):  # its encoder only reads rows
         texts = [cells[task.text_column] for cells, _ in rows]
         pairs = [cells[task.text_pair_column] for cells, _ in rows] if task.text_pair_column else None
-        return map(len, tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length, encoder.rules)["input_ids"])
+        return map(len, tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length)["input_ids"])
     examples = encoder.finish(example for chunk in row_chunks(iter(rows)) for example in encoder.encode(iter(chunk)))
     return (len(example["tokens"]) for example in examples)
 
@@ -190,14 +184,9 @@ def _text(task: TaskSection, cells: Cells) -> Any:
 
 def _is_document(task: TaskSection, cells: Cells) -> bool:
     cell = _text(task, cells)
-    return (
-        isinstance(task, CausalLMTask)
-        and task.prompt is None
-        and isinstance(cell, str)
-        and not is_chat(cell, ANY_RULES)
-    )
+    return isinstance(task, CausalLMTask) and task.prompt is None and isinstance(cell, str) and not is_chat(cell)
 
 
 def _may_be_split(cell: Any) -> bool:
     """Return whether a cell may have several turns of the assistant, which some templates make an example each."""
-    return is_chat(cell, ANY_RULES) and (not isinstance(cell, list) or len(cell) > 3)
+    return is_chat(cell) and (not isinstance(cell, list) or len(cell) > 3)

@@ -17,9 +17,8 @@ from zoray._core.data.chat.turns import MESSAGES, ROLES
 from zoray._core.data.class_labels.label_sets import SEPARATORS
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
-from zoray._core.data.source import CONTINUED, class_names, lookahead_rules, read_rows
+from zoray._core.data.source import CONTINUED, class_names, read_rows
 from zoray._core.data.unused import is_bookkeeping, is_media, is_token_column
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import columns, syntax_error
 from zoray._core.system.files import File
 from zoray.errors import ConfigError, shorten
@@ -64,11 +63,10 @@ class Doubt(NamedTuple):
 
 @dataclass
 class Sample:
-    """The first rows of files with the same columns, and the run's `data_rules`."""
+    """The first rows of files with the same columns."""
 
     rows: list[Cells]
     files: list[File]
-    rules: int
 
     @property
     def path(self) -> str:
@@ -93,7 +91,7 @@ class Sample:
 
     def texts(self, name: str) -> list[str]:
         """Return the cells of a column that are not empty, as texts."""
-        return [str(as_text(row[name], self.rules)) for row in self.rows if not is_blank(row.get(name))]
+        return [str(as_text(row[name])) for row in self.rows if not is_blank(row.get(name))]
 
     def is_within(self, name: str, other: str) -> bool:
         """Return whether, in most rows, the text of a column is a part of that of another."""
@@ -108,14 +106,12 @@ class Sample:
         return names + [name for name in labels if _are_token_labels(self, name, names)]
 
 
-@versioned("rules", rules_4="_rows:all_cells")
-def without_tokens(sample: Sample, rules: int) -> Cells:
+def without_tokens(sample: Sample) -> Cells:
     """Return the first cells of the columns from which a form is recognized."""
     return {name: cell for name, cell in sample.cells.items() if name not in sample.token_columns}
 
 
-@versioned("rules", rules_4="_rows:as_suggested")
-def supported(keys: TaskKeys, sample: Sample, task: TaskKeys, rules: int) -> TaskKeys:
+def supported(keys: TaskKeys, sample: Sample, task: TaskKeys) -> TaskKeys:
     """Return the keys of a suggested form, with the further columns that belong to it. `task` has the user's keys.
 
     Raises:
@@ -129,8 +125,7 @@ def supported(keys: TaskKeys, sample: Sample, task: TaskKeys, rules: int) -> Tas
     return keys
 
 
-@versioned("rules", rules_4="_rows:accept")
-def check_classes(sample: Sample, column: str, is_multi_label: bool, rules: int) -> None:
+def check_classes(sample: Sample, column: str, is_multi_label: bool) -> None:
     """Raise ConfigError if the labels of a classification are those of tokens. `is_multi_label` is the user's key."""
     label = sample.column(column)
     if label is None:
@@ -151,7 +146,7 @@ def check_classes(sample: Sample, column: str, is_multi_label: bool, rules: int)
 def advice_for_unknown(sample: Sample) -> str | None:
     """Return what to write for rows of no known form, if they are of a usual one."""
     prompt = sample.column(*PROMPTS)
-    has_chat = any(is_chat(cell, sample.rules) for cell in sample.cells.values())
+    has_chat = any(is_chat(cell) for cell in sample.cells.values())
     if sample.token_columns:
         return f"The rows are tokenized already. {_DECODE}"
     if sample.column("completions") and sample.column("labels"):
@@ -188,7 +183,7 @@ def _advice_for_prompts(sample: Sample, prompt: str) -> str:
     """Return what to write for prompts whose completions, if there are any, have no usual name."""
     advice = "Prompts without completions need task.reward, task.judge, task.environment or a teacher."
     others = {name: cell for name, cell in sample.cells.items() if name != prompt and not is_bookkeeping(name, cell)}
-    if answers := [name for name, cell in others.items() if isinstance(cell, str) or is_chat(cell, sample.rules)]:
+    if answers := [name for name, cell in others.items() if isinstance(cell, str) or is_chat(cell)]:
         of_pairs = " If two are a better and a worse answer, rename them to chosen and rejected." if answers[1:] else ""
         return f"To learn the column {' or '.join(answers[:4])}, rename it to completion.{of_pairs} {advice}"
     if any(isinstance(cell, list) for cell in others.values()):
@@ -206,7 +201,7 @@ def _needless_columns(keys: TaskKeys, sample: Sample) -> list[str]:
         sources = sample.texts(first)
         chosen = sample.cells[sample.column(keys["answer"]) or first]
         are_few = 4 * len(set(sources)) <= len(sources)
-        is_whole = (is_chat(chosen, sample.rules) and len(chosen) > 1) or str(chosen).lstrip().startswith("Human:")
+        is_whole = (is_chat(chosen) and len(chosen) > 1) or str(chosen).lstrip().startswith("Human:")
         return [first] if (are_few or is_whole) and all(is_bookkeeping(first, source) for source in sources) else []
     if normalized_name(first) != "prompt":
         return []
@@ -242,7 +237,7 @@ def _doubts(keys: TaskKeys, sample: Sample, task: TaskKeys) -> Iterator[Doubt]:
         return
     if keys["kind"] == "classification":
         yield from _of_classes(sample, text, sample.column(keys["label_column"]) or "")
-    elif keys.get("prompt") or is_chat(sample.cells[text], sample.rules):
+    elif keys.get("prompt") or is_chat(sample.cells[text]):
         for name in () if {"prompt", "text_column"} <= task.keys() else sample.matching(_VERDICT):
             verdicts = set(map(label_key, sample.texts(name)))
             if name != text and len(verdicts) <= 2 and verdicts & _BAD:
@@ -285,7 +280,7 @@ def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
     name = normalized_name(text)
     cell = sample.cells[text]
     is_prompt = name in ("prompt", "problem") and normalized_name(label) in ("gold", "result", "level", "task")
-    if is_chat(cell, sample.rules) or is_prompt or (name in PROMPTS and _REFERENCE.fullmatch(normalized_name(label))):
+    if is_chat(cell) or is_prompt or (name in PROMPTS and _REFERENCE.fullmatch(normalized_name(label))):
         what = f"The rows look like prompts for a reward, and {label} like its argument."
         yield Doubt(what, f"Give task.reward. To learn {label} as a text, {as_completions}. {as_classes}")
     if isinstance(cell, list | dict):
@@ -300,7 +295,7 @@ def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
         yield Doubt(what, f"Write each chat into one row, as a list in the column messages. {as_classes}")
     if not _are_unique(labels) or _look_like_classes(labels) or class_names(sample.files, label):
         return
-    rows = read_rows(sample.files, {}, others=True, rules=lookahead_rules(sample.rules))
+    rows = read_rows(sample.files, {}, others=True)
     if _are_unique([row.get(label) for row, _ in islice(rows, _ROWS)]):
         what = f"Hardly a value of the column {label} occurs twice, so it looks like ids or free text, not classes."
         yield Doubt(what, f"To learn it as a text, {as_completions}. {as_classes}")
@@ -337,7 +332,7 @@ def _of_documents(sample: Sample, text: str) -> Iterator[Doubt]:
 def _as_completions(sample: Sample, prompt: str, answer: str) -> str:
     """Return the advice to learn one column after another. Only a generation takes several right answers."""
     cell = sample.cells.get(answer)
-    has_several = isinstance(cell, list) and not is_chat(cell, sample.rules)
+    has_several = isinstance(cell, list) and not is_chat(cell)
     kind, key = ("generation", "answer") if has_several else ("causal_lm", "text_column")
     return f"write task: {{kind: {kind}, prompt: '{{{identifier(prompt)}}}', {key}: {identifier(answer)}}}"
 
@@ -364,7 +359,7 @@ def _is_part(cell: Any, text: str) -> bool:
 
 def _are_unique(labels: list[Any]) -> bool:
     """Return whether hardly a label occurs twice, though they are many or long. Scores are refused later."""
-    texts = [str(as_text(cell, ANY_RULES)) for cell in labels if not is_blank(cell)]
+    texts = [str(as_text(cell)) for cell in labels if not is_blank(cell)]
     counts = Counter(label_key(part) for text in texts for part in _items(text) or _SEPARATOR.split(text))
     is_prose = sum(len(text) > _LONGEST_CLASS for text in texts) > len(texts) / 2
     is_unique = sum(count == 1 for count in counts.values()) > 0.8 * counts.total()
@@ -382,7 +377,7 @@ def _look_like_classes(labels: list[str]) -> bool:
 
 def _items(cell: Any) -> list[Any]:
     """Return the items of a list, or of one that is written as text, with numbers as texts. Other cells have none."""
-    items = as_texts(cell, ANY_RULES)
+    items = as_texts(cell)
     return items if isinstance(items, list) else []
 
 

@@ -18,8 +18,7 @@ from zoray._core.data.class_labels.label_sets import SEPARATORS, several_labels
 from zoray._core.data.forms import files_by_form, fits
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.source import Cells, find_column, find_files, lacks_usual_header, lookahead_rules, read_rows
-from zoray._core.lookup.versions import ANY_RULES, versioned
+from zoray._core.data.source import Cells, find_column, find_files, lacks_usual_header, read_rows
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths
 from zoray._core.schema.tasks import section_of
@@ -67,16 +66,16 @@ class Form(NamedTuple):
         return section_of(self.keys).model_construct(**self.keys)
 
 
-def forms_of(files: list[File], task: TaskKeys, rules: int) -> list[Form]:
+def forms_of(files: list[File], task: TaskKeys) -> list[Form]:
     """Return a form for each set of columns that the files have. `task` has the keys that the user gave.
 
     Raises:
         ConfigError: The rows speak against the form that their columns suggest.
     """
     forms = []
-    for group in _by_columns(files, rules) or [files]:
-        sample = _sample(group, rules)
-        keys = supported(_keys(group, without_tokens(sample, rules), task, rules), sample, task, rules)
+    for group in _by_columns(files) or [files]:
+        sample = _sample(group)
+        keys = supported(_keys(group, without_tokens(sample), task), sample, task)
         if "chat" in task and keys:
             keys["chat"] = task["chat"]
         forms.append(Form(keys, group[0], sample))
@@ -91,18 +90,17 @@ def joined(training: list[Form], held_out: list[Form]) -> TaskKeys:
     """
     first = training[0]
     kind = first.keys["kind"]
-    rules = first.sample.rules
     known = [form for form in training if form.keys.get("kind") == kind]
 
     def generality(form: Form) -> tuple[int, int, bool]:
-        files = sum(fits(form.section, other.file, rules) for other in known)
+        files = sum(fits(form.section, other.file) for other in known)
         return files, -len(form.section.optional_columns), not form.keys.get("chat")
 
     # A file gets the first form that it fits, and one of Alpaca's may have a `text` too.
     ordered = sorted(known, key=generality)
     needed = ordered[:1]
     for form in (*ordered[1:], *training, *held_out):
-        if any(form.keys == other.keys or fits(other.section, form.file, rules) for other in needed):
+        if any(form.keys == other.keys or fits(other.section, form.file) for other in needed):
             continue
         if form.keys.get("kind") == kind:
             needed.append(form)
@@ -126,14 +124,13 @@ def with_held_out_forms(config: RunConfig) -> RunConfig:
     task = config.task
     if task.eval is None:
         return config
-    rules = config.data_rules
     try:
-        files = find_files(task.eval, rules=rules, held_out=True)
-        files = [file for file in files if not any(fits(form, file, rules) for form in task.forms)]
+        files = find_files(task.eval, held_out=True)
+        files = [file for file in files if not any(fits(form, file) for form in task.forms)]
         if not files:
             return config
-        training = forms_of(find_files(task.train, rules=rules), {}, rules)
-        held_out = forms_of(files, {}, rules)
+        training = forms_of(find_files(task.train), {})
+        held_out = forms_of(files, {})
     except (DataError, ConfigError):  # opening the task reports it
         return config
     if not any(_changes(task, form) == {} for form in training):
@@ -157,23 +154,22 @@ def _changes(task: TaskSection, form: Form) -> TaskKeys | None:
     return {name: keys[name] for name in names if keys[name] != own[name]}
 
 
-@versioned("rules", rules_2="_tables:unchecked")
-def _by_columns(files: list[File], rules: int) -> list[list[File]] | None:
+def _by_columns(files: list[File]) -> list[list[File]] | None:
     """Group several files by the columns of their first rows."""
     groups: dict[frozenset[str], list[File]] = {}
     for file in files if len(files) > 1 else ():
         with suppress(DataError):  # an empty file does no harm, and the run reports a broken one
-            cells, _ = next(read_rows([file], {}, others=True, rules=lookahead_rules(rules)))
+            cells, _ = next(read_rows([file], {}, others=True))
             groups.setdefault(frozenset(name for name in cells if cells[name] is not None), []).append(file)
     return list(groups.values())
 
 
-def _sample(files: list[File], rules: int) -> Sample:
-    rows = next(row_chunks(read_rows(files, {}, others=True, rules=rules)))
-    return Sample([cells for cells, _ in rows], files, rules)
+def _sample(files: list[File]) -> Sample:
+    rows = next(row_chunks(read_rows(files, {}, others=True)))
+    return Sample([cells for cells, _ in rows], files)
 
 
-def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKeys:
+def _keys(files: list[File], cells: Cells, task: TaskKeys) -> TaskKeys:
     """Return the keys for some columns. Before texts are taken for documents, labels are looked for beside them."""
     kind = task.get("kind")
     has_label = find_column(cells, str(task.get("label_column", "label")))
@@ -181,11 +177,7 @@ def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKe
         return {"kind": kind}  # the defaults of the columns fit
     keys = keys_for_columns(cells, task)
     text = find_column(cells, str((keys | task).get("text_column")))
-    is_document = (
-        keys.get("kind") == "causal_lm"
-        and "prompt" not in keys | task
-        and not is_chat(cells.get(text or ""), ANY_RULES)
-    )
+    is_document = keys.get("kind") == "causal_lm" and "prompt" not in keys | task and not is_chat(cells.get(text or ""))
     if kind not in (None, "classification") or "label_column" in task or (keys and not is_document):
         return keys
 
@@ -193,7 +185,7 @@ def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKe
         return keys_for_columns(cells, task | {"label_column": identifier(name)})
 
     names = [name for name in cells if name and name != text and with_label(name).get("kind") == "classification"]
-    label = _find_label_column(files, names, rules) if names else None
+    label = _find_label_column(files, names) if names else None
     return with_label(label) if label else keys
 
 
@@ -207,7 +199,7 @@ class _Column:
     def add(self, cell: Any) -> None:
         if not self.is_possible or is_blank(cell):
             return
-        items = as_texts(as_text(cell, ANY_RULES), ANY_RULES)
+        items = as_texts(as_text(cell))
         for item in items if isinstance(items, list) else [items]:
             if not isinstance(item, str) or _DATE.match(item):
                 self.is_possible = False
@@ -228,8 +220,7 @@ class _Column:
         return repeat and 1 < values <= 200
 
 
-@versioned("rules", rules_2="_tables:unchecked")
-def _find_label_column(files: list[File], names: list[str], rules: int) -> str | None:
+def _find_label_column(files: list[File], names: list[str]) -> str | None:
     """Return which of the named columns holds labels, if any does. Warn of doubtful ones.
 
     Raises:
@@ -237,7 +228,7 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     """
     columns = {name: _Column() for name in names}
     rows = characters = 0
-    for cells, _ in islice(read_rows(files, {}, others=True, rules=lookahead_rules(rules)), _ROWS):
+    for cells, _ in islice(read_rows(files, {}, others=True), _ROWS):
         rows += 1
         if all(cell == name for name, cell in cells.items()):  # joined files repeat their header
             continue
@@ -279,12 +270,11 @@ def _require_header(files: list[File], recurring: list[str]) -> None:
         raise ConfigError(what, where=files[0].path, advice=f"{advice} If it has one, set task.label_column.")
 
 
-@versioned("rules", rules_5="_chats:no_prompt")
-def prompt_of_chats(paths: Paths, rules: int) -> TaskKeys | None:
+def prompt_of_chats(paths: Paths) -> TaskKeys | None:
     """Return the key that ends chats before their last answers, if the rows have no column `prompt`."""
-    sample = _sample(find_files(paths, rules=rules), rules)
+    sample = _sample(find_files(paths))
     chat = sample.column(*CHATS)
-    if sample.column("prompt") or not chat or not is_chat(sample.cells[chat], rules):
+    if sample.column("prompt") or not chat or not is_chat(sample.cells[chat]):
         return None
     return {"prompt": f"{{{identifier(chat)}[:-1]}}"}
 
@@ -293,21 +283,18 @@ def check_labels(config: RunConfig) -> None:
     """Raise ConfigError if the labels of a classification belong to tokens, and not to whole texts."""
     task = config.task
     assert isinstance(task, ClassificationTask)
-    rules = config.data_rules
-    for form, files in files_by_form(task, find_files(task.train, rules=lookahead_rules(rules)), rules):
+    for form, files in files_by_form(task, find_files(task.train)):
         with suppress(DataError):  # a column that the run does not read may be too large
-            check_classes(_sample(files, rules), form.label_column, bool(task.multi_label), rules)
+            check_classes(_sample(files), form.label_column, bool(task.multi_label))
 
 
-@versioned("config.data_rules", rules_2="_tables:unchecked")
 def multi_label_keys(config: RunConfig) -> TaskKeys | None:
     """Return the keys for cells with several labels, if the first rows clearly have such."""
     task = config.task
     assert isinstance(task, ClassificationTask)
-    rules = config.data_rules
     cells: dict[str, None] = {}
-    for form, files in files_by_form(task, find_files(task.train, rules=lookahead_rules(rules)), rules):
-        rows = read_rows(files, dict.fromkeys(form.columns, "value"), rules=lookahead_rules(rules))
+    for form, files in files_by_form(task, find_files(task.train)):
+        rows = read_rows(files, dict.fromkeys(form.columns, "value"))
         cells |= dict.fromkeys(str(row[form.label_column]) for row, _ in islice(rows, _ROWS))
     evidence = several_labels(cells)
     if evidence is None or not evidence.is_sure:

@@ -24,8 +24,7 @@ from zoray._core.config.uploads import INPUTS, follow_upload
 from zoray._core.config.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
-from zoray._core.schema.fixed import UNRECORDED, fixed_keys
-from zoray._core.schema.privacy import stored_privacy
+from zoray._core.schema.fixed import fixed_keys
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.schema.reward_keys import other_names
 from zoray._core.schema.run import RunConfig
@@ -107,43 +106,22 @@ class NewRunFile(RunFile):
         return implied_method(self._document.data, config)
 
 
-def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
-    """Read a configuration file, complete it from its data, and check it. `RunFile` does so in two steps.
-
-    Relative paths of the model and the data are looked up beside the file, then in the working directory. For overrides
-    it is the other way round. A path that exists in neither place stays as written: it may be a name on the hub.
-    `$NAME` and `${NAME}` in paths are expanded, unless the file is the configuration of a run.
-
-    Args:
-        path: A YAML file.
-        overrides: Texts `a.b=value`, with the value in YAML. They win over the file.
-        stored: Whether the file is a run's config.yaml, in which a missing key has the value that the run began with.
-
-    Raises:
-        ConfigError: The file is wrong. The error lists all faults, with keys, lines and the nearest right spelling.
-
-    Example:
-        >>> config = zoray.config.load("run.yaml", ["max_steps=20"])
-        >>> config.max_steps, config.task.kind  # the kind of task follows from the data's columns
-        (20, 'causal_lm')
-    """
-    document = stored_document(Path(path)) if stored else read_document(Path(path))
-    return from_document(document, Path(path).resolve().parent, overrides, complete=stored)
+def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
+    """Read a run file, complete it from its data, and check it, as `zoray.config.load` describes."""
+    return from_document(read_document(Path(path)), Path(path).resolve().parent, overrides, complete=False)
 
 
-def as_advised(path: Path, overrides: Sequence[str]) -> RunConfig:
+def as_advised(document: Document, folder: Path, overrides: Sequence[str]) -> RunConfig:
     """Return a run's config.yaml with overrides, of which unknown keys are replaced as their error advises."""
-    document = stored_document(path)
-    _apply(document, path.resolve().parent, overrides, is_new_run=False)
+    _apply(document, folder, overrides, is_new_run=False)
     follow(document.data, {keys: key.advice for keys, key in wrong_keys(document).items()})
     return validate_keys(document)
 
 
 def stored_document(path: Path) -> Document:
-    """Return a run's config.yaml unchecked, with the keys that it began with, and its inputs' present paths."""
+    """Return a run's config.yaml unchecked, with the present paths of its inputs."""
     document = read_document(path)
-    document.data.update(UNRECORDED | follow_upload(document.data, path.absolute().parent))
-    document.data.update(stored_privacy(document.data))
+    document.data.update(follow_upload(document.data, path.absolute().parent))
     # A spelling would put the old path back, if that ends in a digit.
     document.spellings = {keys: text for keys, text in document.spellings.items() if "/" not in text}
     if isinstance(task := document.data.get("task"), dict):
@@ -179,6 +157,9 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
 
 def _completed(document: Document, folders: Sequence[Path]) -> RunConfig:
     """Return the configuration of a new run, and log what in it has no effect."""
+    if document.data.get("inherited"):
+        what = "inherited says how an older run began, and a new run cannot begin so."
+        raise ConfigError(what, where=document.where(("inherited",)), advice="Leave the key out.")
     if ("max_steps",) in document.overrides and ("expected_examples",) not in document.overrides:
         document.data.pop("expected_examples", None)  # it is behind the file's length, as in another run's config.yaml
     _recognize(document, folders)

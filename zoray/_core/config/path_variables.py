@@ -31,7 +31,7 @@ _VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\}|[{(][^})]*[})]?)
 
 def is_of_a_run(data: Mapping[str, Any], folder: Path) -> bool:
     """Return whether Zoray has written a file: a run's config.yaml, a copy of it, or what a cluster is sent."""
-    return data.keys() >= {"data_rules", "model_rules"} or os.path.exists(folder / "ledger" / "commits.bin")
+    return "format" in data or os.path.exists(folder / "ledger" / "commits.bin")
 
 
 def expand_paths(
@@ -88,7 +88,7 @@ def expand_path(path: str, key: str, where: str, starts: Sequence[Path], may_exp
         if value:
             return value
         if not may_expand:
-            fault = "variables are not expanded for a stored run, or in a file with data_rules and model_rules"
+            fault = "variables are not expanded for a stored run, or in a file with the key format"
             advice = f'Write the path itself, or let your shell expand it: {key}="{path}".'
         elif name:
             fault = f"the environment variable {name} is {'not set' if value is None else 'empty'} on this machine"

@@ -19,7 +19,6 @@ from pydantic import ValidationError
 from zoray._core.config.column_forms import PREFERENCES, TaskKeys
 from zoray._core.config.yaml12 import Keys
 from zoray._core.lookup.registry import TASKS
-from zoray._core.lookup.versions import Rule
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.head_start import head_start
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths, pass_for_length
@@ -29,6 +28,7 @@ from zoray._core.schema.run import RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
+from zoray._core.schema.traits import InheritedConfig, Trait
 from zoray._core.system.files import File, exists
 from zoray._core.system.progress import printing_progress
 from zoray._core.user_code.functions import has_module
@@ -126,10 +126,9 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
     given = set(task)
     task |= from_keys(task)
-    rules = data.get("data_rules", RunConfig.model_fields["data_rules"].default)
-    inferred = _from_columns(task, rules, where)
+    inferred = _from_columns(task, where)
     task |= inferred | task
-    task |= _from_chats(task, rules)
+    task |= _from_chats(task)
     task |= _from_labels(data, was_read=bool(inferred))
     may_read_model = "kind" not in given or exists(str(data.get("model")))  # a complete file needs no network
     if may_read_model and "max_length" not in task and (length := _shorter_length(data)):
@@ -153,7 +152,7 @@ def _choose_loss_for_pairs(data: dict[str, Any], loss: str, is_recognized: bool)
         _log.warning(text, loss)
 
 
-def _from_chats(task: TaskKeys, rules: int) -> TaskKeys:
+def _from_chats(task: TaskKeys) -> TaskKeys:
     """Return the prompt of a run that samples, if its rows are whole chats. Remote data are not fetched for that."""
     paths: Any = task.get("train", task.get("prompts"))
     if task.get("kind") != "reward" or "prompt" in task or not (_are_paths(paths) and _is_local(paths)):
@@ -161,7 +160,7 @@ def _from_chats(task: TaskKeys, rules: int) -> TaskKeys:
     from zoray._core.config.file_forms import prompt_of_chats
 
     with suppress(DataError):  # the run reports it
-        return prompt_of_chats(paths, rules) or {}
+        return prompt_of_chats(paths) or {}
     return {}
 
 
@@ -202,7 +201,7 @@ def from_keys(task: TaskKeys) -> TaskKeys:
     return {"kind": kinds[0]} if kinds and "kind" not in task else {}
 
 
-def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
+def _from_columns(task: TaskKeys, where: Where) -> TaskKeys:
     """Return the keys for the forms of the data."""
     kind = task.get("kind")
     if not _are_paths(task.get("train")):
@@ -213,12 +212,12 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
     from zoray._core.config.evidence import advice_for_unknown
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
-    from zoray._core.data.source import find_files, lookahead_rules
+    from zoray._core.data.source import find_files
 
     instead = f"max_steps, the columns, and task.kind: one of {KINDS}."
     try:
-        files = _training_files(task["train"], rules, "task.kind", where(("task", "train")), instead)
-        forms = forms_of(files, task, rules)
+        files = _training_files(task["train"], "task.kind", where(("task", "train")), instead)
+        forms = forms_of(files, task)
     except DataError:
         if kind is None:
             raise
@@ -237,18 +236,18 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
     held_out = []
     if _are_paths(task.get("eval")) and _is_local(task["eval"]):
         with suppress(DataError, ConfigError):  # the run reports it
-            files = find_files(task["eval"], rules=lookahead_rules(rules), held_out=True)
-            files = [file for file in files if not fits(first.section, file, rules)]
-            held_out = forms_of(files, task, rules) if files else []
+            files = find_files(task["eval"], held_out=True)
+            files = [file for file in files if not fits(first.section, file)]
+            held_out = forms_of(files, task) if files else []
     return joined(forms, held_out)
 
 
-def _training_files(paths: Paths, rules: int, key: str, where: str, instead: str) -> list[File]:
+def _training_files(paths: Paths, key: str, where: str, instead: str) -> list[File]:
     """Return the files from which a key is inferred. If they may be on the cluster only, advise to give `instead`."""
-    from zoray._core.data.source import find_files, lookahead_rules
+    from zoray._core.data.source import find_files
 
     try:
-        return find_files(paths, rules=lookahead_rules(rules))
+        return find_files(paths)
     except DataError as error:
         if _is_local(paths):
             raise
@@ -320,7 +319,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     instead = "max_steps."
     if isinstance(config.task, LabelWordsTask):
         instead += " Or set trainable to head: its default is 100 steps."
-    files = _training_files(config.task.train, config.data_rules, "max_steps", where(("max_steps",)), instead)
+    files = _training_files(config.task.train, "max_steps", where(("max_steps",)), instead)
     from zoray._core.config.data_size import count_examples
 
     per_step = config.plan.distinct_examples
@@ -365,7 +364,7 @@ def example_length(config: RunConfig) -> float | None:
     from zoray._core.data.source import find_files
 
     with suppress(DataError, ModelError):  # the run reports it, unless only the cluster has the tokenizer
-        files = find_files(config.task.train, rules=config.data_rules)
+        files = find_files(config.task.train)
         return mean_tokens(config, files, _MEASURED_STEPS * config.plan.distinct_examples)
     return None
 
@@ -388,8 +387,8 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
     with suppress(ValidationError, ModelError):  # the run reports it
         config = RunConfig.model_validate(data)
         if head is not None and not head.is_new and config.learning_rate is not None:
-            # The schema cannot know of a checkpoint's own head, whose defaults are those from before the probe.
-            config = RunConfig.model_validate(data | {"model_rules": Rule.HEAD_START.version_before})
+            # The schema cannot know of a checkpoint's own head, which has the defaults of any head without a probe.
+            config = RunConfig.model_validate(data | {"inherited": InheritedConfig(traits=[Trait.SEEDED_HEAD])})
             data["learning_rate"] = config.learning_rate
         if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
             data["learning_rate"] = rate
@@ -413,7 +412,7 @@ def _lower_rate_for_repeats(data: dict[str, Any], config: RunConfig) -> None:
     read = config.max_steps * config.plan.distinct_examples
     examples: float | None = config.expected_examples
     if examples is None and _is_local(config.task.train):
-        examples, _ = count_examples(config, find_files(config.task.train, rules=config.data_rules), read)
+        examples, _ = count_examples(config, find_files(config.task.train), read)
     if examples and read >= _REPEATED_FROM * examples:
         data["learning_rate"] = float(f"{config.peak_rate * math.sqrt(examples / read):.2g}")
         text = "learning_rate is not given: %g is the default for a run that reads its %d examples %.0f times"

@@ -151,13 +151,13 @@ def _measured(config: RunConfig, context: float) -> float:
     task = config.task
     if _LEAVES_REMOTE_DATA.get() and not all(map(exists, [*listed(task.train), *listed(task.eval)])):
         raise DataError("The data are not on this machine.")
-    files = find_files(task.train, rules=config.data_rules)
+    files = find_files(task.train)
     if task.eval is not None:
-        files += find_files(task.eval, rules=config.data_rules, held_out=True)
+        files += find_files(task.eval, held_out=True)
     length: float = task.max_length
     with printing_progress(is_hidden=False):
-        for form, of_form in files_by_form(task, files, config.data_rules):
-            if length < math.inf and not has_documents(form, of_form, config.data_rules):  # those are packed
+        for form, of_form in files_by_form(task, files):
+            if length < math.inf and not has_documents(form, of_form):  # those are packed
                 keys = _with_length(config.model_copy(update={"task": form}), int(length))
                 length = with_tokenizer(_covering, keys, of_form, context)
     return length
@@ -197,7 +197,7 @@ def _rows(encoder: Encoder, files: list[File]) -> Iterator[Row]:
         yield from encoder.read(files, lambda _: None)
         return
     optional = task.optional_columns
-    for cells, place in read_rows(files, task.columns, encoder.reads_all_columns, rules=encoder.rules):
+    for cells, place in read_rows(files, task.columns, encoder.reads_all_columns):
         yield cells | {wanted: cells[name] for wanted in optional if (name := find_column(cells, wanted))}, place
 
 
@@ -210,7 +210,7 @@ def _tokens(encoder: Encoder, rows: list[Row]) -> list[int] | None:
     if isinstance(task, ClassificationTask):  # its encoder only reads rows
         texts = [cells[task.text_column] for cells, _ in rows]
         pairs = [cells[task.text_pair_column] for cells, _ in rows] if task.text_pair_column else None
-        encoded = tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length + 1, encoder.rules)
+        encoded = tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length + 1)
         counts = list(map(len, encoded["input_ids"]))
         return None if max(counts) > task.max_length else counts
     try:

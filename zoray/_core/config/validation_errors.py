@@ -31,43 +31,6 @@ from zoray._core.schema.templates import TEMPLATES
 from zoray._core.schema.trainables import CORE, LoraConfig, SubspaceConfig
 from zoray.errors import ConfigError
 
-_ADAPTERS = "Use trainable: calibrated, or trainable: lora with optimizer: adamw."
-
-REMOVED_KEYS = {
-    "attn_implementation": "Leave it out: `transformers` chooses the attention.",
-    "digest_every": "Leave it out: replicas spend 0.2 % of the time on comparing their weights.",
-    "direction": "All directions are random signs. If those will do, leave it out.",
-    "directions_per_batch": "Set method to fzoo: all directions of a step then share one batch.",
-    "eval_on_start": "Leave it out: a run is evaluated at its start.",
-    "head": "To train the head alone, set trainable to head. How its logits are computed is found at the start.",
-    "logging_steps": "Leave it out: every tenth step is logged.",
-    "max_projected_gradient": "Nothing clips them. With trainable: calibrated, steps have a limited length.",
-    "max_skipped_steps": "Leave it out: five steps in a row without a finite loss end a run.",
-    "microbatches": "Raise per_direction_batch_size.",
-    "per_device_eval_batch_size": "Leave it out: the batches of an evaluation follow from those of training.",
-    "signs": "Leave it out: the faster way that is right for the model is found at the start.",
-    "split_signs": "Give a step as many passes as there are replicas: directions / directions_per_pass.",
-    "start_timeout": "Leave it out: a run waits for machines as long as the cluster may still grow.",
-    "use_gpu": "Set gpus_per_replica: 1 for a GPU in each process, or 0 for CPUs.",
-    "estimator=one_sided": "Leave it out, and set method to fzoo for one-sided losses.",
-    "memory.offload=nvme": "Leave it out: memory.nvme_path says it.",
-    "task.answers": "It is called task.answer.",
-    "task.dev_samples": "Name held-out data in task.eval.",
-    "task.eval_samples": "Set max_eval_samples.",
-    "task.k_shot": "Choose the rows in the data file.",
-    "task.loss": "Each kind of task has the loss that MeZO uses for it. The top-level key loss names another, as dpo.",
-    "task.num_labels": "The classes are those of the training data, or of task.labels. There is no regression.",
-    "task.prompt_column": "Write the column in braces: task.prompt='{column}'.",
-    "task.sample_seed": "Choose the rows in the data file.",
-    "task.train_samples": "Choose the rows in the data file.",
-    "trainable.blocks": _ADAPTERS,
-    "trainable.core.r": "Give trainable.core.numbers: each layer gets a rank of its own.",
-    "trainable.subspace.r": "Give trainable.subspace.numbers: each layer gets a rank of its own.",
-    "trainable.prefix": _ADAPTERS,
-    "trainable.sparse": _ADAPTERS,
-}
-"""Advice for each `key` or `key=value` that only earlier releases had."""
-
 SCHEDULED_KEYS = f"Write a single value: only {' and '.join(LARGEST_SIZES)} take a schedule."
 """Advice for a schedule in any other key."""
 
@@ -167,7 +130,7 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
             return what, document.where((*keys, "kind")), _nearest_value(context["tag"], KINDS)
         case "literal_error" if value is not None:
             what = f"{name} is {value!r}; it must be {context['expected']}."
-            advice = REMOVED_KEYS.get(f"{name}={value}") or _value_advice(keys, _source_of(document))
+            advice = _value_advice(keys, _source_of(document))
             return what, where, advice or _nearest_value(value, str(context["expected"]))
     text = repr(value) if len(repr(value)) <= 60 else repr(value)[:57] + "..."
     reason = re.sub("^(Input|String|List|Dictionary) | after validation|^Value error, ", "", details["msg"])
@@ -280,14 +243,14 @@ def wrong_keys(document: Document) -> dict[Keys, WrongKey]:
         elif keys in advised:
             wrong[keys] = WrongKey(what, advised[keys].words(value), advised[keys])
         elif keys in unknown:
-            ours = None if ".".join(keys) in REMOVED_KEYS else _meant_key(keys, source)
+            ours = _meant_key(keys, source)
             wrong[keys] = WrongKey(what, _key_advice(keys, source), Advice({ours: value} if ours else {}))
     return wrong
 
 
 def _is_foreign(keys: Keys, source: GivenKeys) -> bool:
     """Return whether the table is to advise on a key. A pattern of the table may also match a typo of one of ours."""
-    return ".".join(keys) not in REMOVED_KEYS and (keys[-1] in RULES or not _meant_key(keys, source))
+    return keys[-1] in RULES or not _meant_key(keys, source)
 
 
 def _value_advice(keys: Keys, source: GivenKeys) -> str | None:
@@ -306,8 +269,6 @@ def _key_advice(keys: Keys, source: GivenKeys) -> str:
     """Return the advice for an unknown key that the table lacks: its right section, its right spelling, or a list."""
     *section, wrong = keys
     here = _keys_of(section, source)
-    if advice := REMOVED_KEYS.get(".".join(keys)):
-        return advice
     if wrong == "text_column" and "prompt" in here:
         return "Write the column in braces in task.prompt, as in '{text} It was'."
     if section == ["trainable"] and wrong in here:

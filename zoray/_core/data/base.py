@@ -47,7 +47,6 @@ from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.ledger.header import Prompting
-from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import padding_id
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
@@ -84,7 +83,6 @@ class Unopened(BaseException):
         self.task = task
 
 
-@old_members(beginning="prefix_length")
 class Task(ABC, Generic[_Section]):
     """Training data and held-out data. `batch` and `eval_batch` are pure functions of their arguments.
 
@@ -115,7 +113,6 @@ class Task(ABC, Generic[_Section]):
     num_labels: int | None = None
     id2label: dict[int, str] | None = None
     _left_out = 0
-    _rules = 4  # of the shuffle, in a user's task that has examples of its own and skips this constructor
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self._task_state = dependencies.attributes_of(self)  # what a subclass has prepared for `encode`
@@ -123,7 +120,6 @@ class Task(ABC, Generic[_Section]):
         self._encoder_state = dependencies.of_encoder(self.encoder)
         self.settings = self.encoder.task
         self._config = config
-        self._rules = config.data_rules
         self.prefix_length = self.encoder.prefix_length
         self.tokenizer = tokenizer
         self.pad_id = padding_id(tokenizer)
@@ -148,7 +144,7 @@ class Task(ABC, Generic[_Section]):
         if trained := np.flatnonzero(self._is_trained).tolist():
             self._warn(overlap_warning(config.task, trained, len(self._is_trained)))
         self._left_out = len(self._is_trained) - len(scored)
-        self._eval_ids = scored[fixed_sample(len(scored), config.max_eval_samples, config.data_rules)]
+        self._eval_ids = scored[fixed_sample(len(scored), config.max_eval_samples)]
         self._eval_batch_size = config.rows_read
         if self._held_out is not None:
             # Batches of equal length need little padding.
@@ -230,7 +226,7 @@ class Task(ABC, Generic[_Section]):
     @property
     def tokens_per_example(self) -> float:
         """Estimate from a sample how many tokens an example has in a training batch, without padding."""
-        sample = fixed_sample(self.train_size, 256, self._rules)
+        sample = fixed_sample(self.train_size, 256)
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
     def tokens_among(self, candidates: Sequence[int]) -> list[int]:
@@ -239,7 +235,7 @@ class Task(ABC, Generic[_Section]):
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training examples of a step, in a run that reads `count` in each."""
-        return ids_after(seed, self.train_size, step * count, count, self._rules)
+        return ids_after(seed, self.train_size, step * count, count)
 
     def following(self, seed: int, first: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the `count` training examples that a run reads after its `first` ones.
@@ -250,7 +246,7 @@ class Task(ABC, Generic[_Section]):
         if type(self).of_step is not Task.of_step and type(self).following is Task.following:
             what = f"The batch cannot change, because {type(self).__name__} chooses each step's examples in of_step."
             raise ConfigError(what, where="task.kind", advice="Override `following` too, or keep the batch fixed.")
-        return ids_after(seed, self.train_size, first, count, self._rules)
+        return ids_after(seed, self.train_size, first, count)
 
     def lengths(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the number of tokens of each of these training examples."""
@@ -262,7 +258,7 @@ class Task(ABC, Generic[_Section]):
 
     def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""
-        return first_epoch(0, self.train_size, start, count, self._rules)
+        return first_epoch(0, self.train_size, start, count)
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
         """Return the training examples of those indices, in that order. Sampling seeds depend on the step."""
@@ -325,7 +321,7 @@ class Task(ABC, Generic[_Section]):
         files = split.files(path)
         warnings: list[str] = []
         preparation = current_preparation()
-        groups = files_by_form(self.settings, files, self._rules)
+        groups = files_by_form(self.settings, files)
         parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
         signatures = [self._signature(), *(task._signature() for task, _, _ in parts if task is not self)]
         recipe = [signatures, split.cache_keys, count, seed if count else None]
@@ -337,7 +333,7 @@ class Task(ABC, Generic[_Section]):
             if count is not None:
                 of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
                 total = sum(1 for _ in reading(itertools.chain.from_iterable(of_forms), f"counting {named(path)}"))
-                ids = set(first_epoch(seed, total, 0, count, self._rules).tolist())
+                ids = set(first_epoch(seed, total, 0, count).tolist())
             numbers = itertools.count()
             for task, form, of_form in parts:
                 rows = iter(split.rows(task.encoder, of_form, warnings.append))

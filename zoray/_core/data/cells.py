@@ -10,16 +10,13 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from zoray._core.lookup.versions import versioned
-
 _QUOTED = r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+["]"""
 _ITEM = re.compile(rf"{_QUOTED}|-?\d++\.?+\d*+|[Tt]rue|[Ff]alse")
 _LIST = re.compile(rf"\[\s*+(?:(?:{_ITEM.pattern})(?:[,\s]++|(?=\])))*+\]|[({{]\s*+(?:(?:{_QUOTED})[,\s]*+)*+[)}}]")
 """A list of JSON or Python, an array of NumPy (without commas), or a tuple or a set of texts."""
 
 
-@versioned("rules", rules_2="_tables:as_it_is")
-def as_text(cell: Any, rules: int) -> Any:
+def as_text(cell: Any) -> Any:
     """Return the text of a number, a truth value, a date or UTF-8 bytes. Any other cell stays as it is."""
     if isinstance(cell, bool):
         return str(cell).lower()
@@ -31,21 +28,19 @@ def as_text(cell: Any, rules: int) -> Any:
     return cell
 
 
-@versioned("rules", rules_2="_tables:as_it_is")
-def as_texts(cell: Any, rules: int) -> Any:
+def as_texts(cell: Any) -> Any:
     """Return a list, or one that was written as text, with `as_text` items. Any other cell stays as it is."""
     if isinstance(cell, list):
-        return [as_text(item, rules) for item in cell]
+        return [as_text(item) for item in cell]
     if isinstance(cell, str) and _LIST.fullmatch(cell.strip()):
         with suppress(SyntaxError, ValueError):  # a wrong escape
             return [_unquoted(item) for item in _ITEM.findall(cell)]
     return cell
 
 
-@versioned("rules", rules_2="_tables:as_it_is")
-def sole_item(cell: Any, rules: int) -> Any:
+def sole_item(cell: Any) -> Any:
     """Return the item of a list of one. Any other cell stays as it is."""
-    items = as_texts(cell, rules)
+    items = as_texts(cell)
     return items[0] if isinstance(items, list) and len(items) == 1 else cell
 
 

@@ -24,7 +24,6 @@ from zoray._core.data.parts.cache import TRANSFERS, Cache
 from zoray._core.data.parts.index import INTEGER, Index, Integers, checked_part, read_file, write_file
 from zoray._core.data.shuffle import ROUNDS, shuffled
 from zoray._core.data.tokens import Example
-from zoray._core.lookup.versions import versioned
 from zoray._core.system.deleting import Proof, remove_file
 from zoray._core.system.files import FOLDER_MODE, File, cache_root
 from zoray.errors import DataError, ResourceError, reason
@@ -265,42 +264,37 @@ def fingerprint(files: Iterable[File], tokenizer: PreTrainedTokenizerBase, setti
     return hashlib.sha256(described.encode()).hexdigest()[:32]
 
 
-def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int, rules: int = 4) -> _Ids:
+def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> _Ids:
     """Return the indices of the examples in batch number `batch`, in a run whose batches are equally large."""
-    return ids_after(run_seed, n_examples, batch * batch_size, batch_size, rules)
+    return ids_after(run_seed, n_examples, batch * batch_size, batch_size)
 
 
-def ids_after(run_seed: int, n_examples: int, first: int, count: int, rules: int) -> _Ids:
+def ids_after(run_seed: int, n_examples: int, first: int, count: int) -> _Ids:
     """Return the indices (count,) of the examples that a run reads after its `first` ones, each below `n_examples`.
 
-    They may span two epochs; only then can they hold an example twice. `rules` is the run's `data_rules`.
+    They may span two epochs; only then can they hold an example twice.
     """
     epochs, positions = np.divmod(first + np.arange(count), n_examples)
-    parts = [_at(run_seed, n_examples, int(epoch), positions[epochs == epoch], rules) for epoch in np.unique(epochs)]
+    parts = [_at(run_seed, n_examples, int(epoch), positions[epochs == epoch]) for epoch in np.unique(epochs)]
     return np.concatenate(parts)
 
 
-def first_epoch(run_seed: int, n_examples: int, start: int, count: int | None, rules: int) -> _Ids:
+def first_epoch(run_seed: int, n_examples: int, start: int, count: int | None) -> _Ids:
     """Return `count` indices of the first epoch from `start` on, or those up to its end."""
     stop = n_examples if count is None else min(n_examples, start + count)
-    return _at(run_seed, n_examples, 0, np.arange(start, stop), rules)
+    return _at(run_seed, n_examples, 0, np.arange(start, stop))
 
 
-def fixed_sample(n_examples: int, limit: int | None, rules: int = 4) -> _Ids:
+def fixed_sample(n_examples: int, limit: int | None) -> _Ids:
     """Return the indices of at most `limit` examples: random, because files are often sorted, but alike in all runs."""
-    return np.sort(first_epoch(0, n_examples, 0, limit, rules))
+    return np.sort(first_epoch(0, n_examples, 0, limit))
 
 
-def _at(run_seed: int, n_examples: int, epoch: int, positions: _Ids, rules: int) -> _Ids:
+def _at(run_seed: int, n_examples: int, epoch: int, positions: _Ids) -> _Ids:
     """Return the indices at some positions of an epoch."""
-    if _has_table(n_examples, rules):
+    if n_examples <= _LARGEST_TABLE:
         return permutation(run_seed, n_examples, epoch)[positions]
     return shuffled(_random_words(run_seed, epoch, ROUNDS), n_examples, positions)
-
-
-@versioned("rules", rules_4="_rows:always")
-def _has_table(n_examples: int, rules: int) -> bool:
-    return n_examples <= _LARGEST_TABLE
 
 
 @lru_cache(maxsize=2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from zoray._core.data.source import lookahead_rules, read_rows
+from zoray._core.data.source import read_rows
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.files import File
 from zoray.errors import DataError
@@ -12,7 +12,7 @@ from zoray.errors import DataError
 _Section = TypeVar("_Section", bound=TaskSection)
 
 
-def files_by_form(task: _Section, files: list[File], rules: int) -> list[tuple[_Section, list[File]]]:
+def files_by_form(task: _Section, files: list[File]) -> list[tuple[_Section, list[File]]]:
     """Return each form that occurs, with its files. A file has the first form whose columns it has.
 
     One that fits none goes with the first that does, so that reading it reports the cause.
@@ -20,7 +20,7 @@ def files_by_form(task: _Section, files: list[File], rules: int) -> list[tuple[_
     if not task.other_forms:
         return [(task, files)]
     forms = task.forms
-    numbers = [next((number for number, form in enumerate(forms) if fits(form, file, rules)), None) for file in files]
+    numbers = [next((number for number, form in enumerate(forms) if fits(form, file)), None) for file in files]
     default = next((number for number in numbers if number is not None), 0)
     groups: dict[int, list[File]] = {}
     for file, number in zip(files, numbers, strict=True):
@@ -28,10 +28,10 @@ def files_by_form(task: _Section, files: list[File], rules: int) -> list[tuple[_
     return [(forms[number], group) for number, group in groups.items()]
 
 
-def fits(form: TaskSection, file: File, rules: int) -> bool:
+def fits(form: TaskSection, file: File) -> bool:
     """Return whether the first row of a file has a value in each column of a form."""
     try:
-        cells, _ = next(read_rows([file], dict.fromkeys(form.columns, "value"), rules=lookahead_rules(rules)))
+        cells, _ = next(read_rows([file], dict.fromkeys(form.columns, "value")))
     except DataError:
         return False
     return None not in cells.values()

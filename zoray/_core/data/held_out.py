@@ -17,7 +17,6 @@ from zoray._core.data.readers.columns import Warn
 from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.row_prompts import prompt_of
 from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_files, keeps_empty_rows, read_rows
-from zoray._core.lookup.versions import Rule
 from zoray._core.schema.section import named
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.system.progress import with_progress
@@ -39,9 +38,7 @@ Compared = Mapping[str, Integers]
 """An example, with those of `COMPARED_COLUMNS` that it has."""
 
 
-def rows_of_side(
-    rows: Iterator[Row], task: TaskSection, held_out: bool, rules: int, warn: Warn = lambda _: None
-) -> Iterator[Row]:
+def rows_of_side(rows: Iterator[Row], task: TaskSection, held_out: bool, warn: Warn = lambda _: None) -> Iterator[Row]:
     """Yield the rows of `task.train` that are held out, or the others. Rows of `task.eval` are all held out.
 
     A row's prompt alone decides its side. So rows with one prompt are on one side in all files, and further rows
@@ -53,31 +50,31 @@ def rows_of_side(
     if task.eval_share is None or (held_out and task.eval is not None):
         yield from rows
         return
-    part = _deciding_part(task, rules, warn)
+    part = _deciding_part(task, warn)
     counts = Counter[bool]()
-    for is_held_out, row in _with_sides(rows, task, part, rules):
+    for is_held_out, row in _with_sides(rows, task, part):
         counts[is_held_out] += 1
         if is_held_out == held_out:
             yield row
     if not counts[held_out]:
-        _require_side(task.with_all_forms, held_out, part, rules)
+        _require_side(task.with_all_forms, held_out, part)
     if not held_out and counts.total() >= 100 and counts[True] / counts.total() > task.eval_share + 0.25:
         what = f"task.eval_share {task.eval_share:g} holds out {counts[True]:,} of {counts.total():,} rows"
         warn(f"{what}, because many have the same prompt. To train on those, name held-out rows in task.eval instead.")
 
 
-def _deciding_part(task: TaskSection, rules: int, warn: Warn) -> str | None:
+def _deciding_part(task: TaskSection, warn: Warn) -> str | None:
     """Return the first field of `Prompt` in which any two rows differ, or None to split by rows.
 
     That mostly reads two rows.
     """
-    if not Rule.PROMPTS_TOGETHER.holds_in(rules):
+    if task.split_by == "row":
         return None
     first = None
     part = None
-    for form, rows in _rows_by_form(task.with_all_forms, rules):
+    for form, rows in _rows_by_form(task.with_all_forms):
         for cells, _ in with_progress(rows, "looking for a second prompt"):
-            prompt = prompt_of(cells, form, rules)
+            prompt = prompt_of(cells, form)
             first = first or prompt
             if prompt is None or first is None or prompt.opening != first.opening:
                 return "opening"
@@ -88,9 +85,9 @@ def _deciding_part(task: TaskSection, rules: int, warn: Warn) -> str | None:
     return part
 
 
-def _require_side(task: TaskSection, held_out: bool, part: str | None, rules: int) -> None:
-    for form, rows in _rows_by_form(task, rules) if task.other_forms else ():
-        if any(is_held_out == held_out for is_held_out, _ in _with_sides(rows, form, part, rules)):
+def _require_side(task: TaskSection, held_out: bool, part: str | None) -> None:
+    for form, rows in _rows_by_form(task) if task.other_forms else ():
+        if any(is_held_out == held_out for is_held_out, _ in _with_sides(rows, form, part)):
             return
     what = f"With task.eval_share {task.eval_share:g}, {'no' if held_out else 'every'} row is held out."
     together = f"{'Rows with one prompt' if part else 'Equal rows'} stay together, and so does a text file."
@@ -98,10 +95,10 @@ def _require_side(task: TaskSection, held_out: bool, part: str | None, rules: in
     raise DataError(f"{what} {together}", where=named(task.train), advice=advice)
 
 
-def _rows_by_form(task: TaskSection, rules: int) -> Iterator[tuple[TaskSection, Iterator[Row]]]:
-    for form, files in files_by_form(task, find_files(task.train, rules=rules), rules):
-        keep_empty = keeps_empty_rows(form, rules)
-        rows = read_rows(files, form.columns, needs_other_columns(form), rules=rules, keep_empty=keep_empty)
+def _rows_by_form(task: TaskSection) -> Iterator[tuple[TaskSection, Iterator[Row]]]:
+    for form, files in files_by_form(task, find_files(task.train)):
+        keep_empty = keeps_empty_rows(form)
+        rows = read_rows(files, form.columns, needs_other_columns(form), keep_empty=keep_empty)
         yield form, naming_keys(rows, form)
 
 
@@ -110,24 +107,24 @@ def needs_other_columns(task: TaskSection) -> bool:
     return bool(task.eval_share and (task.optional_columns or task.reads_all_columns or hasattr(task, "chat")))
 
 
-def _with_sides(rows: Iterator[Row], task: TaskSection, part: str | None, rules: int) -> Iterator[tuple[bool, Row]]:
+def _with_sides(rows: Iterator[Row], task: TaskSection, part: str | None) -> Iterator[tuple[bool, Row]]:
     """Yield whether each row is held out, and the row. Stored runs depend on the bits of the hash."""
     assert task.eval_share is not None
     is_held_out = continues = False
     for cells, place in rows:
         if not continues:  # the pieces of a long file stay together
-            texts = json.dumps(_deciding_texts(cells, task, part, rules))
+            texts = json.dumps(_deciding_texts(cells, task, part))
             digest = hashlib.blake2b(texts.encode(), digest_size=6).digest()
             is_held_out = int.from_bytes(digest, "little") / 2**48 < task.eval_share
         continues = bool(cells.get(CONTINUED))
         yield is_held_out, (cells, place)
 
 
-def _deciding_texts(cells: Cells, task: TaskSection, part: str | None, rules: int) -> list[str]:
+def _deciding_texts(cells: Cells, task: TaskSection, part: str | None) -> list[str]:
     """Return a part of the row's prompt, or without one all cells that the task reads."""
-    if part and (text := getattr(prompt_of(cells, task, rules), part, "")):
+    if part and (text := getattr(prompt_of(cells, task), part, "")):
         return [text]
-    if task.reads_all_columns and Rule.PROMPTS_TOGETHER.holds_in(rules):
+    if task.reads_all_columns and task.split_by == "prompt":
         return sorted(set(map(spelled, cells.values())) - {""})
     return spelled_cells(cells, task)
 

@@ -9,7 +9,6 @@ from functools import lru_cache
 from typing import Any
 
 from zoray._core.data.cells import as_texts, sole_item
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray.errors import DataError, shorten
@@ -64,8 +63,7 @@ def is_missing(key: str) -> bool:
     return key in MISSING or bool(_SPREADSHEET_ERROR.fullmatch(key))
 
 
-@versioned("rules", rules_1="_data:find_label")
-def find_label(cell: Any, labels: tuple[str, ...], rules: int = 3) -> str | None:
+def find_label(cell: Any, labels: tuple[str, ...]) -> str | None:
     """Return the one of `labels` that has the cell's spelling, or else the only one that has its key."""
     return None if cell is None else _find(str(cell), labels)
 
@@ -76,12 +74,12 @@ def _find(text: str, labels: tuple[str, ...]) -> str | None:
     if label in labels:
         return label
     alike = [label for label in labels if label_key(label) == label_key(text)]
-    if not alike and (item := sole_item(text, ANY_RULES)) != text:
+    if not alike and (item := sole_item(text)) != text:
         return _find(item, labels)
     return alike[0] if len(alike) == 1 else None
 
 
-def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rules: int = 3) -> int:
+def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str) -> int:
     """Return the index of a row's label among the labels that have a word.
 
     Raises:
@@ -89,14 +87,14 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
     """
     cell = cells[task.label_column]
     known = tuple(task.label_words)
-    label = find_label(cell, known, rules)
+    label = find_label(cell, known)
     if label is not None:
         return known.index(label)
     where = f"{place}, column {task.label_column}"
     if cell is None or is_missing(label_key(str(cell))):
         raise no_label(cell, where)
-    cell = sole_item(cell, ANY_RULES)
-    if isinstance(as_texts(cell, ANY_RULES), list):
+    cell = sole_item(cell)
+    if isinstance(as_texts(cell), list):
         advice = "For any number of labels, leave out task.prompt and task.label_words: a head learns them."
         raise DataError(f"The cell is {cell!r:.60}, and label words need one label.", where=where, advice=advice)
     origin = f"with the template {task.template} " if task.template else ""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from importlib.metadata import version
 from typing import TYPE_CHECKING
 
 from torch import nn
 
-from zoray._core import __version__
+from zoray._core import FORMAT, __version__
 from zoray._core.data.base import Task, Unopened
 from zoray._core.data.encoders import is_built_in
 from zoray._core.data.examples import fingerprint
@@ -19,10 +19,9 @@ from zoray._core.data.preparation import Preparation, preparing
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray._core.data.prompting import template_inputs
 from zoray._core.directions import shape_of
-from zoray._core.lookup.versions import Rule, rules_bound_to_key, versioned
 from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
-from zoray._core.privacy.binding import bind, is_bound_to
+from zoray._core.privacy.binding import bind
 from zoray._core.privacy.key import explained, read_key
 from zoray._core.privacy.site_budgets import SiteFiles, check_first_run
 from zoray._core.schema import RunConfig
@@ -42,27 +41,18 @@ def load_task(
     *,
     for_training: bool = True,
     preparation: Preparation | None = None,
-    is_of_run: Callable[[Task], bool] | None = None,
 ) -> Task:
     """Open the task of a configuration. Its data are tokenized unless this machine or the run has the tokens.
 
     Args:
         for_training: Whether others may see the outcome. If not, a private site's key is neither needed nor bound.
         preparation: The run that shares the tokens, and the workers. Sites and private runs use neither.
-        is_of_run: For a run that has begun, a function that returns whether a task has its ledger's training data.
 
     Raises:
         DataError: Data are missing, empty or malformed, or do not fit the task.
         ConfigError: A function in `objective` cannot be imported, or a private site's key refuses the run.
     """
     needs_key = for_training and config.privacy and config.site
-    if needs_key and _key_keeps_rules_5(config):
-        earlier = load_task(config.model_copy(update={"data_rules": 5}), tokenizer)
-        earlier.warnings.append(
-            f"the key of site {config.site} is bound to data_rules: 5, so the site reads its rows by those rules. For "
-            f"the run's own, delete {config.site}/bound in the key's folder, and start a new run."
-        )
-        return earlier
     rows = _allowed_rows(config, tokenizer) if needs_key else None
     section = config.task
     keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
@@ -71,13 +61,7 @@ def load_task(
         task: Task = class_of(section.implementation)(keys, tokenizer)
         if rows is not None and isinstance(task.train_split, PrivateSplit):
             task.train_split.known_rows = rows
-        return _as_trained(config, task, is_of_run) if is_of_run else task
-
-
-@versioned("config.data_rules", rules_5="_tokens:as_trained")
-def _as_trained(config: RunConfig, task: Task, is_of_run: Callable[[Task], bool]) -> Task:
-    """Return the task as it is: if it differs from the run's, the data have changed."""
-    return task
+        return task
 
 
 def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: RunTokens | None) -> Task:
@@ -90,11 +74,11 @@ def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: R
 
 
 def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, object]:
-    """Return what turns a private run's rows into examples, as JSON values that are the same in every release."""
+    """Return what turns a private run's rows into examples, as JSON values."""
     assert config.privacy is not None
     return {
         **{name: value for name, value in fixed_keys(config).items() if name.startswith("task.")},
-        "data_rules": _bound_rules(config),
+        "Zoray's format": FORMAT,  # another one may read the rows otherwise
         "loss": config.loss,  # DPO ends each choice with the EOS token
         "privacy.unit": config.privacy.unit,
         "the model's chat template": getattr(tokenizer, "chat_template", None),
@@ -102,19 +86,6 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
         # Whoever trains on their own rows may give each machine another copy of the model.
         **(_file_digests(config, _TOKENIZER_FILES) if config.site else {}),
     }
-
-
-def _bound_rules(config: RunConfig) -> int:
-    looks_ahead = config.task.other_forms or getattr(config.task, "multi_label", False)
-    return rules_bound_to_key(config.data_rules, bool(looks_ahead))
-
-
-def _key_keeps_rules_5(config: RunConfig) -> bool:
-    """Return whether a site's key has met its rows under rules 5, so that the run's rules would ask a new question."""
-    assert config.privacy is not None and config.site is not None
-    if not Rule.SEVERAL_FORMS.holds_in(_bound_rules(config)):
-        return False
-    return is_bound_to(read_key(config.privacy.key, config.site), config.site, "encoding", {"data_rules": 5})
 
 
 def _allowed_rows(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> PrivateRows:
@@ -134,7 +105,7 @@ def _allowed_rows(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Priv
     loaded = {"the tokenizer": fingerprint([], tokenizer, _file_digests(config, tokenizer.vocab_files_names.values()))}
     bind(key, site, f"tokenizer-{versions}", loaded)
     rows = PrivateRows(config)
-    check_rows(key, site, rows.digest, has_old_rules=not Rule.WHOLE_PRIVATE_ROWS.holds_in(config))
+    check_rows(key, site, rows.digest)
     return rows
 
 

@@ -27,7 +27,6 @@ from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_fil
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
 from zoray._core.ledger.header import Prompting
-from zoray._core.lookup.versions import Rule
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
 from zoray._core.schema.section import Paths
 from zoray._core.schema.sites import data_section
@@ -91,7 +90,7 @@ class PrivateSplit(HiddenSplit):
         """Yield the rows, and a long `.txt` file as one."""
         rows = super().rows(encoder, files, warn)
         has_prompt = getattr(encoder.task, "prompt", None) is not None  # or else text is packed, and refused
-        return whole_rows(rows) if has_prompt and Rule.WHOLE_PRIVATE_ROWS.holds_in(encoder.rules) else rows
+        return whole_rows(rows) if has_prompt else rows
 
     def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
         """Encode each row by itself."""
@@ -184,15 +183,15 @@ class PrivateRows:
             raise self.faults[0]
 
     def _find(self, path: Paths, held_out: bool) -> list[File]:
-        return find_files(path, rules=self._config.data_rules, held_out=held_out)
+        return find_files(path, held_out=held_out)
 
     def _read(self, files: list[File], unit: str | None) -> dict[str, RowHashes]:
         """Return the rows of each file by its path, and note their units."""
         by_file: dict[str, bytearray] = defaultdict(bytearray)
-        for form, of_form in files_by_form(self._config.task, files, self._config.data_rules):
+        for form, of_form in files_by_form(self._config.task, files):
             needed = form.columns
             optional = form.optional_columns
-            rows = read_rows(of_form, needed, bool(optional or unit), rules=self._config.data_rules)
+            rows = read_rows(of_form, needed, bool(optional or unit))
             for cells, place in with_progress(whole_rows(rows), "comparing the rows"):
                 row = _hash(*spelled_cells(cells, form))
                 by_file[place.rpartition(", row ")[0]] += row

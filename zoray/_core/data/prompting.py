@@ -16,7 +16,6 @@ from zoray._core.data import DataConfig
 from zoray._core.data.chat.renderer import Renderer, TemplateSource, with_fixed_date
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import find, model_file, read_config
 from zoray._core.system.deleting import Proof, remove_file
 from zoray.errors import ModelError, reason
@@ -63,12 +62,11 @@ def _items(note: bytes) -> list[tuple[str, str]]:
     return [(name, json.dumps(value)) for name, value in variables.items()]
 
 
-@versioned("config.data_rules", rules_2="_template:template_of")
 def template_of(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
     """Return a run's chat template, or raise ModelError if it has none."""
     variables = getattr(config.task, "chat_template_kwargs", None)
     eos_tokens = _eos_tokens(base_generation(config))
-    return ChatTemplate(tokenizer, config.model, own_template(config), variables, eos_tokens, config.data_rules)
+    return ChatTemplate(tokenizer, config.model, own_template(config), variables, eos_tokens)
 
 
 def template_inputs(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> list[int]:

@@ -40,10 +40,10 @@ class Prompt(NamedTuple):
     whole: str
 
 
-def prompt_of(cells: Cells, task: TaskSection, rules: int) -> Prompt | None:
+def prompt_of(cells: Cells, task: TaskSection) -> Prompt | None:
     """Return a row's prompt. A document has none, nor has a row that its encoder will refuse."""
     try:
-        messages = _messages(cells, task, rules)
+        messages = _messages(cells, task)
     except DataError:
         return None
     if messages is None:
@@ -58,53 +58,53 @@ def prompt_of(cells: Cells, task: TaskSection, rules: int) -> Prompt | None:
     return Prompt(first, first if len(opening) == len(messages) else _normalized([text for _, text in messages]))
 
 
-def _messages(cells: Cells, task: TaskSection, rules: int) -> list[_Message] | None:
+def _messages(cells: Cells, task: TaskSection) -> list[_Message] | None:
     if isinstance(task, ClassificationTask):
         return [("user", " ".join(str(cells[name]) for name in (task.text_column, task.text_pair_column) if name))]
     template = getattr(task, "prompt", None)
     if isinstance(template, str):
-        prompt = _filled(template, cells, task, rules)
-        if is_chat(prompt, rules) or (prompt and getattr(task, "chat", False)):
-            return _of_chat(prompt, cells, task, rules)
+        prompt = _filled(template, cells, task)
+        if is_chat(prompt) or (prompt and getattr(task, "chat", False)):
+            return _of_chat(prompt, cells, task)
         return [("user", prompt)]
-    if isinstance(task, CausalLMTask) and is_chat(cells[task.text_column], rules):
-        return _of_chat(cells[task.text_column], cells, task, rules)
-    return _of_choices(cells, task, rules) if isinstance(task, MultipleChoiceTask) else None
+    if isinstance(task, CausalLMTask) and is_chat(cells[task.text_column]):
+        return _of_chat(cells[task.text_column], cells, task)
+    return _of_choices(cells, task) if isinstance(task, MultipleChoiceTask) else None
 
 
-def _filled(template: str, cells: Cells, task: TaskSection, rules: int) -> Any:
+def _filled(template: str, cells: Cells, task: TaskSection) -> Any:
     """Return the text of a prompt, or the messages that it names."""
     cells = cells | {name: cells.get(find_column(cells, name) or name) for name in task.optional_columns - set(cells)}
     if expression := sole_expression(template):
         column = expression.removesuffix("[:-1]")
         value = cells[column] if column in cells else evaluate(expression, cells, "")
-        if is_chat(value, rules):
+        if is_chat(value):
             return value
-    return render(template, cells, "", rules)
+    return render(template, cells, "")
 
 
-def _of_chat(chat: Any, cells: Cells, task: TaskSection, rules: int) -> list[_Message]:
+def _of_chat(chat: Any, cells: Cells, task: TaskSection) -> list[_Message]:
     """Return the messages before the last answer, with those that other columns add."""
     names = cells.keys() - {*task.columns, *task.optional_columns} if hasattr(task, "chat") else ()
     added = {name: cells[name] for name in sorted(names) if name.lower() in (*SYSTEM_COLUMNS, "history")}
-    if not (isinstance(chat, list | dict) or task.has_targets or is_chat(chat, rules)):
+    if not (isinstance(chat, list | dict) or task.has_targets or is_chat(chat)):
         added.pop("history", None)  # beside a text, it is the reward function's
-    messages = prompt_chat(parsed_chat(chat, "") if is_chat(chat, rules) else chat, added, "").messages
+    messages = prompt_chat(parsed_chat(chat, "") if is_chat(chat) else chat, added, "").messages
     while messages and messages[-1]["role"] == "assistant":
         messages.pop()
     return [(message["role"], message["content"]) for message in messages]
 
 
-def _of_choices(cells: Cells, task: MultipleChoiceTask, rules: int) -> list[_Message] | None:
+def _of_choices(cells: Cells, task: MultipleChoiceTask) -> list[_Message] | None:
     """Return what all choices begin with, without the first words that their answers happen to share."""
     if isinstance(task.choices, str):
-        choices = as_texts(evaluate(task.choices, cells, ""), rules)
+        choices = as_texts(evaluate(task.choices, cells, ""))
     else:
         choices = [evaluate(expression, cells, "") for expression in task.choices]
     if not isinstance(choices, list) or not choices:
         return None
-    if is_chat(choices[0], rules):
-        return _of_chat(choices[0], cells, task, rules)
+    if is_chat(choices[0]):
+        return _of_chat(choices[0], cells, task)
     shared = commonprefix([str(choice) for choice in choices])  # noqa: RUF071 (no paths)
     *turns, _ = _ANSWER_HEADER.split(shared)
     if turns:

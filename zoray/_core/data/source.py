@@ -1,7 +1,7 @@
 """The rows of a data set: a file, the files of a folder in the order of their names, or a data set of the hub.
 
 A path may be local or on an object store, and have a pattern: `data/train-*`. Text may be compressed
-(`.gz`, `.bz2`, `.zst`). `rules` is a run's `data_rules`. docs/data.md describes the formats.
+(`.gz`, `.bz2`, `.zst`). docs/data.md describes the formats.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ from zoray._core.data.readers.json_rows import read_json
 from zoray._core.data.readers.missing_column import no_column
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
-from zoray._core.lookup.versions import versioned
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.base import EMPTY_PROMPTS, CellKind, TaskSection
@@ -99,8 +98,7 @@ def _ignore(warning: str) -> None:
     """Drop a warning, for callers that only look ahead. Whoever reads all rows passes the warnings on."""
 
 
-@versioned("rules", rules_1="_data:find_files")
-def find_files(path: Paths, *, rules: int = 3, held_out: bool = False, warn: Warn = _ignore) -> list[File]:
+def find_files(path: Paths, *, held_out: bool = False, warn: Warn = _ignore) -> list[File]:
     """Return the files of a data set.
 
     If it has splits, they are those of `train`, or with `held_out` of `validation` or `test`.
@@ -131,25 +129,16 @@ def _files_of(path: str, held_out: bool, warn: Warn) -> list[File]:
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
 
 
-@versioned("rules", rules_5="_rows:lookahead_rules")
-def lookahead_rules(rules: int) -> int:
-    """Return the rules by which a run looks at rows to learn their form. They are those by which it reads them."""
-    return rules
-
-
-@versioned("rules", rules_4="_rows:never")
-def keeps_empty_rows(task: TaskSection, rules: int) -> bool:
+def keeps_empty_rows(task: TaskSection) -> bool:
     """Return whether an empty prompt alone is a row. It is if an environment may make up the task."""
     return isinstance(task, RewardTask) and task.environment is not None
 
 
-@versioned("rules", rules_1="_data:read_rows")
 def read_rows(
     files: list[File],
     columns: Mapping[str, CellKind],
     others: bool = False,
     *,
-    rules: int = 3,
     warn: Warn = _ignore,
     keep_empty: bool = False,
     see: Callable[[Cells], None] | None = None,
@@ -174,7 +163,7 @@ def read_rows(
         with _reading(file):
             if see and wanted and suffix(file.path) in _COLUMNAR:
                 see(dict.fromkeys(columnar.schema_of(file.path).names, True))
-            for number, row in _numbered_rows(file.path, wanted, warn, rules, keep_empty):
+            for number, row in _numbered_rows(file.path, wanted, warn, keep_empty):
                 if see:
                     see(row)
                 where = f"{prefix}{number}"
@@ -183,7 +172,7 @@ def read_rows(
                     cell = row.get(column)
                     is_plain_text = type(cell) is str and cell and cell.isascii() and cell[0] not in _DOUBTFUL_STARTS
                     if not is_plain_text:  # most cells are, and need no further check
-                        cell = checked_cell(row, column, kind, where, rules)
+                        cell = checked_cell(row, column, kind, where)
                         if kind == "text" and not cell.strip():
                             if not blank:
                                 warn(f"{where}: the column {column} is empty. If this is a row of totals, remove it.")
@@ -201,7 +190,7 @@ def read_rows(
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)
 
 
-def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, rules: int, warn: Warn) -> Iterator[Row]:
+def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, warn: Warn) -> Iterator[Row]:
     """Yield every row of a file with all its cells, unchecked. One that cannot be parsed is a `BadRow`.
 
     Args:
@@ -217,7 +206,7 @@ def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, rules: in
     def rows() -> Iterator[Row]:
         with _reading(file):
             if kind in _COLUMNAR:
-                of_file = with_json_values(READERS[kind](path, [], warn), path, rules)
+                of_file = with_json_values(READERS[kind](path, [], warn), path)
             elif kind == ".txt" and is_table:
                 of_file = read_delimited(path, wanted, warn)
             else:
@@ -238,14 +227,11 @@ def arrow_types(file: File) -> dict[str, Any]:
     return {field.name: field.type for field in schema if "arrow.json" not in str(field.type)}
 
 
-@versioned("rules", rules_2="_tables:numbered_rows")
-def _numbered_rows(
-    path: str, wanted: list[str], warn: Warn, rules: int, keep_empty: bool
-) -> Iterator[tuple[int, Cells]]:
+def _numbered_rows(path: str, wanted: list[str], warn: Warn, keep_empty: bool) -> Iterator[tuple[int, Cells]]:
     """Return the rows that are not empty. NaN, which pandas has for an empty cell, is null."""
     rows = _below_header(path, wanted, warn)
     if suffix(path) in _COLUMNAR:
-        rows = with_json_values(rows, path, rules)
+        rows = with_json_values(rows, path)
     if READERS[suffix(path)] in (read_delimited, read_workbook, read_text):  # these leave out other empty rows
         return enumerate((row for row in rows if keep_empty or type(row) is not EmptyRow), start=1)
     return _without_empty(enumerate(rows, start=1), path, warn, keep_empty)
@@ -325,7 +311,7 @@ def _reading(file: File) -> Iterator[None]:
         raise DataError(f"The file cannot be read: {reason(error)}.", where=file.path, advice=advice) from error
 
 
-def checked_cell(row: Cells, column: str, kind: CellKind, where: str, rules: int) -> Any:
+def checked_cell(row: Cells, column: str, kind: CellKind, where: str) -> Any:
     """Return the cell of a column.
 
     Raises:
@@ -336,10 +322,10 @@ def checked_cell(row: Cells, column: str, kind: CellKind, where: str, rules: int
         raise no_column(row, column, kind, where)
     cell = row[name]
     if kind == "label" and (type(cell) is list or (type(cell) is str and cell[:1] in _DOUBTFUL_STARTS)):
-        cell = sole_item(cell, rules)
+        cell = sole_item(cell)
     accepted, wanted = _ACCEPTED[kind]
     if type(cell) not in accepted:
-        cell = as_text(cell, rules)
+        cell = as_text(cell)
     if kind == "label" and is_blank(cell):
         advice = "Give the row a label, or remove it."
         what = f"The row has no label: the cell is {_describe(cell)}."

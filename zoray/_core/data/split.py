@@ -58,7 +58,7 @@ class Split:
     def files(self, path: Paths) -> list[File]:
         """Return the files of this split of a data set."""
         held_out = self.held_out and not self._is_of_train
-        return find_files(path, rules=self._config.data_rules, held_out=held_out, warn=self._warn)
+        return find_files(path, held_out=held_out, warn=self._warn)
 
     def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
         """Yield the rows of files that have the encoder's form."""
@@ -72,7 +72,7 @@ class Split:
         """Warn of useless rows and of the chat template, and make the encoder's last pass over the examples."""
         if not self.held_out:
             examples = _warning_of_template(iter(examples), encoder, warn)
-        return encoder.finish(counting_faults(examples, warn, self.held_out, encoder.rules))
+        return encoder.finish(counting_faults(examples, warn, self.held_out))
 
     def check_label_words(self, distinct: int, total: int) -> None:
         """Accept that only `distinct` of the `total` choices of all rows are told apart by a single token."""

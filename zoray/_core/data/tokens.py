@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from zoray._core.data.chat.template import Rendered
 from zoray._core.data.chat.turns import Span
-from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
@@ -122,10 +121,7 @@ def prompt_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[lis
     return [row[1:] if row[:2] == twice else row for row in rows]
 
 
-@versioned("rules", rules_3="_texts:with_frame")
-def without_frame(
-    tokenizer: PreTrainedTokenizerBase, texts: list[str], rules: int, argument: str = "text"
-) -> list[str]:
+def without_frame(tokenizer: PreTrainedTokenizerBase, texts: list[str], argument: str = "text") -> list[str]:
     """Remove from the ends of texts the special tokens that the tokenizer puts there, such as `[CLS]` and `[SEP]`.
 
     Args:

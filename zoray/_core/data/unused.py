@@ -13,7 +13,6 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, is_chat
 from zoray._core.data.chat.turns import MEDIA_KEYS
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
 from zoray._core.data.source import CONTINUED, class_names
-from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.reward import RewardTask
@@ -146,7 +145,7 @@ class UnusedColumns:
 
     def _is_in_chat(self, cell: Any, row: Cells) -> bool:
         """Return whether a cell is a copy of a chat that is read, or of one of its messages."""
-        chats = (chat for name in self._named if isinstance(chat := row.get(name), list) and is_chat(chat, ANY_RULES))
+        chats = (chat for name in self._named if isinstance(chat := row.get(name), list) and is_chat(chat))
         return any(
             cell == chat or any(isinstance(message, dict) and cell == message.get("content") for message in chat)
             for chat in chats
@@ -160,7 +159,7 @@ class UnusedColumns:
         has_history = name == "history" and (has_prompt or not isinstance(task, CausalLMTask))
         if "chat" not in type(task).model_fields or not (is_system or has_history or name.lower() in _OF_MESSAGES):
             return False
-        if any(is_chat(row.get(find_column(row, column) or column), ANY_RULES) for column in self._named):
+        if any(is_chat(row.get(find_column(row, column) or column)) for column in self._named):
             return True
         return has_prompt and getattr(task, "chat", False) and (is_system or not isinstance(task, RewardTask))
 

@@ -16,13 +16,13 @@ import torch
 from torch import nn
 
 from zoray._core.directions import Directions
+from zoray._core.engines.dequantizing import can_dequantize, load_quantized
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.forward.batch import Batch, count_rows, join_batches, split_batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import linear_shape, zeroed
 from zoray._core.forward.prober import mean_losses
 from zoray._core.forward.slots import Point, Slots
-from zoray._core.lookup.versions import frozen_part
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
 from zoray._core.models.adapter_source import only_whole_weights
@@ -135,8 +135,8 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
     """
     gpus = [f"cuda:{index}" for index in range(math.ceil(config.gpus_per_replica))]
     try:
-        if frozen_part("_quantized:can_dequantize")(scheme):
-            model: Any = frozen_part("_quantized:load_quantized")(config)
+        if can_dequantize(scheme):
+            model: Any = load_quantized(config)
         else:
             with quiet(), only_whole_weights(config):
                 model = load_checkpoint(config).model.requires_grad_(False).eval()

@@ -23,7 +23,6 @@ import psutil
 from filelock import FileLock
 
 from zoray._core.engines.vllm_command import server_arguments, server_program
-from zoray._core.lookup.old_names import old_members
 from zoray._core.models.source import weight_files
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.system import pulse
@@ -61,7 +60,6 @@ Row = tuple[int, list[int], int]
 """A request for one completion: the index of its adapter, the prompt's tokens, and the seed for sampling."""
 
 
-@old_members(generate="zoray.compat._members:generate", write="generate")
 class VllmServer:
     """A vLLM server for one model, on this machine.
 

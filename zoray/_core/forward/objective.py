@@ -19,16 +19,13 @@ from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.score import ACCURACY, F1, Score
-from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.memory.sweeps import Sweeps, is_discarded
 from zoray._core.system.transfers import on_host, upload_all
-from zoray._core.user_code.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
 """A function that runs the model, and returns the losses of the batch's rows."""
 
 
-@old_members(minimised="minimized", writes="generates", engine="zoray.compat._members:engine")
 class Objective:
     """The loss of each row. With a `score`, probes maximize that instead."""
 
@@ -166,24 +163,18 @@ class Candidates(Objective):
         return {"labels": batch["right"] if "words" in batch else _right(batch).int().argmax(1)}
 
 
-@old_members(write="generator")
 class Text(Objective):
     """Text that the model generates after `prompt_ids`, compared with `references`.
 
     Args:
         generator: Function that runs the model, and returns a text for each row.
-        rules: The run's `data_rules`.
     """
 
     needs_logits = False
 
-    @old_arguments(write="generator")
-    def __init__(
-        self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None, rules: int = 3
-    ) -> None:
+    def __init__(self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None) -> None:
         super().__init__(score)
         self.generator = generator
-        self._rules = rules
         self.generates = score is not None
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
@@ -209,7 +200,7 @@ class Text(Objective):
         right_answers = references(batch)
         if score.function is None or score is F1:
             name = "zoray.rewards:overlap" if score is F1 else "zoray.rewards:exact"
-            compare = resolve_name(implementation_of(name, self._rules))
+            compare = resolve_name(name)
             return torch.tensor(compare(texts, right_answers), dtype=torch.float64)
         return score.values(texts, {"references": right_answers}, len(texts))
 

@@ -35,7 +35,6 @@ from zoray._core.forward.perturbed_model import PerturbedModel
 from zoray._core.forward.prefix_tree import tree_if_it_pays
 from zoray._core.forward.rows import Forward, RowsUnclear, deduplicating_forwards
 from zoray._core.forward.slots import Point
-from zoray._core.lookup.old_names import old_members
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.methods.probes import MeanLoss
@@ -46,7 +45,6 @@ Losses = Callable[[Batch], RowLosses]
 """A function that runs the model on a batch."""
 
 
-@old_members(pads="can_pad", together="by_row")
 class Prober:
     """Runs a model's forwards at points near its weights.
 

@@ -15,8 +15,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray._core.lookup.versions import versioned
-
 IN_BLOCKS = "zoray_query_blocks"
 """Name of this implementation of attention, in transformers."""
 
@@ -30,15 +28,14 @@ _FAMILIES = ("gpt_oss", "gemma2", "vaultgemma", "granite_swa", "granitemoe_swa",
 """Model types whose code hands the mask to `eager_attention_forward`, and does nothing else with it."""
 
 
-@versioned("rules", rules_3="_models:never_in_blocks")
-def attends_in_blocks(settings: Any, rules: int) -> bool:
-    """Return whether a model with this `config` does so, in a run with these `model_rules`."""
+def attends_in_blocks(settings: Any) -> bool:
+    """Return whether a model with this `config` attends in blocks."""
     return settings.model_type in _FAMILIES and settings._attn_implementation in ("eager", IN_BLOCKS)
 
 
-def attend_in_blocks(model: Any, rules: int) -> None:
+def attend_in_blocks(model: Any) -> None:
     """Let a model attend in blocks if it is of such a family. `save_pretrained` does not record it."""
-    if attends_in_blocks(model.config, rules):
+    if attends_in_blocks(model.config):
         _register()
         model.config._attn_implementation = IN_BLOCKS
 

@@ -42,7 +42,7 @@ class Backprop(Estimator[Samples, Gradient]):
         matrices_only: Whether embeddings, norms and biases are frozen.
         checkpointing: Whether a block keeps only its input, and runs again in the backward pass.
         memory_share: Fraction of the free memory below which a pass's activations are kept without checkpointing.
-        model_rules: The run's `model_rules`, the version of the rules that say which modules are blocks.
+        blocks_by_lists: Whether the run has `Trait.LISTED_BLOCKS`.
         ranks: Shape of each trained parameter's sketch, from the ledger's header.
         packed: Whether the rows of a pass are packed into one sequence, without padding; from the ledger's header.
         wants_tree: Whether a new run may compute a prefix once that the rows of a batch share, where that pays.
@@ -56,7 +56,7 @@ class Backprop(Estimator[Samples, Gradient]):
     matrices_only: bool = False
     checkpointing: bool = True
     memory_share: float = 0.0
-    model_rules: int = 3
+    blocks_by_lists: bool = False
     ranks: tuple[Ranks, ...] = ()
     packed: bool = False
     wants_tree: bool = False
@@ -75,7 +75,7 @@ class Backprop(Estimator[Samples, Gradient]):
 
         if self.matrices_only:
             freeze_all_but_matrices(model, new)
-        for parameter in lower_parameters(model, self.blocks, self.model_rules).values():
+        for parameter in lower_parameters(model, self.blocks, self.blocks_by_lists).values():
             parameter.requires_grad_(False)
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:

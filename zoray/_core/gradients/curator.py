@@ -21,7 +21,6 @@ from zoray._core.data.load import encoding_of
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
-from zoray._core.lookup.versions import Rule, rules_of_noise
 from zoray._core.models.adapter_source import adapter_digest
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
@@ -85,8 +84,7 @@ class Curator:
         """
         key = read_key(self._privacy.key, self._config.site)
         account = Account(key, request_of(self._config, self._rows))
-        if not account.has_old_run:
-            self._rows.check()
+        self._rows.check()
         return Budget(account, self._task.digest)
 
     @property
@@ -97,18 +95,13 @@ class Curator:
     @property
     def data_name(self) -> str:
         """Return a name of the tokenized data that may be published: without the key, it is a random number."""
-        budget = self.budget
-        if budget.account.has_old_run:
-            return budget.secret.name()
-        if budget.account.has_old_names:
-            return budget.secret.derive("data", self._config.task.max_length, self._config.data_rules).name()
         # Equal names for two prompts, or two values of any such key, would show that no row tells them apart.
-        return budget.secret.derive("data", digests_of(encoding_of(self._config, self._task.tokenizer))).name()
+        return self.budget.secret.derive("data", digests_of(encoding_of(self._config, self._task.tokenizer))).name()
 
     @property
     def warnings(self) -> list[str]:
-        """Return warnings that may be published. Only a run of release 0.3.0 goes on despite a fault of its data."""
-        return [*self.budget.warnings, *(fault.what for fault in self._rows.faults)]
+        """Return warnings that may be published."""
+        return self.budget.warnings
 
     @property
     def _rows(self) -> PrivateRows:
@@ -135,9 +128,9 @@ class Curator:
         """Return the release of the replica's step. Other weights, as after a rollback, get another one."""
         keys = fixed_keys(self._config)
         keys.pop("privacy.parts", None)  # they only divide the work
-        if "model_rules" in keys:
-            keys["model_rules"] = rules_of_noise(self._config.model_rules)
-        run = (json.dumps(keys, sort_keys=True), base_digest)
+        # Under another name, a sum that a stored run has paid for would be paid for again.
+        inherited = self._config.inherited and self._config.inherited.noise_keys
+        run = (inherited or json.dumps(keys, sort_keys=True), base_digest)
         sample_size = self.budget.account.request.terms.size_at(replica.step)
         # Where a run ends decides the size of its last step, and is not always a fixed key.
         resized = () if sample_size == self.budget.terms.batch_size else (sample_size,)
@@ -227,7 +220,6 @@ def request_of(config: RunConfig, rows: PrivateRows) -> BudgetRequest:
         files=rows.files,
         units=rows.units,
         columns=rows.columns,
-        has_old_rules=not Rule.WHOLE_PRIVATE_ROWS.holds_in(config),
     )
 
 

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from statistics import fmean, pstdev
 from typing import TYPE_CHECKING, Self, cast
 
 from zoray._core.gradients.losses import Loss, PassLoss
-from zoray._core.lookup.versions import versioned
 from zoray._core.records import PassResult
 from zoray._core.rollouts.groups import Groups, Rollouts, TrainedRows
 from zoray._core.schema import RunConfig
@@ -45,7 +44,6 @@ class PolicyGradient(Loss[Rollouts]):
     beta: float = 0.0
     scale_rewards: str = "none"
     mask_truncated_completions: bool = False
-    data_rules: int = field(default=5, kw_only=True)
 
     keys = ("beta", "scale_rewards", "mask_truncated_completions")
     rate_factor = 1 / 10
@@ -56,7 +54,7 @@ class PolicyGradient(Loss[Rollouts]):
         task = cast(RewardTask, config.task)
         scale = config.scale_rewards
         masks = config.mask_truncated_completions
-        return cls(task.samples, task.temperature, config.beta or 0.0, scale, masks, data_rules=config.data_rules)
+        return cls(task.samples, task.temperature, config.beta or 0.0, scale, masks)
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
@@ -117,7 +115,6 @@ class PolicyGradient(Loss[Rollouts]):
             return total
         return total + self.beta * (rows.counts[:, None] * self._kl_penalties(costs - rows.reference)).sum()
 
-    @versioned("self.data_rules", rules_3="_policy_gradient:kl_penalties")
     def _kl_penalties(self, log_ratios: torch.Tensor) -> torch.Tensor:
         """Return each token's share of the KL term, from its log(reference / p).
 

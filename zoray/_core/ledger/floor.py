@@ -49,7 +49,7 @@ class Floor:
         previous: Hash of the commit before `first`.
         digests: Digest (hex) of each snapshot that is kept, up to that of `step`.
         sizes: Size of the steps from each one on at which it changed, before `step`.
-        kept: Where and why each of these snapshots is kept. Empty if release 0.5.0 wrote the floor.
+        kept: Where and why each of these snapshots is kept. It may be empty.
     """
 
     step: int

@@ -87,7 +87,7 @@ class Prepared(TypedDict, total=False):
         packed: Whether backward passes run the rows of a batch as one.
         prefix_tree: Which work computes a prefix once that its rows share, where that pays. Without the key, none does.
         optimizer: Digest of a few steps of an optimizer with moments.
-        new_head: The start of a classifier's head, if it is not the checkpoint's. From `model_rules: 7` on.
+        new_head: The start of a classifier's head, if it is not the checkpoint's.
     """
 
     sketches: list[list[float]]
@@ -101,6 +101,7 @@ class Header(Prepared):
     """The model, data and configuration that a ledger belongs to. Its keys are stored, so they are never renamed.
 
     Attributes:
+        format: Format of the stored run.
         run_seed: Seed of the directions.
         identity: What each replica that joins must match.
         labels: The classes, so that the model can be rebuilt without the training data.
@@ -111,8 +112,11 @@ class Header(Prepared):
         scale: SHA-256 (hex) of the run's core.safetensors, if it has one.
         sites: The data of each site. `identity.data` is then a digest of their digests.
         privacy: The noise of a private run. With sites, each of them has its own.
+        former_data: Only in the upgraded header of an older run: the digests of its training data by site, as its own
+            release tokenized them. Today's digests are empty until a resume has recorded them.
     """
 
+    format: int
     run_seed: int
     identity: RecordedIdentity
     labels: Labels
@@ -123,6 +127,7 @@ class Header(Prepared):
     scale: NotRequired[str]
     sites: NotRequired[dict[str, RecordedSite]]
     privacy: NotRequired[RecordedPrivacy]
+    former_data: NotRequired[dict[str, str]]
 
 
 def recorded_ranks(header: Prepared) -> tuple[tuple[int, int], ...]:

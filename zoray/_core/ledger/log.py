@@ -39,8 +39,8 @@ from zoray._core.system.files import flush_to_disk, new_files
 from zoray.errors import LedgerError
 
 MAGIC = b"ZORAYLG2"
-OLD_MAGIC = b"ZORAYLG1"
-"""Start of a ledger from before release 0.2.0."""
+FIRST_MAGIC = b"ZORAYLG1"
+"""Start of a ledger that only `zoray migrate` reads."""
 
 COMPACTED_MAGIC = b"ZORAYLG3"
 
@@ -372,7 +372,9 @@ class Ledger(AbstractContextManager["Ledger"]):
         self.warnings = []
         floor, start = self._read_floor()
         if floor != self.floor:
+            header = self.header  # whoever has opened the ledger may have upgraded it
             self._read_start(floor, start)
+            self.header = header
         self._check_records(repair=False)
 
     def _records(self, start: int, stop: int) -> Iterator[bytes]:
@@ -465,8 +467,8 @@ class Ledger(AbstractContextManager["Ledger"]):
     def _read_frame(self, start: int) -> bytes:
         size = self._files.size(self._fd)
         magic, length = _START.unpack(self._read(start, min(start + _START.size, size)).ljust(_START.size))
-        if magic == OLD_MAGIC:
-            what = "this ledger is of a version of Zoray before 0.2.0"
+        if magic == FIRST_MAGIC:
+            what = "this ledger has Zoray's first format"
             raise LedgerError(what, where=str(self.path), advice="convert the run with `zoray migrate RUN`")
         return self._read(start, min(start + _START.size + length + HASH_SIZE, size))
 

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 
 from zoray._core.loading.load import attach_file
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import WeightStore
 from zoray._core.models.placeholders import has_new_head, load_placeholders
 from zoray._core.models.quiet import quiet
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables import make_trainable
 from zoray._core.trainables.head_start import needs_probe
 
@@ -29,7 +29,6 @@ class _AdapterReplica(Replica):
     has_base = False
 
 
-@versioned("config.model_rules", rules_1="_models:leave_to_library")
 def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -> Replica | None:
     """Return the replica at step 0, on a GPU if there is one; or None if its first weights come from the checkpoint.
 
@@ -41,7 +40,7 @@ def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -
     """
     keys = config.model_keys
     trainable = make_trainable(config)
-    if not trainable.starts_from_seed or config.dtype == "auto":
+    if not trainable.starts_from_seed or config.dtype == "auto" or Trait.LIBRARY_INITIALIZATION in config.traits:
         return None
     # A private run freezes the head's hidden layers. No digest then tells whether they are new or the checkpoint's.
     if keys.task.architecture == "classifier" and (config.privacy or not has_new_head(keys)):

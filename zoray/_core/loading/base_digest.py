@@ -18,6 +18,7 @@ from zoray._core.models.mapped import weights_in_files
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import read_config
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 from zoray._core.update.digest import base_tensor_digest
 
 _WRAPPERS = re.compile(r"^base_model\.model\.|(?<=\.)base_layer\.")
@@ -47,6 +48,7 @@ def digest_from_files(config: ModelKeys, model: nn.Module, labels: Mapping[str, 
     if config.quantization:
         identify_by_checkpoint(model, config)
     packed = experts_to_quantize(config, meta_model(config))
+    by_index = Trait.DIGEST_BY_INDEX in config.traits
     digest = 0
     for name, tensor in portable_state(model).items():
         plain_name = _WRAPPERS.sub("", name)
@@ -57,5 +59,5 @@ def digest_from_files(config: ModelKeys, model: nn.Module, labels: Mapping[str, 
         if values is None:
             return None
         for number, chunk in enumerate(values.detach().reshape(-1).split(_CHUNK)):
-            digest += base_tensor_digest(name, chunk.to(tensor.dtype), number * _CHUNK, config.model_rules)
+            digest += base_tensor_digest(name, chunk.to(tensor.dtype), number * _CHUNK, by_index)
     return digest % 2**64

@@ -95,7 +95,7 @@ def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
     if is_loaded:
         take_embeddings(model, keys)
         require_readable(keys)
-        own_layers(model.config, keys.model_rules)
+        own_layers(model.config, keys.traits)
     return model
 
 

@@ -125,7 +125,7 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
     text = model.config.get_text_config()
     scheme = getattr(model.config, "quantization_config", None) or getattr(text, "quantization_config", None) or {}
     is_eager = text._attn_implementation == "eager"
-    in_blocks = attends_in_blocks(model.config, config.model_rules) and config.task.max_length > WHOLE_ROW
+    in_blocks = attends_in_blocks(model.config) and config.task.max_length > WHOLE_ROW
     has_experts = bool(experts_to_quantize(config, model))
     stored = _stored_packing(scheme)
     is_dequantized = scheme.get("quant_method") in _DEQUANTIZED and not stays_packed(config)

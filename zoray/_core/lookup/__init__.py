@@ -1,1 +1,1 @@
-"""Finds code by name: the parts that a run file can choose, and the rules and names of earlier releases."""
+"""Finds code by name: the parts that a run file can choose, and the private parts of other libraries."""

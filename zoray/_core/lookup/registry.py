@@ -10,10 +10,7 @@ from collections import UserDict
 from pkgutil import resolve_name
 from typing import Any
 
-from zoray._core.lookup.old_names import old_members
 
-
-@old_members(paths="data")
 class Registry(UserDict[str, Any]):
     """Maps the names in a run file to parts. An entry `package.module:Class` is imported when it is looked up."""
 

@@ -13,7 +13,6 @@ import psutil
 import torch
 from torch import distributed, nn
 
-from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.sweeps import Sweeps
 
@@ -31,7 +30,6 @@ PROCESSES = "zoray_processes"
 _TCPStore: Any = distributed.TCPStore  # type: ignore[attr-defined]  # missing in torch's stubs
 
 
-@old_members(place="address")
 class Rendezvous:
     """The TCP store through which processes find each other. Rank 0 keeps it open at `address`, on its own `host`."""
 
@@ -43,7 +41,6 @@ class Rendezvous:
         self.address = f"{host}:{self._store.port}"
 
 
-@old_arguments(place="address")
 def join_process_group(address: str, rank: int, size: int, accelerator: bool) -> None:
     """Initialize torch.distributed as process `rank` of `size`. Return once all processes are connected.
 

@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from zoray._core.lookup.old_names import old_members
-
 TARGET_SLOPE = 100.0
 """RMS slope of a token's loss for which default learning rates are made. A small model's own weights are near it."""
 
@@ -42,11 +40,6 @@ class Slopes:
     mean_curvature: float = 0.0
 
 
-@old_members(
-    __init_subclass__="zoray.compat._members:estimator_from_flags",
-    measures_curvature="zoray.compat._members:unset_flag",
-    one_sided="zoray.compat._members:unset_flag",
-)
 class Method(ABC):
     """Turns the slopes of K directions z_k into coefficients c_k.
 

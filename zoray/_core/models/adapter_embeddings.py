@@ -16,12 +16,12 @@ import torch
 from torch import nn
 
 from zoray._core.directions import shape_of
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import gathered, own_part
 from zoray._core.models.adapter_source import adapter_settings, refusal
 from zoray._core.models.adapter_tensors import PREFIX, ModelNames, read_tensors
 from zoray._core.models.source import load_tokenizer, read_config
 from zoray._core.schema.replica_keys import AdapterKeys, ModelKeys, SourceKeys
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError, reason
 
 _log = logging.getLogger(__name__)
@@ -63,9 +63,10 @@ def take_embeddings(model: Any, config: ModelKeys) -> None:
             vars(model)[_ATTRIBUTE] = rows
 
 
-@versioned("config.model_rules", rules_5="_adapters:no_added_tokens")
 def size_with_added_tokens(config: ModelKeys) -> int | None:
     """Return the size of the adapter's tokenizer, if it has added tokens for which the base model has no rows."""
+    if Trait.UNRESIZED_EMBEDDINGS in config.traits:
+        return None
     settings = read_config(config)
     size = len(load_tokenizer(config))
     rows = (settings | (settings.get("text_config") or {})).get("vocab_size")

@@ -14,10 +14,10 @@ from torch.nn import functional
 
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.packed_weights import packed_parameters
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.schemes import BITSANDBYTES, loaded_format
 from zoray._core.models.source import digest_of, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 
 PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
 _HEADS = [*PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
@@ -59,26 +59,23 @@ def four_bit_type(config: ModelKeys) -> str | None:
     """Return `nf4` or `fp4` if the run quantizes to 4 bits."""
     if config.quantization is None or config.quantization.bits != 4:
         return None
-    return config.quantization.type or _default_4_bit_type(config)
+    # nf4 loses less: its levels are quantiles of a normal distribution (Dettmers et al. 2023).
+    return config.quantization.type or "nf4"
 
 
-@versioned("config.model_rules", rules_3="_models:default_4_bit_type")
-def _default_4_bit_type(config: ModelKeys) -> str:
-    """Return the type that loses less: its levels are quantiles of a normal distribution (Dettmers et al. 2023)."""
-    return "nf4"
-
-
-@versioned("config.model_rules", rules_1="_models:unquantized_modules")
 def unquantized_modules(config: ModelKeys) -> list[str] | None:
     """Return the modules to keep unquantized. None leaves the choice to transformers, which skips the output layer."""
-    return _HEADS if config.task.architecture == "classifier" else None
+    if config.task.architecture != "classifier":
+        return None
+    if Trait.QUANTIZED_HEAD in config.traits:
+        return PLAIN_HEADS if config.trainable_rule.is_linear_probe else None
+    return _HEADS
 
 
-@versioned("config.model_rules", rules_3="_quantized:keep_stored_dtype")
 def use_dtype(model: Any, config: ModelKeys) -> None:
     """Give a model that comes in bitsandbytes the run's dtype. transformers leaves it that of its files."""
     stored = prequantized_dtype(model)
-    if stored is None:
+    if stored is None or Trait.STORED_FORMAT in config.traits:
         return
     layers: dict[str, Any] = quantized_layers(model)
     dtype = getattr(torch, config.dtype)

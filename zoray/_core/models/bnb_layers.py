@@ -21,7 +21,6 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from zoray._core.directions import shape_of
 from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.forward.scaled import scaled_forwards
-from zoray._core.lookup.versions import versioned
 from zoray._core.models import bnb_cpu
 from zoray._core.models.bnb import SCALES, quantized_layers
 from zoray._core.schema.replica_keys import ModelKeys
@@ -81,19 +80,11 @@ def count_weights(model: nn.Module) -> int:
 
 def replace_forwards(model: nn.Module, config: ModelKeys) -> None:
     """Give our forward to the quantized layers that a store will move, or that are on a CPU and may gain by it."""
-    in_pieces = _multiplies_in_pieces(config)
+    # `bnb_cpu.product` rounds otherwise than the library, whose bits a checkpoint that comes quantized keeps.
+    in_pieces = config.quantization is not None
     for layer in quantized_layers(model).values():
         if SCALES in layer._parameters or (in_pieces and _has_4_bits(layer) and layer.weight.is_cpu):
             vars(layer)["forward"] = partial(_forward, layer, in_pieces)
-
-
-@versioned("config.model_rules", rules_3="_quantized:multiplies_in_pieces")
-def _multiplies_in_pieces(config: ModelKeys) -> bool:
-    """Return whether a CPU uses `bnb_cpu.product`, which rounds otherwise than the library's.
-
-    Under these rules, a run that only names a quantized checkpoint has the library's bits.
-    """
-    return config.quantization is not None
 
 
 def _has_4_bits(layer: Any) -> bool:

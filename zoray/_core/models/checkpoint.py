@@ -15,7 +15,6 @@ from torch import nn
 
 from zoray._core.forward.packed_weights import packed_parameters
 from zoray._core.forward.query_blocks import attend_in_blocks
-from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.adapter_embeddings import take_embeddings
@@ -41,6 +40,7 @@ from zoray._core.models.tensor_check import checking_tensors
 from zoray._core.schema.conflicts import check_model_conflicts
 from zoray._core.schema.features import LATE_ATTENTION
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 from zoray._core.system.devices import device_failed, out_of_memory
 from zoray.errors import ConfigError, ResourceError, ZorayError, reason
 
@@ -110,7 +110,7 @@ def load_checkpoint(
                 auto,
                 **source,
                 **quantization,
-                rules=config.model_rules,
+                traits=config.traits,
                 config=settings,
                 dtype=getattr(torch, config.dtype),
                 ignore_mismatched_sizes=replaces_head,
@@ -136,20 +136,22 @@ def load_checkpoint(
     if config.trainable == "full" and (quantized_layers(model) or packed_parameters(model)):
         notes.append("`trainable: full` leaves the checkpoint's quantized layers frozen; adamw's lora adapts them")
     # The run says that its head is new. Weights that are new within the base model may come as a surprise.
-    is_announced = Rule.HEAD_START.holds_in(config) and new_head(model) is not None
+    is_announced = Trait.SEEDED_HEAD not in config.traits and new_head(model) is not None
     named = {name for name in new if name.startswith(f"{model.base_model_prefix}.")} if is_announced else new
     return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(named, left_out))
 
 
-@versioned("config.model_rules", rules_1="_models:leave_to_library")
 def _head(config: ModelKeys, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice | None:
     """Decide whether a classifier keeps the checkpoint's head. Return None for other models."""
+    if Trait.LIBRARY_INITIALIZATION in config.traits:
+        return None
     return choose_head(config, num_labels, id2label) if model_kind(config) == "classifier" else None
 
 
-@versioned("config.model_rules", rules_1="_models:leave_to_library")
 def _make_portable(model: nn.Module, new: set[str], config: ModelKeys, digest: Future[int] | None) -> None:
     """Give the model the same digest on every machine, although it has new or quantized weights."""
+    if Trait.LIBRARY_INITIALIZATION in config.traits:
+        return
     initialize_head(model, new, config.seed)
     if config.quantization:
         identify_by_checkpoint(model, config, digest)
@@ -165,7 +167,7 @@ def load_export(config: ModelKeys, folder: Path) -> nn.Module:
             _auto_class(config, settings),
             folder,
             config=settings,
-            rules=config.model_rules,
+            traits=config.traits,
             dtype=config.dtype if config.trainable_rule.trains_scales else "auto",  # its files may have a smaller one
             trust_remote_code=config.trust_remote_code,
         )
@@ -185,11 +187,12 @@ def _auto_class(config: ModelKeys, settings: PreTrainedConfig) -> Any:
     import transformers
 
     kind = model_kind(config)
-    multimodal = _multimodal_class(config, settings) if kind == "causal" else None
+    multimodal = (
+        _multimodal_class(config, settings) if kind == "causal" and Trait.CAUSAL_CLASS not in config.traits else None
+    )
     return multimodal or getattr(transformers, AUTO[kind])
 
 
-@versioned("config.model_rules", rules_2="_models:no_multimodal_class")
 def _multimodal_class(config: ModelKeys, settings: PreTrainedConfig) -> Any:
     """Return what loads all of a multimodal checkpoint. `AutoModelForCausalLM` may refuse it, or drop its towers."""
     import transformers
@@ -225,7 +228,7 @@ def _explained(config: ModelKeys) -> Iterator[None]:
 def _configure(model: Any, config: ModelKeys) -> None:
     """Set what training needs in the model's own configuration."""
     restore_name(model, config.model)
-    attend_in_blocks(model, config.model_rules)
+    attend_in_blocks(model)
     for settings in (model.config, model.config.get_text_config()):
         settings.use_cache = False
         if getattr(settings, "output_router_logits", False):
@@ -332,9 +335,8 @@ def _settings(config: ModelKeys, source: Mapping[str, Any], labels: Mapping[str,
     return settings
 
 
-@versioned("config.model_rules", rules_4="_layers:accept_any")
 def _require_attention(config: ModelKeys, layer_types: Sequence[str]) -> None:
     """Refuse `layers` that end before the first attention layer, from which a cache takes its length."""
     attends = [kind.endswith("attention") and kind != "linear_attention" for kind in layer_types]
-    if any(attends) and not any(attends[: config.layers]):
+    if any(attends) and not any(attends[: config.layers]) and Trait.ANY_LAYERS not in config.traits:
         check_model_conflicts(config, LATE_ATTENTION)

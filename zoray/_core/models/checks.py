@@ -9,7 +9,6 @@ from typing import Any
 
 from torch import nn
 
-from zoray._core.lookup.versions import Rule
 from zoray._core.models.diagnosis import advice_for_missing, cause_in_model
 from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
@@ -118,8 +117,4 @@ def _list_modules(parameter_names: Collection[str]) -> str:
 def loading_error(config: ModelKeys, error: Exception) -> ModelError:
     """Return the error for the user when `transformers` cannot load a model."""
     what, advice = cause_in_model(config.model, error)
-    keeps_any_head = not Rule.REPLACED_HEAD.holds_in(config) and config.task.architecture == "classifier"
-    if keeps_any_head and "ignore_mismatched_sizes" in str(error):
-        what = "The checkpoint's weights have other shapes than the task needs"
-        advice = "Use a checkpoint without a head, or one for as many classes as the data have."
     return ModelError(f"The model {config.model} cannot be loaded. {what}.", where="model", advice=advice)

@@ -11,22 +11,21 @@ import torch
 from torch import nn
 
 from zoray._core.forward.experts import Format, pack_experts
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.arrival import on_arrival, reserving_nothing, was_read
 from zoray._core.models.bnb import four_bit_type, quantization_arguments
 from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.target_names import default_of_peft, fused_experts, matches
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.schema.trainables import TrainableLora
+from zoray._core.schema.traits import Trait
 
 _ADAPTED = (
     "the experts are not quantized, because trainable.lora.target_modules gives them adapters; all-linear would not"
 )
 
 
-@versioned("config.model_rules", rules_3="_models:quantizes_no_experts")
 def _may_quantize(config: ModelKeys) -> bool:
-    return config.quantization is not None
+    return config.quantization is not None and Trait.PLAIN_EXPERTS not in config.traits
 
 
 def experts_to_quantize(config: ModelKeys, model: nn.Module) -> dict[str, Format]:

@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 from zoray._core.forward.batch import Batch
-from zoray._core.lookup.old_names import old_members
 from zoray._core.models.seq2seq import generate
 from zoray._core.system.devices import upload
 
@@ -38,7 +37,6 @@ class Completion(NamedTuple):
     is_cut: bool
 
 
-@old_members(answers="generate")
 class Generator:
     """Generates a completion for each row of a batch's `prompt_ids`.
 

@@ -6,11 +6,11 @@ the hub may have other ones tomorrow.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Iterator, Set
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NoReturn
 
-from zoray._core.lookup.versions import versioned
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 DEQUANTIZED = ("fp8", "mxfp8", "mxfp4", "metal")
@@ -23,11 +23,10 @@ _EXPERTS_OF_THE_HUB = ("deepgemm", "sonicmoe")
 """Values of `experts_implementation` that fetch a kernel in the first forward pass."""
 
 
-def from_pretrained(model_class: Any, *arguments: Any, config: Any, rules: int, **keywords: Any) -> Any:
+def from_pretrained(
+    model_class: Any, *arguments: Any, config: Any, traits: Set[Trait] = frozenset(), **keywords: Any
+) -> Any:
     """Call the class's `from_pretrained`, so that all layers are the architecture's own.
-
-    Args:
-        rules: The run's `model_rules`.
 
     Raises:
         ModelError: The checkpoint's format needs a kernel.
@@ -35,7 +34,7 @@ def from_pretrained(model_class: Any, *arguments: Any, config: Any, rules: int, 
     for settings in (config, config.get_text_config()):
         if str(getattr(settings, "_experts_implementation", None)).startswith(_EXPERTS_OF_THE_HUB):
             settings._experts_implementation = None
-    with own_layers(config, rules):
+    with own_layers(config, traits):
         return model_class.from_pretrained(*arguments, config=config, use_kernels=False, **keywords)
 
 
@@ -45,10 +44,11 @@ def format_of(config: Any) -> str | None:
     return scheme.get("quant_method") if isinstance(scheme, dict) else None
 
 
-@versioned("rules", rules_3="_models:own_layers")
-def own_layers(config: Any, rules: int) -> AbstractContextManager[None]:
+def own_layers(config: Any, traits: Set[Trait]) -> AbstractContextManager[None]:
     """Have a checkpoint dequantized if its format would take kernels, and return the context in which to load it."""
     kind = format_of(config)
+    if kind in (*DEQUANTIZED, *ONLY_WITH_KERNELS) and Trait.STORED_FORMAT in traits:
+        return nullcontext()
     if kind in ONLY_WITH_KERNELS:
         what = f"transformers runs a checkpoint in {kind} only with kernels from the hub, and Zoray loads none."
         raise ModelError(what, where="model", advice="name the original model, and set quantization.bits to 4 or 8")

@@ -95,7 +95,7 @@ def _merge(wrapped: Any) -> Any:
     _untie_if_adapted(wrapped.get_base_model())
     with quiet():
         model = wrapped.cpu().merge_and_unload()
-    # Up to `model_rules: 4`, transformers has loaded an adapter beside the base model, and would now save only that.
+    # With `Trait.LIBRARY_READING`, transformers may have loaded an adapter too, and would now save only that.
     if getattr(model, "_hf_peft_config_loaded", False):
         model._hf_peft_config_loaded = False
         model._weight_conversions = None  # they are the adapter's

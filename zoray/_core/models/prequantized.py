@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from zoray._core.forward.packed_weights import formats_of
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.arrival import announce, on_arrival, was_read
 from zoray._core.models.heads import output_layer
 from zoray._core.models.integer_loading import reading_integers
@@ -29,6 +28,7 @@ from zoray._core.models.source import weight_files
 from zoray._core.models.stored_tensors import Places, rewriting, stored_shape
 from zoray._core.models.tensor_check import WEIGHT_SCALE
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 
 _SKIPPED = {BITSANDBYTES: "llm_int8_skip_modules", COMPRESSED_TENSORS: "ignore"}
 """By format: the key of a scheme that lists the unquantized modules."""
@@ -197,13 +197,9 @@ def unpack(model: Any, config: ModelKeys) -> None:
             vars(layer).setdefault("forward", layer.forward)
     compressor.quantization_config.quantization_status = QuantizationStatus.DECOMPRESSED
     compressor.remove_decompression_hook(model)
-    _train_as_plain(model, config)
-
-
-@versioned("config.model_rules", rules_3="_quantized:keep_format")
-def _train_as_plain(model: Any, config: ModelKeys) -> None:
-    """Drop the format: its layers are frozen and slow, and no gradient passes those that round their inputs."""
-    drop_format(model)
+    # The format's layers are frozen and slow, and no gradient passes those that round their inputs.
+    if Trait.STORED_FORMAT not in config.traits:
+        drop_format(model)
 
 
 def drop_format(model: Any) -> None:

@@ -5,13 +5,14 @@ A *scheme* is its `quantization_config`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.integer_formats import storage_of
 from zoray._core.models.source import read_config
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 BITSANDBYTES = "bitsandbytes"
@@ -22,6 +23,8 @@ INTEGERS = "integers"
 
 _READABLE_BITS = {("gptq", "gptq"): (2, 3, 4, 8), ("gptq", "gptq_v2"): (2, 3, 4, 8), ("awq", "gemm"): (4,)}
 """By method and storage."""
+
+_log = logging.getLogger(__name__)
 
 _USE_ORIGINAL = "Name the unquantized model, or a checkpoint in one of the formats of docs/models.md."
 
@@ -48,16 +51,17 @@ def loaded_format(config: ModelKeys) -> str | None:
     return INTEGERS if integer_scheme(config) else _method(text_scheme(config))
 
 
-@versioned("config.model_rules", rules_4="_quantized:corrects_nothing")
 def corrects_library(config: ModelKeys) -> bool:
     """Return whether the run steps in where transformers cannot read a checkpoint, or misreads it."""
-    return True
+    return Trait.LIBRARY_READING not in config.traits
 
 
-@versioned("config.model_rules", rules_5="_quantized:keep_misreading")
 def avoids_misreading(config: ModelKeys, fault: str) -> bool:
     """Return whether the run corrects or refuses a misreading. One that began with it warns of the `fault`."""
-    return True
+    if Trait.MISREAD_CHECKPOINT not in config.traits:
+        return True
+    _log.warning("%s is misread: %s. This run keeps that reading; begin a new run", config.model, fault)
+    return False
 
 
 def refuse_misreading(config: ModelKeys, fault: str, advice: str = _USE_ORIGINAL) -> None:

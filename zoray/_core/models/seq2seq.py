@@ -8,25 +8,24 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, read_config
 from zoray._core.schema.conflicts import check_model_conflicts
 from zoray._core.schema.features import ENCODER_DECODER
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     import torch
 
 
-@versioned("config.model_rules", rules_1="_models:is_seq2seq")
 def is_seq2seq(config: ModelKeys) -> bool:
     """Return whether the run trains an encoder and a decoder on pairs of texts.
 
     False if the model cannot be read: loading it says why.
     """
-    if config.task.architecture != "causal":
+    if config.task.architecture != "causal" or Trait.DECODER_ALONE in config.traits:
         return False
     try:
         settings = read_config(config)

@@ -58,7 +58,7 @@ class Muon(GradientOptimizer[SummedSketches]):
     """
 
     keys = ("bytes_per_step", "lower_blocks")
-    fast_passes = False  # a run file must give the ledger that it gave in earlier releases
+    fast_passes = False
 
     @classmethod
     def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float:

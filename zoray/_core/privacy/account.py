@@ -18,9 +18,7 @@ class Account:
     """The terms of a key at one site. Only `open` writes anything.
 
     Attributes:
-        is_old: Whether release 0.3.0 has opened it.
-        has_old_run: Whether the run may be from that release too. Such a run goes on as it was.
-        has_old_names: Whether release 0.4.0 or an earlier one has opened it. Its runs keep their names of the data.
+        is_unbound: Whether its terms name no data. Those of the next run are then recorded beside them.
     """
 
     def __init__(self, key: Key, request: BudgetRequest) -> None:
@@ -30,9 +28,7 @@ class Account:
         self.others = OtherSites(key.store, request, share_key=key.site is None)
         with explained(key.store):
             record = self.files.record()
-        self.is_old = record is not None and record.digest is None
-        self.has_old_run = self.is_old and request.has_old_rules
-        self.has_old_names = record is not None and record.has_old_names
+        self.is_unbound = record is not None and record.digest is None
 
     def secret_of(self, site: str | None, tokens: str) -> Secret:
         """Return a site's secret for the tokenized data whose digest is `tokens`."""
@@ -51,7 +47,7 @@ class Account:
             self.others.check()
         return terms
 
-    def open(self, secret: Secret) -> BudgetTerms:
+    def open(self) -> BudgetTerms:
         """Return the terms, and bind the key to them and to the data unless it is bound.
 
         Raises:
@@ -62,24 +58,20 @@ class Account:
         with explained(self.key.store):
             if self.files.record() is None:
                 self.others.claim()
-                fields = {**asdict(terms), "data": digest, "old_names": False}
+                fields = {**asdict(terms), "data": digest}
                 self.files.create(TERMS, json.dumps(fields).encode())
-            elif self.is_old and (not self.has_old_run or self._counted(terms, secret)):
+            elif self.is_unbound:
                 self.files.create(DATA, json.dumps(digest).encode())
             record = self.files.record()  # another replica may have been faster
             assert record is not None
             self._check(record)
         return record.terms
 
-    def has_same_rows(self, other: SiteFiles, terms: BudgetTerms, tokens: str) -> bool:
-        """Return whether what another account of release 0.3.0 has spent must count as spent on this one's rows."""
-        is_of_this_run = other.site in self.request.sites
-        if not is_of_this_run and not self.has_old_run:
+    def has_same_rows(self, other: SiteFiles) -> bool:
+        """Return whether what another unbound account has spent must count as spent on this one's rows."""
+        if other.site not in self.request.sites:
             return True  # nothing shows that its rows were other ones
-        if (digest := other.old_digest()) is not None:
-            return digest == self.request.digest
-        # Other data of that size give the same count once in about 35 times, and a run's sites are often equally large.
-        return not is_of_this_run and self._counted(terms, self.secret_of(other.site, tokens))
+        return other.later_digest() == self.request.digest
 
     def _check(self, record: Record) -> None:
         wanted = self.request.terms
@@ -87,9 +79,7 @@ class Account:
         if not terms.covers(wanted):
             what = f"The key pays for {terms}, and the run asks for {wanted}."
             raise refusal(what, advice=f"Keep those values. {NEW_KEY}")
-        if self.has_old_run:
-            return  # release 0.3.0 let runs on different data share a key's charges
-        digest = record.digest or self.files.old_digest()
+        digest = record.digest or self.files.later_digest()
         if digest is None:
             is_same = abs(terms.rows - self.request.count) <= _FAR * terms.count_deviation
         else:
@@ -97,19 +87,15 @@ class Account:
         if not is_same:
             raise other_data()
 
-    def _counted(self, terms: BudgetTerms, secret: Secret) -> bool:
-        """Return whether release 0.3.0 would have made these terms' count of the request's data."""
-        return terms.rows == _noised(self.request.count, terms, secret)
 
-
-def check_rows(key: Key, site: str, digest: str, has_old_rules: bool) -> None:
-    """Refuse rows that are known not to be the key's, before they are tokenized. Arguments: see `BudgetRequest`."""
+def check_rows(key: Key, site: str, digest: str) -> None:
+    """Refuse rows that are known not to be the key's, before they are tokenized."""
     files = SiteFiles(key.store, site)
     with explained(key.store):
         record = files.record()
-        if record is None or (record.digest is None and has_old_rules):
+        if record is None:
             return
-        if (record.digest or files.old_digest()) not in (None, digest):
+        if (record.digest or files.later_digest()) not in (None, digest):
             raise other_data()
 
 

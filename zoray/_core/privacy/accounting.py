@@ -133,7 +133,6 @@ class BudgetRequest:
         files: A hash of each file's rows.
         units: The values of `terms.unit`, if it is set.
         columns: The columns that `rows` are hashes of.
-        has_old_rules: Whether the run has the `data_rules` of release 0.3.0 or before.
     """
 
     terms: BudgetTerms
@@ -144,7 +143,6 @@ class BudgetRequest:
     files: RowHashes
     units: RowHashes
     columns: list[str]
-    has_old_rules: bool
 
     @property
     def count(self) -> int:

@@ -21,13 +21,6 @@ def digests_of(values: Mapping[str, object]) -> dict[str, str]:
     return {name: hashlib.sha256(json.dumps(values[name]).encode()).hexdigest() for name in sorted(values)}
 
 
-def is_bound_to(key: Key, site: str, name: str, values: Mapping[str, object]) -> bool:
-    """Return whether these values are among those that the key has recorded under a name."""
-    with explained(key.store):
-        bound = dict(json.loads(SiteFiles(key.store, site).read(f"{BOUND}/{name}.json") or b"{}"))
-    return digests_of(values).items() <= bound.items()
-
-
 def bind(key: Key, site: str, name: str, values: Mapping[str, object]) -> None:
     """Record some values under a name, unless the key has others there.
 

@@ -37,20 +37,19 @@ class Budget:
         self.account = account
         self._store = account.key.store
         self._files = account.files
-        self._digest = digest
         self._charged: set[bytes] = set()
         self.secret = account.secret_of(account.request.site, digest)
-        self.terms = account.open(self.secret)
+        self.terms = account.open()
         self._free = self.terms.phases  # the slots of each that are not known to be used
         self._reach = 0  # number of slots up to the last used one
         with explained(self._store):
-            self._old_accounts = account.others.old_accounts() if account.is_old else {}
+            self._unbound_accounts = account.others.unbound_accounts() if account.is_unbound else {}
         self._spent_elsewhere: tuple[tuple[BudgetTerms, int], ...] = ()
 
     @property
     def warnings(self) -> list[str]:
         """Return what the user should know of the key. It has no exact fact of the data."""
-        return self.terms.warnings + self.account.others.warnings(self._old_accounts)
+        return self.terms.warnings + self.account.others.warnings(self._unbound_accounts)
 
     def charge(self, name: str, at_least: int = 0, size: int | None = None) -> None:
         """Pay for the sum of this name, unless that was done.
@@ -117,11 +116,11 @@ class Budget:
 
     def _has_room(self, sums: int) -> bool:
         """Return whether the budget pays for these sums, beside what was spent on the rows under other names."""
-        accounts = [(SiteFiles(self._store, site), terms) for site, terms in self._old_accounts.items()]
+        accounts = [(SiteFiles(self._store, site), terms) for site, terms in self._unbound_accounts.items()]
         self._spent_elsewhere = tuple(
             (terms, len(self._store.names(files.path("charges"))))
             for files, terms in accounts
-            if self.account.has_same_rows(files, terms, self._digest)
+            if self.account.has_same_rows(files)
         )
         return not self._spent_elsewhere or spent(self.terms, sums, *self._spent_elsewhere) <= self.terms.epsilon
 

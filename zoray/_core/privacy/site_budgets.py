@@ -1,8 +1,8 @@
 """The sites of one key: the files of each, and the rules that keep a row from getting two budgets.
 
 A run without sites has one unnamed site, None, whose files are at the top of the key's place. A key that was made for
-no site may serve all sites of its first run, each with an account of its own, if their rows differ. Release 0.3.0
-opened an account for any name. Those go on, and no more are opened.
+no site may serve all sites of its first run, each with an account of its own, if their rows differ. An
+*unbound* account has terms that name no data. A key may have several under any names, and then gets no new account.
 
 [SITE/]key.json     the key, the address at which it was made, and its owner's limits
 sites.json          the sites of the first run, if the key was not made for one
@@ -10,7 +10,7 @@ SITE/rows.bin       hashes of the site's rows, if the place serves several sites
 SITE/files.bin      those of its whole files
 SITE/units.bin      those of its units, if the sites have one key
 [SITE/]terms.json   what the budget pays for, and for which data. It is fixed at the first use
-[SITE/]data.json    those data, if the terms are from release 0.3.0
+[SITE/]data.json    those data, if the account is unbound
 SITE/bound/         the prompt, tokenizer and model that may meet the rows (`zoray._core.privacy.binding`)
 [SITE/]charges/N    the name of the sum that has used the budget's Nth. It is created only if absent, before any work
 [SITE/]sums/NAME    the sum as it was sent
@@ -45,15 +45,10 @@ _UNITS = "units.bin"
 
 
 class Record(NamedTuple):
-    """The terms of an account, and the digest of its data, which release 0.3.0 did not record.
-
-    Attributes:
-        has_old_names: Whether it is from release 0.4.0 or before.
-    """
+    """The terms of an account, and the digest of its data. An unbound account has none."""
 
     terms: BudgetTerms
     digest: str | None
-    has_old_names: bool
 
 
 @dataclass(frozen=True)
@@ -106,12 +101,12 @@ class SiteFiles:
             return None
         fields = dict(json.loads(content))
         digest = fields.pop("data", None)
-        has_old_names = fields.pop("old_names", True)
+        fields.pop("old_names", None)
         later_sizes = tuple((first, size) for first, size in fields.pop("later_sizes", ()))
-        return Record(BudgetTerms(**fields, later_sizes=later_sizes), digest, has_old_names)
+        return Record(BudgetTerms(**fields, later_sizes=later_sizes), digest)
 
-    def old_digest(self) -> str | None:
-        """Return the digest of the data that an account of release 0.3.0 has since been bound to, if any."""
+    def later_digest(self) -> str | None:
+        """Return the digest of the data that have been recorded beside the terms of an unbound account, if any."""
         content = self.read(DATA)
         return None if content is None else str(json.loads(content))
 
@@ -128,17 +123,17 @@ class OtherSites:
     request: BudgetRequest
     share_key: bool
 
-    def old_accounts(self) -> dict[str | None, BudgetTerms]:
-        """Return the terms of those that release 0.3.0 opened, by site."""
-        return _old_accounts(self.store, self.request.site)
+    def unbound_accounts(self) -> dict[str | None, BudgetTerms]:
+        """Return the terms of the unbound accounts, by site."""
+        return _unbound_accounts(self.store, self.request.site)
 
-    def warnings(self, old_sites: Iterable[str | None]) -> list[str]:
-        """Return a warning if some of the sites of `old_accounts` are not the run's."""
-        strangers = [site for site in old_sites if site not in self.request.sites]
+    def warnings(self, sites: Iterable[str | None]) -> list[str]:
+        """Return a warning if some of the sites of `unbound_accounts` are not the run's."""
+        strangers = [site for site in sites if site not in self.request.sites]
         if not strangers:
             return []
         return [
-            f"release 0.3.0 has spent this key for {named(strangers)} too. For rows that several of these have read, "
+            f"this key has been spent for {named(strangers)} too. For rows that several of these have read, "
             "their epsilons add up"
         ]
 
@@ -188,7 +183,7 @@ class OtherSites:
 
 def check_first_run(store: RunStore, site: str | None, sites: list[str], columns: list[str], unit: str | None) -> None:
     """Refuse a new account to all but the sites of the first run, for a key that was made for none."""
-    owners = list(_old_accounts(store, site))
+    owners = list(_unbound_accounts(store, site))
     if not owners and (content := store.read(_SITES)) is not None:
         first = json.loads(content)
         if first["sites"] != sites:
@@ -200,7 +195,7 @@ def check_first_run(store: RunStore, site: str | None, sites: list[str], columns
         raise refusal(what, advice=f"Keep the sites of its first run. {NEW_KEY}")
 
 
-def _old_accounts(store: RunStore, besides: str | None) -> dict[str | None, BudgetTerms]:
+def _unbound_accounts(store: RunStore, besides: str | None) -> dict[str | None, BudgetTerms]:
     records = {site: SiteFiles(store, site).record() for site in (None, *store.names()) if site != besides}
     return {site: record.terms for site, record in records.items() if record and record.digest is None}
 

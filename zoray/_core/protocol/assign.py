@@ -10,7 +10,6 @@ from itertools import chain
 from statistics import median_low
 
 from zoray._core.ledger.log import READ_CHUNK
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.protocol.guests import awaited, trusted
 from zoray._core.protocol.member import FIRST_DEADLINE, Member, Status
 from zoray._core.protocol.messages import Action, Assign, Finish, Item, Kind, Release, Rewind, Warn
@@ -270,7 +269,6 @@ def is_open(state: State, item: Item) -> bool:
     return item in state.work and item not in state.results
 
 
-@old_arguments(site="owner")
 def deadline(state: State, kind: Kind, owner: str = "") -> float:
     """Return the seconds after which an item of this kind is late."""
     times = state.durations_of(owner).get(kind)
@@ -299,7 +297,6 @@ def usual_step(state: State) -> float:
     return rounds * median_low(state.durations.get(Kind.PASS) or (0.0,))
 
 
-@old_arguments(site="owner")
 def note_duration(state: State, kind: Kind, seconds: float, owner: str = "") -> None:
     """Remember how long an item of this kind took, with the commits applied before it."""
     state.durations[kind] = (*state.durations.get(kind, ()), seconds)[-_RECENT:]

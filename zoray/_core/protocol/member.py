@@ -9,7 +9,6 @@ from enum import Enum
 from statistics import median_low
 from typing import NamedTuple
 
-from zoray._core.lookup.old_names import old_arguments, old_members
 from zoray._core.protocol.messages import Item, Kind
 
 FIRST_DEADLINE = 60.0
@@ -74,8 +73,6 @@ A guest may be gone without anybody noticing, so others repeat its items readily
 """
 
 
-@old_members(patience="timeout", site="owner")
-@old_arguments(patience="timeout", site="owner")
 @dataclass(frozen=True, slots=True)
 class Member:
     """A live replica, as the scheduler sees it.

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from statistics import median
 
 from zoray._core.ledger.commits import Pace
-from zoray._core.lookup.old_names import old_signature
 from zoray._core.pacing.pace import completes_interval
 from zoray._core.protocol.ahead import look_ahead
 from zoray._core.protocol.assign import deadline, is_late
@@ -28,7 +27,6 @@ _LONG_REPLAY = 5.0
 """A snapshot must also save ten times the time of writing it, or these seconds and twice the time of writing it."""
 
 
-@old_signature("zoray.compat._protocol:following_sites")
 def initial_state(
     settings: Settings,
     next_step: int,

@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
-from zoray._core.lookup.old_names import old_arguments, old_members, old_signature
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.member import Member as Member
@@ -50,16 +49,6 @@ class Commits(Protocol):
         """Return the commit of a step. `results` has None for a pass that is left out, as when its site is away."""
 
 
-@old_members(
-    rewards="zoray.compat._members:rewards",
-    snapshot_patience="snapshot_timeout",
-    directions="estimator.directions",
-    directions_per_pass="estimator.directions_per_pass",
-    method="estimator.method",
-    estimator="committer",
-)
-@old_signature("zoray.compat._calls:settings_with_directions")
-@old_arguments(rewards="metric", snapshot_patience="snapshot_timeout", estimator="committer")
 @dataclass(frozen=True, slots=True)
 class Settings:
     """What the state machine needs of the configuration. Times are in seconds.
@@ -72,7 +61,6 @@ class Settings:
         keeps_batches: Whether all steps have the same batches, and replicas cache their features, as for a linear
             probe. The replica that has cached a batch, its *reader*, runs it again much faster than any other.
         metric: What the loss stands for in messages, such as a reward.
-        compiles: Without effect: a replica says itself when it compiles.
         check_share: Share of the time that may go into repeating passes to check them.
         sites, site_timeout: Names of the sites, and the longest wait for one that is away. `attend` uses both.
         owners: For passes and for eval items, the owner of each `part`. All other items have the unnamed owner.
@@ -97,7 +85,6 @@ class Settings:
     snapshot_timeout: float = 0.0
     keeps_batches: bool = False
     metric: Metric = LOSS
-    compiles: bool = False
     check_share: float = 0.0
     tolerance: Tolerance = field(default_factory=Tolerance)
     sites: tuple[str, ...] = ()
@@ -198,8 +185,6 @@ class Unchecked(NamedTuple):
     nodes: tuple[str, ...]
 
 
-@old_members(site_durations="owner_durations")
-@old_arguments(site_durations="owner_durations")
 @dataclass(slots=True)
 class State:
     """Everything the coordinator knows. `transition` never changes the state it is given.

@@ -33,7 +33,6 @@ from dataclasses import replace
 
 from zoray._core.evaluation import NO_CLASS, Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
 from zoray._core.records import EncodedGradient, PassResult
@@ -124,7 +123,6 @@ def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
         at += length
 
 
-@old_arguments(answer="reply")
 def encode_reply(reply: Reply | Failed) -> bytes:
     """Encode what a replica sends back, without its name and the item: the coordinator knows both."""
     if isinstance(reply, Failed):

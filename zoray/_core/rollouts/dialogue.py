@@ -24,7 +24,6 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import own_template
 from zoray._core.data.tokens import clipped, prompt_ids, token_ids
 from zoray._core.forward.batch import Batch
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.reading import TurnReader
 from zoray._core.schema.tasks.reward import RewardTask
@@ -67,7 +66,6 @@ class Dialogues:
 
     def __init__(self, config: DataConfig, encoder: Encoder[RewardTask]) -> None:
         self.task = encoder.task
-        self.rules = encoder.rules
         self.tokenizer = encoder.tokenizer
         self.schemas = self.task.toolbox.schemas()
         self._encoder = encoder
@@ -120,11 +118,6 @@ class Dialogues:
         kept = self.tokenizer.decode(tokens[:limit], clean_up_tokenization_spaces=False)
         return str(kept).rstrip("\ufffd") + CUT
 
-    @versioned("self.rules", rules_4="_episodes:cut_observation")
-    def observed(self, observation: str) -> str:
-        """Return what the model reads of the result of `reset`: all of it, since it may end with the question."""
-        return observation
-
     def tokens(self, text: str, after: str) -> list[int]:
         """Return the tokens of a text that follows another. At the very beginning, SentencePiece would add a space."""
         tokens = []
@@ -171,10 +164,6 @@ class Dialogues:
             raise self._without_tools()
         renderer = self.renderer({"tools": self.schemas})
         between_turns(renderer, self.stops, [{"role": "tool", "name": self._names[0], "content": "a"}], self.has_calls)
-        return self._call_parser(renderer)
-
-    @versioned("self.rules", rules_4="_episodes:call_parser")
-    def _call_parser(self, renderer: Renderer) -> Callable[[str, str, str], Message]:
         return CallParser(renderer, self.stops, self.schemas, self.task.response_template, self.has_calls)
 
 
@@ -193,10 +182,9 @@ class Dialogue:
         """Return the tokens of the first prompt, and as much of the environment's observation as they hold."""
         if observation not in self._prompts:
             dialogues = self._dialogues
-            kept = dialogues.observed(observation)
-            first, is_broken, rest = self._prompt_text(dialogues.as_text(kept)).partition(_BREAK)
+            first, is_broken, rest = self._prompt_text(dialogues.as_text(observation)).partition(_BREAK)
             tokens = self._first_tokens(first) + (dialogues.tokens(rest, "\n") if is_broken else [])
-            self._prompts[observation] = tokens, kept
+            self._prompts[observation] = tokens, observation
         return self._prompts[observation]
 
     def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:

@@ -10,7 +10,6 @@ from zoray._core.data.chat.thoughts import Parts
 from zoray._core.data.chat.turns import REASONING_KEYS
 from zoray._core.data.tasks.reward import Prompt, prompt_tokens, prompts_and_cells
 from zoray._core.forward.batch import IGNORED, Batch
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.reading import TurnReader
 from zoray._core.rollouts.statistics import EpisodeSums
@@ -175,9 +174,3 @@ class EpisodeBatch:
     def _report_end(self, row: int) -> None:
         if self._on_end:
             self._on_end(self.episodes, row)
-
-
-@versioned("rules", rules_2="_rewards:stripped")
-def as_scored(rules: int, texts: list[str]) -> list[str]:
-    """Return generated texts as reward functions get them under a run's `data_rules`."""
-    return texts

@@ -10,7 +10,6 @@ from itertools import accumulate, combinations, pairwise
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.lookup.versions import versioned
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
@@ -36,7 +35,7 @@ class Judge(Scorer):
         keys = task.settings
         if keys.judge is None:
             return []
-        process = JudgeProcess(_implementation(keys.judge, config.data_rules), keys.reward_timeout, keys.functions_dir)
+        process = JudgeProcess(keys.judge, keys.reward_timeout, keys.functions_dir)
         task.warnings += process.match_arguments(task.columns)
         return [cls(keys.judge, process)]
 
@@ -86,12 +85,6 @@ class Judge(Scorer):
             return Call(episode.question, episode.cells, completions, [thoughts[row] for row in firsts])
 
         return contests, [call(order) for contest in contests for order in (contest, contest[::-1])]
-
-
-@versioned("rules", rules_4="_llm_judge:implementation")
-def _implementation(name: str, rules: int) -> str:
-    """Return the function that a judge's name stands for in a run with these `data_rules`."""
-    return name
 
 
 def _outcome(contest: _Contest, forward: Verdict, backward: Verdict) -> Sequence[Result]:

@@ -10,7 +10,6 @@ from zoray._core.data.chat.thoughts import Parts, Thoughts
 from zoray._core.data.chat.turns import Message
 from zoray._core.data.prompting import own_template
 from zoray._core.data.tasks.reward import Prompt, Reward
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 
 _TAIL = 16
@@ -53,9 +52,3 @@ class TurnReader:
             return {**parsed, "content": (parsed.get("content") or "").removesuffix(self._tokenizer.eos_token or "")}
         except Exception:  # a model may write anything
             return None
-
-
-@versioned("config.data_rules", rules_4="_episodes:whole_turns")
-def turn_reader(config: DataConfig, task: Reward) -> TurnReader:
-    """Return the reader of a run's turns."""
-    return TurnReader(config, task)

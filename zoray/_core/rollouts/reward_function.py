@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.lookup.versions import versioned
-from zoray._core.rollouts.episodes import Episode, as_scored
+from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.traits import Trait, implementation_of
 from zoray._core.user_code.calls import is_async
-from zoray._core.user_code.functions import SOURCE, implementation_of, import_function, import_name, is_model
+from zoray._core.user_code.functions import SOURCE, import_function, import_name, is_model
 from zoray._core.user_code.rewards import NO_REWARD, Arguments, Result, RewardProcess
 from zoray._core.user_code.variables import Variables, unshared
 from zoray._sandbox import require_sandbox
@@ -42,27 +42,25 @@ class RewardFunction(Scorer):
         from_data: Names in `ARGUMENTS` under which the function gets the column of that name instead.
     """
 
-    def __init__(
-        self, name: str, seconds: float, folder: str | None, weight: float, rules: int, unsandboxed_code: bool = False
-    ) -> None:
+    def __init__(self, name: str, weight: float, keys: RewardTask, traits: Set[Trait]) -> None:
         self.name = name
         self.weight = weight
         self.from_data: set[str] = set()
         self._takes_thoughts = False
-        self.process = RewardProcess(implementation_of(name, rules), seconds, folder, unsandboxed_code)
+        self._strips = Trait.STRIPPED_COMPLETIONS in traits
+        implementation = implementation_of(name, traits)
+        self.process = RewardProcess(implementation, keys.reward_timeout, keys.functions_dir, keys.unsandboxed_code)
         self.source = self.process.identity.partition(SOURCE)[2]
-        self._function = import_function(implementation_of(name, rules), "task.reward", folder)[0]
-        self._rules = rules
-        self.process.awaits_batch = is_async(self._function) and _awaits_batch(name, rules)
+        self._function = import_function(implementation, "task.reward", keys.functions_dir)[0]
+        # `tests` runs the completions of one call one after another.
+        self.process.awaits_batch = is_async(self._function) and name != "zoray.rewards:tests"
         self.process.takes_one = is_async(self._function) and not self.process.awaits_batch
 
     @classmethod
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
         keys = task.settings
         scorers = [
-            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules, keys.unsandboxed_code)
-            for name, weight in weighted_rewards(keys)
-            if not is_model(name)
+            cls(name, weight, keys, config.traits) for name, weight in weighted_rewards(keys) if not is_model(name)
         ]
         for scorer in scorers:
             if not keys.unsandboxed_code and _runs_generated_code(scorer._function):
@@ -81,14 +79,17 @@ class RewardFunction(Scorer):
         episodes = [episode for group in groups for episode in group]
         return self._call(self._arguments(episodes, episodes))
 
+    def _as_scored(self, text: str) -> str:
+        return text.strip() if self._strips else text
+
     def _arguments(self, episodes: Sequence[Episode], batch: Sequence[Episode]) -> Arguments:
         """Return the arguments for some episodes, with the columns that any of their batch has."""
         names = dict.fromkeys(name for episode in batch for name in episode.cells)
         columns = {name: [episode.cells.get(name) for episode in episodes] for name in names}
-        texts = as_scored(self._rules, [episode.text for episode in episodes])
+        texts = [self._as_scored(episode.text) for episode in episodes]
         arguments: dict[str, Sequence[object]] = {
             "prompts": [episode.question for episode in episodes],
-            "answers": as_scored(self._rules, [episode.answer for episode in episodes]),
+            "answers": [self._as_scored(episode.answer) for episode in episodes],
             "completions": [episode.completion(text) for episode, text in zip(episodes, texts, strict=True)],
             "completion_ids": [episode.tokens for episode in episodes],
         }
@@ -177,12 +178,6 @@ def weighted_rewards(keys: RewardTask) -> list[tuple[str, float]]:
     """Return each function and model of `task.reward`, with its weight."""
     names = listed(keys.reward)
     return list(zip(names, keys.reward_weights or [1.0] * len(names), strict=True))
-
-
-@versioned("rules", rules_4="_user_code:awaits_batch")
-def _awaits_batch(name: str, rules: int) -> bool:
-    """Return whether an `async` function gets all completions. `tests` runs those of one call one after another."""
-    return name != "zoray.rewards:tests"
 
 
 def _runs_generated_code(function: object) -> bool:

@@ -13,7 +13,6 @@ from typing import Any, Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.memory.arrival import loading_to_device
 from zoray._core.models.checks import describe_loading
 from zoray._core.models.diagnosis import cause_in_model
@@ -53,7 +52,7 @@ class RewardModel(Scorer):
             revision=None,
             trust_remote_code=False,
             adapter_keys=None,
-            model_rules=_loading_rules(config.model_rules),
+            traits=frozenset(),
             layers=None,
             quantization=None,
             trainable="full",
@@ -64,8 +63,7 @@ class RewardModel(Scorer):
         with _about_reward():
             check_reward_model(model)
             self._tokenizer: Any = load_tokenizer(self._keys)
-            if Rule.CHECKED_VOCABULARY.holds_in(config):
-                require_vocabulary(model, self._tokenizer)
+            require_vocabulary(model, self._tokenizer)
 
     @classmethod
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
@@ -94,7 +92,6 @@ class RewardModel(Scorer):
                         AutoModelForSequenceClassification,
                         **source,
                         config=settings,
-                        rules=keys.model_rules,
                         dtype=getattr(torch, keys.dtype),
                         output_loading_info=True,
                     )
@@ -151,12 +148,6 @@ class RewardModel(Scorer):
         with torch.inference_mode():
             reward = float(self._model(**inputs.to(self._model.device)).logits[0, 0])
         return reward if math.isfinite(reward) else f"it returned {reward}"
-
-
-@versioned("rules", rules_5="_quantized:reward_model_rules")
-def _loading_rules(rules: int) -> int:
-    """Return the `model_rules` by which a run with these loads its reward models."""
-    return rules
 
 
 def check_reward_model(model: str) -> None:

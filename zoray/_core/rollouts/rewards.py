@@ -16,10 +16,9 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import zeroed
 from zoray._core.forward.objective import Losses, Objective
 from zoray._core.forward.scaled import scaled_forwards
-from zoray._core.lookup.old_names import old_members, old_signature
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.generator import Completion, Generator
-from zoray._core.rollouts.episodes import Episode, EpisodeBatch, as_scored
+from zoray._core.rollouts.episodes import Episode, EpisodeBatch
 from zoray._core.rollouts.player import Player
 from zoray._core.rollouts.reward_function import RewardFunction
 from zoray._core.rollouts.scoring import Scoring, as_losses, in_pairs
@@ -28,14 +27,12 @@ from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.user_code.functions import SOURCE
 
 
-@old_members(answers="completions", rated="score_completions", write="generator")
 class Rewarded(Objective):
     """Lets a player sample episodes, and scorers score them. `zoray._core.recipe` builds both."""
 
     needs_logits = False
     generates = True
 
-    @old_signature("zoray.compat._calls:rewarded_of_functions")
     def __init__(self, player: Player, scoring: Scoring) -> None:
         super().__init__()
         self.player = player
@@ -94,7 +91,7 @@ class Rewarded(Objective):
     def score_completions(self, answers: list[str], batch: Batch, tokens: list[list[int]] | None = None) -> RowLosses:
         """Return the negative rewards of a text for each of the batch's prompts. By default the texts are tokenized."""
         if tokens is None:
-            tokens = self.generator.token_ids(as_scored(self.scoring.rules, answers))
+            tokens = self.generator.token_ids(answers)
         played = EpisodeBatch(batch, self.player.reader)
         pairs = zip(answers, tokens, strict=True)
         played.add({row: Completion(text, ids, [], is_cut=False) for row, (text, ids) in enumerate(pairs)})

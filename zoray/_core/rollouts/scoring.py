@@ -14,9 +14,8 @@ import torch
 
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.loss import RowLosses
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.sweeps import Sweeps
-from zoray._core.rollouts.episodes import Episode, OnEnd, as_scored
+from zoray._core.rollouts.episodes import Episode, OnEnd
 from zoray._core.rollouts.scorer import Scorer
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.user_code.rewards import NO_REWARD, Result
@@ -36,7 +35,6 @@ class Scoring:
 
     Attributes:
         columns: Names of the scorers whose means a pass sends, in that order.
-        rules: The run's `data_rules`.
         temperature: Temperature of training.
         latest, texts: The episodes that were scored last, and their texts.
         processes: The replica's processes. If they run jointly, all have the same episodes, and one scores them.
@@ -44,7 +42,6 @@ class Scoring:
 
     scorers: Sequence[Scorer]
     columns: Sequence[str]
-    rules: int
     temperature: float = 0.0
     has_adapter: bool = False
     latest: list[Episode] = field(default_factory=list)
@@ -135,7 +132,7 @@ class Scoring:
             for margin, base in zip(margins, of_base, strict=True)
         ]
         for row, pair in enumerate(zip(own, of_base, strict=True)):
-            if not isinstance(rates[row], str) and len(_comparable(self.rules, pair, [0, 1])) > 1:
+            if not isinstance(rates[row], str) and len(_comparable(pair, [0, 1])) > 1:
                 rates[row] = "task.environment gave the base model another task, so no judge compares the two"
         others = self._summed([scorer for scorer in self._rewarding if not scorer.compares], own, 1)
         losses = as_losses(self._noted(own, rates))
@@ -169,12 +166,12 @@ class Scoring:
         kept = [[row for row in group if not episodes[row].failure] for group in groups]
         if not scorer.compares:
             return kept
-        return [rows for group in kept for rows in _comparable(self.rules, episodes, group)]
+        return [rows for group in kept for rows in _comparable(episodes, group)]
 
     def _noted(self, episodes: Sequence[Episode], results: Sequence[Result]) -> list[float]:
         """Return the results as numbers or NaN, and add the episodes to the statistics and the report."""
         self.latest = list(episodes)
-        self.texts = as_scored(self.rules, [episode.text for episode in episodes])
+        self.texts = [episode.text for episode in episodes]
         self.sums.count_texts(self.texts)
         self.sums.count_episodes(episode.sums for episode in episodes)
         self.sums.tokens += sum(sum(episode.mask) for episode in episodes)
@@ -191,8 +188,7 @@ class Scoring:
         return [math.nan if isinstance(result, str) else result for result in results]
 
 
-@versioned("rules", rules_4="_episodes:whole_group")
-def _comparable(rules: int, episodes: Sequence[Episode], rows: list[int]) -> list[list[int]]:
+def _comparable(episodes: Sequence[Episode], rows: list[int]) -> list[list[int]]:
     """Return the rows of a group in lists whose episodes have one task."""
     by_task: dict[str, list[int]] = {}
     for row in rows:

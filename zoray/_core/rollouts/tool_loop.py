@@ -21,11 +21,10 @@ from zoray._core.data import DataConfig
 from zoray._core.data.chat.turns import Message
 from zoray._core.data.tasks.reward import Prompt, Reward
 from zoray._core.forward.batch import Batch
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.dialogue import Dialogues
 from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, OnEnd
-from zoray._core.rollouts.reading import turn_reader
+from zoray._core.rollouts.reading import TurnReader
 from zoray._core.rollouts.resets import Resets
 from zoray._core.user_code.host import Outcome, Request
 from zoray._core.user_code.toolbox import EnvironmentCopy
@@ -48,10 +47,10 @@ class Tools:
 
     def __init__(self, config: DataConfig, task: Reward) -> None:
         self.settings = settings = task.settings
-        self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout, config.data_rules)
+        self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout)
         settings.toolbox.check_columns(task.columns)
         self.dialogues = Dialogues(config, task.encoder)
-        self.reader = turn_reader(config, task)
+        self.reader = TurnReader(config, task)
         self.resets = Resets()
         self._warnings: set[str] = set()
         tokens, _ = self.dialogues(task.batch([0]))[0].prompt("")
@@ -86,7 +85,6 @@ class ToolLoop(EpisodeBatch):
 
     def __init__(self, batch: Batch, tools: Tools, occasion: str | None, on_end: OnEnd | None = None) -> None:
         super().__init__(batch, on_end=on_end)
-        self.rules = tools.dialogues.rules
         self._tools = tools
         self._task = tools.settings
         self._processes = tools.processes
@@ -200,7 +198,6 @@ class ToolLoop(EpisodeBatch):
         else:
             self._report_end(row)
 
-    @versioned("self.rules", rules_4="_episodes:reset_with_own_seeds")
     def _reset(self, arguments: Mapping[int, tuple[object, ...]], groups: Sequence[int]) -> dict[int, str]:
         """Reset each row's environment with the seed of its group, and return the observations."""
 
@@ -209,7 +206,6 @@ class ToolLoop(EpisodeBatch):
 
         return self._tools.resets(dict(enumerate(groups)), reset)
 
-    @versioned("self.rules", rules_4="_episodes:only_texts")
     def _keep_lists(self, episode: Episode, pickles: Sequence[bytes | None]) -> None:
         """Keep the lists among the results of an episode's last calls. As in TRL, rewards get them as they are."""
         for index, pickled in enumerate(pickles, len(episode.messages) - len(pickles)):

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 
 from zoray._core.codecs.columns import Columns
@@ -61,14 +60,12 @@ def protocol_settings(
         pacing=Pacing.of(config),
         saves_results=True,
         delay=config.delay,
-        trusted_check_share=_trusted_check_share(config, header),
+        trusted_check_share=_trusted_check_share(config),
         is_repeatable=config.minimizes_loss and not config.privacy,
     )
     return with_sites(settings, committer, config, header)
 
 
-def _trusted_check_share(config: RunConfig, header: Header) -> float | None:
-    """Return the default share for the cluster's own replicas. A run that has begun before 0.8 keeps its share."""
-    identity: Mapping[str, object] = header.get("identity", {})
-    is_older = re.match(r"0\.[0-7]\.", str(identity.get("version")))
-    return None if is_older or config.check_share is not None else min(config.checked_share, _TRUSTED_CHECK_SHARE)
+def _trusted_check_share(config: RunConfig) -> float | None:
+    """Return the default share for the cluster's own replicas."""
+    return None if config.check_share is not None else min(config.checked_share, _TRUSTED_CHECK_SHARE)

@@ -107,7 +107,7 @@ class Export:
         self._can_run = has_base and not config.engine_rule.is_external
         self._compared_logits = self._trainable.compared_logits(base)
         self._batch = sample_batch(self._keys, tokenizer, self._trainable.inner_model(base))
-        dtype = prequantized_dtype(self._trainable.inner_model(base))  # in older runs, that of the files
+        dtype = prequantized_dtype(self._trainable.inner_model(base))  # with `Trait.STORED_FORMAT`, that of the files
         self._dtype = str(dtype or self._keys.dtype).removeprefix("torch.")
         self._base_logits = self._logits(base) if self._can_run else None
 

@@ -7,6 +7,7 @@ core.safetensors the scale of a linear probe, or what adapters take from the dat
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl, events.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 inputs/          the tokenizer, the adapter that the run continues, uploads, and the objects given to `zoray.train`
+data/            for a run of an earlier release: the digests of its data as today's code reads them
 log.txt          what happened, in words
 state.json       who runs it and where, or how it ended
 handover.json    while a job runs: what a coordinator leaves for its successor
@@ -23,7 +24,7 @@ import os
 import re
 import secrets
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -31,18 +32,20 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from zoray._core.config.uploads import with_texts
 from zoray._core.ledger.log import Ledger
-from zoray._core.lookup.old_names import old_members
+from zoray._core.run.upgrade import todays_config, todays_header
 from zoray._core.store import open_store
 from zoray._core.store.base import CONFIG, LOG, STATE, TOKEN
 from zoray._core.store.base import StorageError as StorageError
 from zoray._core.store.base import storage_error as storage_error
 from zoray._core.store.folder import FolderStore
+from zoray._core.store.salvage import open_salvaged
 from zoray._core.system.files import absolute, is_uri, resolved
 from zoray._masking import mask_values, unmistakable_secrets
 from zoray.errors import ConfigError, LedgerError, RunError
 
 if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
+    from zoray._core.config.yaml12 import Document
     from zoray._core.schema import RunConfig
 
 _log = logging.getLogger(__name__)
@@ -63,9 +66,6 @@ _COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",)}
 """The columns without which a row is damaged, in the tables that choose a step or a snapshot."""
 
 
-@old_members(
-    read_core="read_trainable_file", write_core="write_trainable_file", set_aside="zoray.compat._members:set_aside"
-)
 class RunFolder:
     """The files of one run. `create` makes a new run, `find` opens one that exists.
 
@@ -175,7 +175,7 @@ class RunFolder:
                 and a table in a bucket ends at a damaged object, with a warning.
 
         Raises:
-            RunError: There is no such run, its configuration is missing, or it is from before release 0.2.0.
+            RunError: There is no such run, its configuration is missing, or it needs `zoray migrate`.
         """
         folder = RunFolder.meant_by(run, output_dir, to_change)
         folder._salvages = salvages
@@ -254,11 +254,11 @@ class RunFolder:
             raise RunError(what, where=self.address, advice=advice)
 
     def require_current(self) -> None:
-        """Raise a `RunError` if the run is from before release 0.2.0."""
-        if self.store.has_old_ledger():
+        """Raise a `RunError` if the run needs `zoray migrate`."""
+        if self.store.needs_migration():
             # Not as advice, which `zoray list` does not show.
             command = f"zoray migrate {self.reference}"
-            what = f"The run {self.name} is from before release 0.2.0: convert it with `{command}`."
+            what = f"The run {self.name} has Zoray's first format: convert it with `{command}`."
             raise RunError(what, where=self.address)
 
     def write_trainable_file(self, file: bytes) -> None:
@@ -292,11 +292,33 @@ class RunFolder:
 
     def config(self, overrides: list[str] | None = None) -> RunConfig:
         """Return the run's configuration, with overrides of the form `key=value`."""
-        from zoray._core.config.load import load
+        from zoray._core.config.load import from_document
 
+        with self.document() as (document, folder):
+            return from_document(document, folder, overrides or [], complete=True)
+
+    @contextmanager
+    def document(self) -> Iterator[tuple[Document, Path]]:
+        """Yield the run's config.yaml in today's keys, unchecked, and the folder in which its paths start."""
         self.require_current()
         with self.store.local_file(self.config_name) as path:
-            return load(path, overrides or [], stored=True)
+            yield todays_config(path, self.store), path.resolve().parent
+
+    def open_ledger(self, *, writable: bool = False, quick: bool = False) -> Ledger:
+        """Open the ledger as `Ledger.open` does, with its header in today's form."""
+        return self._upgraded(self.store.open_ledger(writable=writable, quick=quick))
+
+    def salvaged_ledger(self, committed: int = 0) -> Ledger:
+        """Open the ledger as `open_salvaged` does, with its header in today's form."""
+        return self._upgraded(open_salvaged(self.store, committed))
+
+    def _upgraded(self, ledger: Ledger) -> Ledger:
+        try:
+            ledger.header = todays_header(ledger.header, self.store)
+        except BaseException:
+            ledger.close()
+            raise
+        return ledger
 
     def write_state(self, state: Mapping[str, Any]) -> None:
         """Write who runs the run and where, or how it ended."""

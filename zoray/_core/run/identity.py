@@ -8,19 +8,19 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from zoray._core import __version__
+from zoray._core import FORMAT, __version__
 from zoray._core.ledger.header import Header, RecordedIdentity
-from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.models.adapter_source import adapter_digest, adapter_settings
 from zoray._core.run.model_settings import changed_settings, read_settings
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.schema.fixed import fixed_keys
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.schema.traits import Trait
 from zoray._core.system.sources import code_digest as code_digest
 from zoray._core.user_code.functions import SOURCE, source_digests
 from zoray.errors import LedgerError, RunError
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 RESPELLED_ADAPTER = (
-    "from_adapter has other files than at the run's start. Its weights and lora_alpha are compared, but release 0.6.0 "
+    "from_adapter has other files than at the run's start. Its weights and lora_alpha are compared, but the run "
     "has not recorded use_rslora and alpha_pattern: make sure that they are unchanged"
 )
 
@@ -107,7 +107,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
         version=__version__,
         code=code_digest(),
         config=_config_digest(config),
-        base=base or f"{replica.recorded_base_digest(config.model_rules):016x}",
+        base=base or f"{replica.base_digest(Trait.DIGEST_BY_INDEX in config.traits):016x}",
         layout=replica.layout.identity,
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
@@ -120,7 +120,7 @@ def identify(replica: Replica, data: str, config: RunConfig, base: str | None = 
 def identify_adapter(config: RunConfig) -> str:
     """Return three words on the adapter that a run continues, or an empty text.
 
-    The first is the digest of its content. Ledgers of release 0.6.0 have only the other two: the digest of its files,
+    The first is the digest of its content. A ledger may know only the other two: the digest of its files,
     and its rounded `lora_alpha`.
     """
     keys = config.adapter_keys
@@ -145,6 +145,7 @@ def ledger_header(
 ) -> Header:
     """Return a new ledger's header. `core` is the run's core.safetensors, `prepared` is from `Worker.prepare`."""
     header: Header = {
+        "format": FORMAT,
         "run_seed": config.seed,
         "identity": _recorded(identity),
         "labels": {"num_labels": task.num_labels, "id2label": task.id2label},
@@ -158,14 +159,13 @@ def ledger_header(
         header["prompting"] = prompting
     if prompt := _few_shot_prompt(config, task):
         header["prompt"] = prompt
-    if isinstance(config.task, RewardTask) and config.task.has_turns and Rule.RECORDED_TOOLS.holds_in(config):
+    if isinstance(config.task, RewardTask) and config.task.has_turns:
         header["tools"] = json.dumps(config.task.toolbox.schemas())
     if core:
         header["scale"] = hashlib.sha256(core).hexdigest()
     return cast(Header, {**(prepared or {}), **header})
 
 
-@versioned("config.model_rules", rules_1="_models:leave_to_library")
 def _few_shot_prompt(config: RunConfig, task: Task) -> str | None:
     """Return the prompt of label words, if it begins with examples from the training data."""
     if config.hides_data or not isinstance(config.task, LabelWordsTask):
@@ -176,8 +176,8 @@ def _few_shot_prompt(config: RunConfig, task: Task) -> str | None:
 
 def check_header(header: Header, identity: Identity, config: RunConfig, where: str) -> None:
     """Refuse to continue a ledger with another model, other data, or a configuration that changes the numbers."""
-    old = {"estimator": "spsa", "delay": 0, **header["mathematics"]}
-    new = {"estimator": config.estimator, "delay": config.delay, **fixed_keys(config)}
+    old = header["mathematics"]
+    new = fixed_keys(config)
     for key in sorted(old.keys() & new.keys()):
         if old[key] != new[key]:
             what = f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes."
@@ -187,7 +187,8 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
     if not check_adapter(header, identity.adapter, where):
         _log.warning(RESPELLED_ADAPTER)
     facts = dict(_recorded(identity))
-    _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
+    unchecked = {"version"} if header["identity"]["data"] else {"version", "data"}  # see `Header.former_data`
+    _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - unchecked)}, where)
 
 
 def _recorded(identity: Identity) -> RecordedIdentity:
@@ -203,7 +204,7 @@ def _recorded(identity: Identity) -> RecordedIdentity:
 
 
 def check_settings(header: Header, settings: str, where: str) -> None:
-    """Refuse a base model that computes other outputs with the same weights. Runs before 0.6.0 have no record."""
+    """Refuse a base model that computes other outputs with the same weights. A header may have no record."""
     if changes := changed_settings(header["identity"].get("settings", ""), settings):
         what = f"The ledger belongs to another base model. In this one's config.json, {'; '.join(changes)}."
         advice = "put the old values back, or start a new run; model=FOLDER or revision=COMMIT names other files"
@@ -214,7 +215,7 @@ def check_adapter(header: Header, digest: str, where: str) -> bool:
     """Refuse another adapter than the one that the run has continued. `digest` is from `identify_adapter`.
 
     Returns:
-        Whether that proves its tensors. If not, the ledger is of release 0.6.0 and knows other files. The caller must
+        Whether that proves its tensors. If not, the ledger knows only the digest of other files. The caller must
         then compare the digest of the base model, which covers them.
     """
     recorded = header["identity"].get("adapter", "")
@@ -237,8 +238,12 @@ def check_base(header: Header, replica: Replica, where: str) -> None:
 
 
 def base_as_recorded(header: Header, replica: Replica) -> str:
-    """Return the digest (hex) of a replica's model, by the rules of a ledger."""
-    return f"{replica.recorded_base_digest(header.get('mathematics', {}).get('model_rules', 1)):016x}"
+    """Return the digest (hex) of a replica's model, as a ledger's header has it."""
+    return f"{replica.base_digest(Trait.DIGEST_BY_INDEX in _traits_of(header)):016x}"
+
+
+def _traits_of(header: Header) -> Sequence[str]:
+    return cast(Sequence[str], header.get("mathematics", {}).get("inherited.traits", ()))
 
 
 def check_optimizer(header: Header, replica: Replica, where: str) -> None:
@@ -259,8 +264,11 @@ def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> Non
             what = f"The ledger belongs to another {_WORDS[field]}: {recorded[field]}, not {value}."
             advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
             if field == "base":
-                rules = (UNRECORDED | header.get("mathematics", {}))["model_rules"]
-                advice += "; model=FOLDER or revision=COMMIT names other files" + _machine_advice(header, rules)
+                advice += "; model=FOLDER or revision=COMMIT names other files"
+                if Trait.LIBRARY_INITIALIZATION in _traits_of(header):
+                    advice += (
+                        ". Its new or quantized weights depend on the machine: try one of the kind that trained it"
+                    )
                 if "adapter" in recorded:
                     advice += "; the digest also covers the weights of from_adapter"
             raise LedgerError(what, where=f"{where}, identity.{field}", advice=advice)
@@ -272,9 +280,3 @@ def _differ(field: str, one: Any, other: Any) -> bool:
     if field == "adapter":
         return bool(one.partition(" ")[0] != other.partition(" ")[0])
     return bool(one != other)
-
-
-@versioned("model_rules", rules_1="_models:machine_advice")
-def _machine_advice(header: Header, model_rules: object) -> str:
-    """Return no advice: the first weights are the same on every machine."""
-    return ""

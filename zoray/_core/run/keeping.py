@@ -112,7 +112,7 @@ def best_of(losses: dict[int, float]) -> int | None:
 def data_of(series: str) -> str:
     """Return the digest in the name of a series: `DIGEST`, or `/COUNT` for evaluations without one.
 
-    Floors up to release 0.7.0 have `DIGEST/BATCHES`, which is the same series.
+    A floor may have `DIGEST/BATCHES`, which is the same series.
     """
     return series.partition("/")[0]
 

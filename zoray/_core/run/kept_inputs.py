@@ -87,7 +87,7 @@ def keep(folder: RunFolder, kind: Kind, source: SourceKeys) -> str:
 
 
 def copy_of(folder: RunFolder, kind: Kind) -> str | None:
-    """Return the path or URI of a run's copy. Runs before release 0.7.0 began without any."""
+    """Return the path or URI of a run's copy. It may have none."""
     matches = filter(None, map(COPY_NAME.fullmatch, folder.store.names(INPUTS)))
     names = (f"{INPUTS}/{match[0]}" for match in matches if match[1] == kind)
     # Some buckets go on listing a folder whose objects are deleted.

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zoray._core.config.uploads import as_submitted
-from zoray._core.lookup.versions import Rule
 from zoray._core.models.adapter_embeddings import resized_rows
 from zoray._core.models.adapter_source import leaves_adapter_out
 from zoray._core.models.bnb import four_bit_type, quantization_arguments, quantized_layers, unquantized_modules
@@ -17,6 +16,7 @@ from zoray._core.models.checkpoint import AUTO, model_kind
 from zoray._core.models.schemes import COMPRESSED_TENSORS, integer_scheme, stored_scheme
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.traits import Trait
 from zoray._core.system.files import is_uri, shown
 
 _CARD = """---
@@ -65,7 +65,7 @@ for parameter in {model}.parameters():
 for module in {model}.modules():
     if hasattr(module, "compute_dtype"):
         module.compute_dtype = torch.{dtype}"""
-"""What `use_dtype` does, since `model_rules: 4`."""
+"""What `use_dtype` does."""
 
 _DOWNLOAD_BASE = """import tempfile
 
@@ -115,7 +115,7 @@ def write_model_card(config: ModelKeys, model: Any, folder: Path, notes: Sequenc
         imports=f"AutoTokenizer, {model_class}", model_class=model_class, trust=_trust(config), arguments=arguments
     )
     if quantized_layers(model):
-        if Rule.QUANTIZED_IN_DTYPE.holds_in(config):
+        if Trait.STORED_FORMAT not in config.traits:
             code += "\n" + _USE_DTYPE.format(model="model", dtype=config.dtype)
         code += _EXACT_FOUR_BITS
     _write(config, folder, "transformers", "A model", code, notes, usage)
@@ -169,7 +169,7 @@ def write_adapter_card(
         notes = [*notes, "it was trained on a quantized base model; other settings give other outputs"]
     if scheme := integer_scheme(config):
         notes = [*notes, f"transformers loads the base model only with {_READERS[scheme['quant_method']]}"]
-    if stored.get("quant_method") == "bitsandbytes" and Rule.QUANTIZED_IN_DTYPE.holds_in(config):
+    if stored.get("quant_method") == "bitsandbytes" and Trait.STORED_FORMAT not in config.traits:
         after_loading.append(_USE_DTYPE.format(model="base", dtype=config.dtype))
     code = _LOAD_ADAPTER.format(
         imports=imports, model_class=model_class, trust=_trust(config), arguments=",\n    ".join(arguments)

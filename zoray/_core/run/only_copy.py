@@ -96,7 +96,7 @@ def secure(folder: str, snapshots: str, step: int, digest: str, confirm: Callabl
 
 def write_spares(ledger: Ledger, shelf: Shelf) -> None:
     """Keep a second copy of the small records without which no snapshot can be exported."""
-    if ledger.floor is None or not ledger.floor.kept:  # a floor of release 0.5.0 is stored in another form
+    if ledger.floor is None or not ledger.floor.kept:  # a floor that lists no snapshots has another form
         return
     store = shelf.folder.store
     spares = {f"{FOLDER}/{SPARE}": encode_start(ledger.floor, ledger.stored_header), SPARE_CONFIG: store.read(CONFIG)}

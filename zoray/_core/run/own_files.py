@@ -58,6 +58,7 @@ RUN: Layout = {
     "requests": {rf"\.?{_HEX}\.(json|reply)(\.{_HEX})?": "file"},
     "orders": {rf"\.?(current|{_HEX})(\.{_HEX})?": "file"},
     "guests": {".+": {rf"\.?{_HEX}(\.{_HEX})?": "file", "replies": {rf"\.?{_HEX}-\d+-[0-9a-f.]+": "file"}}},
+    "data": {r"([a-z0-9-]+\.)?digest": "file"},
     "trackers": {"wandb|mlflow": "file"},
     "tensorboard": {r"events\.out\.tfevents\..+": "file"},
     "wandb": {r"(offline-)?run-\d{8}_\d{6}-\w+": "whole", r"latest-run|debug(-[\w.-]+)?\.log": "file"},

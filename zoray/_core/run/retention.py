@@ -44,7 +44,7 @@ _BEYOND_CLAIM = 8
 """Snapshots behind a claim's step that a replica leaves. If there are more, the claim's coordinator has gone."""
 
 _NAME = re.compile(r"step-(\d+)(?:-([0-9a-f]{16}))?")
-"""Name of a snapshot. That of a floor's copy ends with the digest, unless release 0.5.0 made it."""
+"""Name of a snapshot. That of a floor's copy may end with the digest."""
 
 
 class Shelf:
@@ -81,7 +81,7 @@ class Shelf:
         if floor:
             usable |= floor.digests
             promised |= {step for step, entry in floor.kept.items() if entry.is_promised}
-            if not floor.kept:  # release 0.5.0 did not record which snapshots it had promised
+            if not floor.kept:  # it does not say which snapshots were promised
                 promised |= {step for step in usable if step <= floor.step}
         return Stock(frozenset(self._complete), usable, frozenset(promised), _series(self.folder, end), floor)
 

@@ -47,7 +47,7 @@ class Owner(NamedTuple):
 
 
 def owner_of(place: str) -> Owner | None:
-    """Return the recorded owner of a folder of snapshots. Releases before 0.8.0 have recorded none."""
+    """Return the recorded owner of a folder of snapshots. It may have none."""
     if OWNER in stores.list_names(place):
         with suppress(ValueError, KeyError, TypeError):
             record = json.loads(stores.read_start(f"{place}/{OWNER}", _RECORD_BYTES))
@@ -80,7 +80,7 @@ def take_for_new_run(folder: RunFolder, config: RunConfig) -> None:
 
 
 def take_for_stored_run(folder: RunFolder, config: RunConfig, ledger: Ledger) -> None:
-    """Make a run the owner of its snapshots before it changes any. It may have moved, or be of an earlier release.
+    """Make a run the owner of its snapshots before it changes any. It may have moved, or have recorded no owner.
 
     Raises:
         RunError: They are another run's.

@@ -76,7 +76,7 @@ CONFLICTS = (
     Conflict(has.PRIVATE_PROBE, has.OTHER_LOSS, "it learns from the likelihood alone"),
     Conflict(has.PRIVATE_PROBE, has.TOP_BLOCKS, "it trains no blocks"),
     Conflict(has.PRIVATE_PROBE, has.NOT_RESIDENT, "it needs all weights in one process"),
-    Conflict(has.EARLIER_PROBE, has.NOT_RESIDENT, "it needs all weights in one process"),
+    Conflict(has.UNWHITENED_PROBE, has.NOT_RESIDENT, "it needs all weights in one process"),
     Conflict(has.PROBE, has.OTHER_OBJECTIVE, "it learns from the loss alone"),
     Conflict(has.PROBE, has.GROWTH, "its steps take milliseconds, and it needs as many of them at any size"),
     Conflict(has.PROBE, has.DELAY, "its passes take milliseconds, so it would gain nothing"),

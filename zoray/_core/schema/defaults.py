@@ -9,7 +9,6 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 from zoray._core.lookup.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
-from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.privacy import PRIVATE_DEFAULTS, hiding_key, with_default_parts
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
@@ -33,7 +32,7 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     value = estimator.trainable(given)
     if value is not None:
         given = given | {"trainable": value}
-    name = trainable_name(value, classifies=task.classifies, model_rules=given.get("model_rules"))
+    name = trainable_name(value, classifies=task.classifies)
     trainable = TRAINABLES[name]
     if trainable.section and isinstance(value, str):
         given = given | {"trainable": {value: {}}}
@@ -134,7 +133,7 @@ def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Map
         classifies = section_of(given.get("task")).classifies
         if hiding_key(given):  # the recipes of SPSA would store features of rows
             settings["method"] = "mezo" if given.get("privacy") else "grouped"
-        elif trainable_name(given.get("trainable"), classifies=classifies, model_rules=ANY_RULES) not in _SPSA_RECIPES:
+        elif trainable_name(given.get("trainable"), classifies=classifies) not in _SPSA_RECIPES:
             settings["trainable"] = "calibrated"
     in_the_way = [name for name in _implying_keys() if given.get(name) and name not in ESTIMATORS[owner].keys]
     changes = [f"{name} to {value}" for name, value in settings.items()] + [f"leave {name} out" for name in in_the_way]

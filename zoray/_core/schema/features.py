@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from zoray._core.lookup.versions import Rule
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask, MultipleChoiceTask
 from zoray._core.schema.trainables import TrainableLora
+from zoray._core.schema.traits import Trait
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,11 +87,8 @@ NO_ADAPTER = Lack("an adapter", "trainable", lambda run: not run.has_adapter, _L
 PROBE = Feature("a linear probe", "trainable", _is_probe, _LORA)
 PLAIN_PROBE = Feature("a probe without privacy", "trainable", lambda run: _is_probe(run) and not run.privacy, _LORA)
 PRIVATE_PROBE = Feature("a private linear probe", "trainable", lambda run: _is_probe(run) and run.privacy, _LORA)
-EARLIER_PROBE = Feature(
-    "a probe with `data_rules` below 6",
-    "trainable",
-    lambda run: _is_probe(run) and not Rule.TODAYS_PROBE.holds_in(run),
-    _LORA,
+UNWHITENED_PROBE = Feature(
+    "a probe without whitening", "trainable", lambda run: _is_probe(run) and Trait.UNWHITENED_PROBE in run.traits, _LORA
 )
 NO_PROBE = Lack("a linear probe", "trainable", lambda run: not _is_probe(run))
 SUBSPACE = Feature("a subspace adapter", "trainable", lambda run: run.trainable_name == "subspace", _LORA)

@@ -8,17 +8,13 @@ from pydantic import BaseModel
 
 from zoray._core.schema.privacy import begun_privacy
 from zoray._core.schema.run import RunConfig
-from zoray._core.schema.tasks.chat import CHAT_KEYS
 from zoray._core.schema.trainables import CORE
 from zoray._core.user_code.functions import short_name, with_models
 
-UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
-"""Keys that runs of release 0.2.0 do not record, with the values that they ran with."""
 
-
-def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
-    """Return the configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
-    settled = {name: getattr(begun, name) for name in UNRECORDED} | begun_privacy(begun, config)
+def as_settled(begun: RunConfig, config: RunConfig) -> RunConfig:
+    """Return a run file's configuration with what the run's start has settled, such as `revision` and `dtype: auto`."""
+    settled = {"revision": begun.revision, "inherited": begun.inherited} | begun_privacy(begun, config)
     settled["from_adapter_revision"] = begun.from_adapter_revision if config.from_adapter else None
     return config.with_dtype(begun.dtype).model_copy(update=settled)
 
@@ -30,13 +26,8 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     out, because their digests are compared (`run/identity.py`). `max_steps` is left out if the learning rate does
     not depend on it, so that a run can be lengthened.
     """
-    unused = config.unused_keys | {name for name, value in UNRECORDED.items() if getattr(config, name) == value}
-    if not config.task.other_forms:
-        unused |= {"task.other_forms"}
-    if config.task.eval_share is None:
-        unused |= {"task.eval_share"}
+    unused = config.unused_keys
     flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
-    flat = {name: value for name, value in flat.items() if value or name not in CHAT_KEYS}
     # The ledger spells both `subspace` and `head` as `core`.
     flat = {name.replace("trainable.subspace.", f"trainable.{CORE}."): value for name, value in flat.items()}
     if config.trainable_name == "head":
@@ -46,7 +37,6 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     for name, sizes in config.scheduled_keys.items():
         flat[name] = {str(step): size for step, size in sizes.items()}
     flat |= {f"task.{name}": value for name, value in with_models(config.task, short_name).items()}
-    # A later release may have another default.
     flat["learning_rate"] = config.peak_rate
     warmup_is_a_share = config.warmup and config.warmup_steps < 1
     if config.lr_scheduler_type.startswith("constant") and not warmup_is_a_share:
@@ -61,8 +51,8 @@ def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
     """
     if old.estimator != new.estimator:
         return [("estimator", old.estimator, new.estimator)]
-    before = UNRECORDED | fixed_keys(old) | old.scheduled_keys
-    after = UNRECORDED | fixed_keys(new) | new.scheduled_keys
+    before = fixed_keys(old) | old.scheduled_keys
+    after = fixed_keys(new) | new.scheduled_keys
     if "max_steps" in before or "max_steps" in after:
         before["max_steps"] = old.max_steps
         after["max_steps"] = new.max_steps
@@ -77,7 +67,7 @@ def _flatten(section: BaseModel, prefix: str) -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for name, field in type(section).model_fields.items():
         value = getattr(section, name)
-        if field.json_schema_extra != {"fixed": True} or name in getattr(section, "unrecorded", ()):
+        if field.json_schema_extra != {"fixed": True}:
             continue
         flat |= _flatten(value, f"{prefix}{name}.") if isinstance(value, BaseModel) else {prefix + name: value}
     return flat

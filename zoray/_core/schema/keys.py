@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
+from zoray._core import FORMAT
 from zoray._core.ledger.commits import MAX_DIRECTIONS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
@@ -21,43 +22,11 @@ from zoray._core.schema.spsa import RATE
 from zoray._core.schema.tasks import TaskConfig
 from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.trainables import TrainableConfig
+from zoray._core.schema.traits import InheritedConfig
 from zoray._core.system.files import bucket_fault
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
 """An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""
-
-ONLY_IF_SET = (
-    "estimator",
-    "optimizer",
-    "loss",
-    "warmup_steps",
-    "warmup_ratio",
-    "num_train_epochs",
-    "trainable_tokens",
-    "privacy",
-    "sites",
-    "site",
-    "site_timeout",
-    "stall_timeout",
-    "grow",
-    "max_batch_size",
-    "delay",
-    "find_rate",
-    "teacher",
-    "teacher_revision",
-    "from_adapter",
-    "from_adapter_revision",
-    "accelerator_type",
-    "save_total_limit",
-    "compact",
-)
-"""Keys that are neither written nor recorded at their defaults. Each new key belongs here, or in the next table.
-
-So a ledger that lacks them stays valid, and an earlier release reads the configuration of a run that does not use them.
-"""
-
-IN_SECTION_ONLY_IF_SET = {"task": ("class_weight", "eval_share"), "privacy": ("unit", "pass_seconds")}
-"""Keys of sections that a configuration is written without, if they have their default of None."""
 
 
 class TopLevelKeys(Section):
@@ -92,12 +61,6 @@ class TopLevelKeys(Section):
         min_length=1,
     )
     teacher_revision: str | None = key(None, "As `revision`, for the teacher.", fixed="content", min_length=1)
-    model_rules: Literal[1, 2, 3, 4, 5, 6, 7] = key(
-        7,
-        "Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the "
-        "version that it began with.",
-        fixed=True,
-    )
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = key(
         "auto",
         "Data type of the weights. `auto`: float32 on CPUs; on GPUs bfloat16, if the first replica's GPU has it "
@@ -144,12 +107,6 @@ class TopLevelKeys(Section):
         None, "Seconds after which steps go on without a site that has no replica. Default: they wait.", gt=0
     )
     site: str | None = key(None, "For commands that read data, such as `preview` and `eval`: this machine's site.")
-    data_rules: Literal[1, 2, 3, 4, 5, 6, 7] = key(
-        7,
-        "Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it "
-        "began with.",
-        fixed=True,
-    )
     privacy: PrivacyConfig | None = key(
         None,
         "Differential privacy: `{epsilon: 3, delta: 1.0e-5}`. It changes some defaults (docs/privacy.md).",
@@ -434,6 +391,10 @@ class TopLevelKeys(Section):
         Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
         Discriminator(lambda value: "list" if isinstance(value, list) else "name"),
     ] = key("none", "Experiment trackers: one, a list, or `all` that are installed.")
+    format: Literal[10] = key(FORMAT, "Written by Zoray into a run's config.yaml: the format of the stored run.")
+    inherited: InheritedConfig | None = key(
+        None, "Written by Zoray for a run of an [earlier release](operations.md#older-runs).", fixed=True
+    )
 
     @field_validator("eval_steps", "save_steps", mode="before")
     @classmethod

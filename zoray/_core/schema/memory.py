@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
-from pydantic import SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import model_validator
 
 from zoray._core.lookup.registry import MEMORY_KINDS
 from zoray._core.schema.section import Section, invalid, key
@@ -19,18 +19,7 @@ class QuantizationConfig(Section):
     """Quantization of frozen weights by `bitsandbytes`. Models that come quantized need no key."""
 
     bits: Literal[4, 8] = key(..., "Bits per weight of the linear layers.", fixed=True)
-    type: Literal["nf4", "fp4"] | None = key(
-        None, "For 4 bits: their data type. Default: `nf4`; with `model_rules` below 4, `fp4`.", fixed=True
-    )
-
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        """Return the keys that config.yaml and a ledger leave out, so that those without them stay valid."""
-        return frozenset() if self.type else frozenset({"type"})
-
-    @model_serializer(mode="wrap")
-    def _leave_out_unrecorded(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        return {name: value for name, value in dump(self).items() if name not in self.unrecorded}
+    type: Literal["nf4", "fp4"] | None = key(None, "For 4 bits: their data type. Default: `nf4`.", fixed=True)
 
     @model_validator(mode="after")
     def _keys_agree(self) -> Self:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 
-from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.methods import METHODS
 from zoray._core.schema.keys import TopLevelKeys
 from zoray._core.schema.privacy import hiding_key
@@ -33,7 +32,7 @@ def follows_lengths(config: TopLevelKeys) -> bool:
         return False
     if config.estimator == "spsa" and METHODS[config.method].estimator == "grouped":
         return False  # more passes would read more examples
-    return Rule.PASS_BY_TOKENS.holds_in(config) and hiding_key(vars(config)) is None
+    return hiding_key(vars(config)) is None
 
 
 def pass_for_length(config: TopLevelKeys, tokens: float) -> int:
@@ -45,7 +44,6 @@ def pass_for_length(config: TopLevelKeys, tokens: float) -> int:
     return size
 
 
-@versioned("config.data_rules", rules_4="_pass_size:as_on_cpus")
 def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
     """Return the key and the size of a pass, if that is larger than the one which the run has from other defaults."""
     if not (config.gpus_per_replica and config.task.generates and config.estimator in PASS_SIZE_KEYS):

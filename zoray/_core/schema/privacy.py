@@ -11,7 +11,6 @@ from typing import Any
 from pydantic import field_validator
 
 from zoray._core.lookup.registry import ESTIMATORS, TRAINABLES
-from zoray._core.lookup.versions import Rule, versioned
 from zoray._core.schema import section
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import Section, refuse_credentials
@@ -78,11 +77,6 @@ class PrivacyConfig(Section):
         None, "Each pass waits for a multiple of this time, so that its duration hides the sample.", gt=0, le=1500
     )
 
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out."""
-        return frozenset(name for name, usual in (("unit", None), ("parts", 1)) if getattr(self, name) == usual)
-
     @field_validator("key")
     @classmethod
     def _has_no_credentials(cls, value: str | None) -> str | None:
@@ -106,18 +100,6 @@ def _default_parts(given: Mapping[str, Any], pass_seconds: object) -> int:
     return max(1, min(_MOST_DEFAULT_PARTS, size // _LEAST_PART[key]))
 
 
-def has_one_part_by_default(config: Any) -> bool:
-    """Return whether a private `RunConfig` gets its parts without the key, as a new run and as a stored one."""
-    privacy = config.privacy
-    return privacy is not None and privacy.parts == 1 == _default_parts(vars(config), privacy.pass_seconds)
-
-
-def stored_privacy(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the section `privacy` of a config.yaml, if it has one. A run that names no parts began with one."""
-    privacy = stored.get("privacy")
-    return {"privacy": {"parts": 1, **privacy}} if isinstance(privacy, Mapping) else {}
-
-
 def begun_privacy(begun: Any, config: Any) -> dict[str, PrivacyConfig]:
     """Return the section `privacy` of a `RunConfig` with the parts that its run began with, in place of the default."""
     privacy = config.privacy
@@ -126,12 +108,10 @@ def begun_privacy(begun: Any, config: Any) -> dict[str, PrivacyConfig]:
     return {"privacy": privacy.model_copy(update={"parts": begun.privacy.parts})}
 
 
-@versioned("rules", rules_3="_private_training:no_defaults")
-def with_private_backprop_defaults(given: dict[str, Any], rules: Any, allows_probe: bool) -> dict[str, Any]:
+def with_private_backprop_defaults(given: dict[str, Any], allows_probe: bool) -> dict[str, Any]:
     """Return the keys of a run that backpropagates, with the batch size and the trainable that privacy calls for.
 
     Args:
-        rules: The run's `data_rules`.
         allows_probe: Whether the run's optimizer and loss can train a linear probe.
     """
     if given.get("privacy") is None:
@@ -149,7 +129,6 @@ def _suits_a_probe(given: Mapping[str, Any]) -> bool:
     kind = memory.get("kind") if isinstance(memory, Mapping) else getattr(memory, "kind", None)
     return (
         issubclass(section_of(given.get("task")), ClassificationTask)
-        and Rule.NAMED_HEAD.holds_in(given)
         and kind in (None, "resident")
         and not any(given.get(key) for key in _NOT_FOR_A_PROBE)
     )
@@ -158,7 +137,7 @@ def _suits_a_probe(given: Mapping[str, Any]) -> bool:
 def private_probe_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the learning rate of a private linear probe that backpropagates, and nothing for any other run."""
     classifies = section_of(given.get("task")).classifies
-    name = trainable_name(given.get("trainable"), classifies=classifies, model_rules=given.get("model_rules"))
+    name = trainable_name(given.get("trainable"), classifies=classifies)
     is_private_probe = given.get("privacy") is not None and TRAINABLES[name].is_linear_probe
     return {"learning_rate": _PROBE_RATE} if is_private_probe else {}
 

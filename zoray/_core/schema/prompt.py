@@ -17,7 +17,6 @@ from typing import Any, NoReturn
 from jinja2 import StrictUndefined, TemplateError, Undefined, meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError, reason
 
 MASK = re.compile(r"<mask>|\[MASK\]")
@@ -86,13 +85,11 @@ ENVIRONMENT.tests["none"] = lambda value: value is None or isinstance(value, Und
 _WITHOUT_REPR = ENVIRONMENT.overlay(finalize=_printable)
 
 
-@versioned("rules", rules_1="_data:render")
-def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) -> str:
+def render(prompt: str, cells: Mapping[str, Any], place: str) -> str:
     """Return the text of a prompt for a row, whose `cells` are by column.
 
     Args:
         place: Location of the row, for messages.
-        rules: The run's `data_rules`.
 
     Raises:
         DataError: The cells do not fit the prompt.

@@ -15,6 +15,7 @@ from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.trainables import TrainableConfig
+from zoray._core.schema.traits import Trait
 
 
 @dataclass(frozen=True)
@@ -46,7 +47,7 @@ class AdapterKeys(SourceKeys):
 class ModelKeys(SourceKeys):
     """What turns those files into the run's first weights."""
 
-    model_rules: int
+    traits: frozenset[Trait]
     dtype: str
     device: str
     layers: int | None
@@ -64,7 +65,6 @@ class TrainableKeys(ModelKeys):
 
     trainable_tokens: list[str] | None
     backprop_blocks: int | None
-    data_rules: int
     privacy: PrivacyConfig | None
     hides_data: bool
     engine_rule: EngineRules[object]
@@ -92,7 +92,7 @@ class DataKeys(Keys):
     """What a task, its encoders and its readers need to turn files into batches."""
 
     task: TaskSection
-    data_rules: int
+    traits: frozenset[Trait]
     model: str
     model_keys: ModelKeys
     trainable_rule: TrainableRules[object]

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any, Self
@@ -14,7 +13,6 @@ from typing import Any, Self
 from pydantic import SerializerFunctionWrapHandler, ValidationError, model_serializer, model_validator
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
-from zoray._core.lookup.old_names import old_members
 from zoray._core.lookup.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
@@ -30,14 +28,15 @@ from zoray._core.schema.batch_schedule import (
 )
 from zoray._core.schema.conflicts import check_conflicts
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
-from zoray._core.schema.keys import IN_SECTION_ONLY_IF_SET, ONLY_IF_SET, TopLevelKeys
+from zoray._core.schema.keys import TopLevelKeys
 from zoray._core.schema.pass_size import sampling_pass
-from zoray._core.schema.privacy import has_one_part_by_default, hiding_key
+from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid, listed
 from zoray._core.schema.sites import with_site_files
 from zoray._core.schema.trainables import trainable_name
+from zoray._core.schema.traits import Trait
 from zoray._core.user_code.functions import models_of
 from zoray.errors import ConfigError
 
@@ -51,11 +50,6 @@ _COMPILED_FROM = 2000
 """Least `max_steps` at which passes are compiled on GPUs."""
 
 
-@old_members(
-    has_core="trainable_rule.has_file",
-    in_vllm="zoray.compat._members:in_vllm",
-    estimator_rule="zoray.compat._members:estimator_rule",
-)
 class RunConfig(TopLevelKeys):
     """The validated keys of a run, with their defaults filled in (docs/configuration.md)."""
 
@@ -111,7 +105,7 @@ class RunConfig(TopLevelKeys):
     @property
     def trainable_name(self) -> str:
         """Return the kind of trainable: an entry of `zoray._core.lookup.registry.TRAINABLES`."""
-        return trainable_name(self.trainable, classifies=self.task.classifies, model_rules=self.model_rules)
+        return trainable_name(self.trainable, classifies=self.task.classifies)
 
     @property
     def trainable_rule(self) -> TrainableRules[RunConfig]:
@@ -125,9 +119,13 @@ class RunConfig(TopLevelKeys):
 
     @property
     def unused_keys(self) -> frozenset[str]:
-        """Return the keys that are neither written to config.yaml nor recorded in the ledger."""
-        at_default = {name for name in ONLY_IF_SET if getattr(self, name) == RunConfig.model_fields[name].default}
-        return unused_keys(vars(self)) | at_default
+        """Return the keys of other estimators, optimizers and losses, which config.yaml and the ledger leave out."""
+        return unused_keys(vars(self))
+
+    @property
+    def traits(self) -> frozenset[Trait]:
+        """Return what the start of a stored run has fixed. A new run has none."""
+        return frozenset(self.inherited.traits if self.inherited else ())
 
     @property
     def passes(self) -> list[range]:
@@ -369,20 +367,7 @@ class RunConfig(TopLevelKeys):
         if self.dtype == "auto" and "epsilon" not in self.model_fields_set:
             unused |= {"epsilon"}  # its default is known once the dtype is
         scheduled = self.scheduled_keys
-        written = {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
-        for section, name in self._unset_in_sections():
-            (written.get(section) or {}).pop(name, None)
-        return written
-
-    def _unset_in_sections(self) -> Iterator[tuple[str, str]]:
-        for section, names in IN_SECTION_ONLY_IF_SET.items():
-            keys = getattr(self, section)
-            fields = type(keys).model_fields if keys else {}  # a user's task may give such a name another default
-            for name in fields.keys() & names:
-                if getattr(keys, name) is None and fields[name].default is None:
-                    yield section, name
-        if has_one_part_by_default(self):
-            yield "privacy", "parts"
+        return {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:

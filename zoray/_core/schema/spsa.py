@@ -6,7 +6,6 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from zoray._core.lookup.versions import Rule
 from zoray._core.methods import METHODS
 from zoray._core.schema.defaults import noise_factor, rules_for
 from zoray._core.schema.tasks import section_of
@@ -28,11 +27,6 @@ CRITICAL_DIRECTIONS = 256
 """Directions at which a step learns half of what any number could. A run cannot measure it; a benchmark has."""
 
 
-def is_new_run(given: Mapping[str, Any]) -> bool:
-    """Return whether a run's keys get today's defaults. A run of release 0.5.0 or earlier keeps those of its time."""
-    return Rule.TODAYS_DEFAULTS.holds_in(given)
-
-
 def rate_for_length(rate: float, max_steps: Any, directions: int) -> float:
     """Return a rate in two digits, lowered if the run has more steps than a step has directions: noise adds up."""
     return float(f"{rate * noise_factor(max_steps, directions):.2g}")
@@ -41,14 +35,14 @@ def rate_for_length(rate: float, max_steps: Any, directions: int) -> float:
 def found_rate_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults of a run that finds its learning rate, and nothing for any other run.
 
-    It is one with `find_rate`, or a new one on all weights that sets none of SPSA's keys and no learning rate.
+    It is one with `find_rate`, or one on all weights that sets none of SPSA's keys and no learning rate.
     """
     is_on_loss = section_of(given.get("task")).has_targets and given.get("objective") in (None, "loss")
     if not is_on_loss or given.get("privacy") is not None or given.get("method") not in (None, "grouped"):
         return {}
     has_chosen = any(given.get(key) is not None for key in (*rules_for(given).keys, "learning_rate"))
     is_plain = given.get("trainable") in (None, "full") and given.get("estimator") in (None, "spsa")
-    if given.get("find_rate") is not True and (has_chosen or not is_plain or not is_new_run(given)):
+    if given.get("find_rate") is not True and (has_chosen or not is_plain):
         return {}
     rate = rate_for_length(RATE, given.get("max_steps"), directions_of(given, GROUPED))
     return {**GROUPED, "find_rate": True, "learning_rate": rate}

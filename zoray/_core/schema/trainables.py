@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Literal
 
-from pydantic import PlainSerializer, PlainValidator, SerializerFunctionWrapHandler, TypeAdapter, model_serializer
+from pydantic import PlainSerializer, PlainValidator, TypeAdapter
 
 from zoray._core.lookup.registry import TRAINABLES
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.section import Section, invalid, key
 
 CORE = "core"
@@ -41,15 +40,6 @@ class LoraConfig(Section):
         "sent, and with `privacy` get noise. `peft` has no such key.",
         fixed=True,
     )
-
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        """Return the keys that config.yaml and a ledger leave out, so that those without them stay valid."""
-        return frozenset() if self.freeze_a else frozenset({"freeze_a"})
-
-    @model_serializer(mode="wrap")
-    def _leave_out_unrecorded(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        return {name: value for name, value in dump(self).items() if name not in self.unrecorded}
 
 
 class TrainableLora(Section):
@@ -104,8 +94,7 @@ class TrainableCore(Section):
     core: SubspaceConfig = key(..., "The same as `subspace`.", fixed=True)
 
 
-@versioned("model_rules", rules_1="_models:trainable_name", rules_3="_models:trainable_name")
-def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 3) -> str:
+def trainable_name(value: Any, *, classifies: bool) -> str:
     """Return the entry of `TRAINABLES` that a value of `trainable` means.
 
     Args:
@@ -126,7 +115,7 @@ def _parse(value: Any) -> Any:
     if isinstance(value, Section):
         return value
     if isinstance(value, dict):
-        name = trainable_name(value, classifies=False, model_rules=ANY_RULES)
+        name = trainable_name(value, classifies=False)
         section = TrainableCore if CORE in value else TRAINABLES[name].section
         return section.model_validate(value)
     pattern = _TEXT.validate_python(value, strict=True)

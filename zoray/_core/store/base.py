@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from zoray._core.ledger.log import COMPACTED_MAGIC, FULL_DISK, MAGIC, OLD_MAGIC, Ledger
+from zoray._core.ledger.log import COMPACTED_MAGIC, FIRST_MAGIC, FULL_DISK, MAGIC, Ledger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes
 from zoray._core.system.deleting import Proof
@@ -44,7 +44,7 @@ def new_id() -> bytes:
 
 def is_ledger(content: bytes) -> bool:
     """Return whether a file begins as a ledger of any release does."""
-    return content.startswith((MAGIC, COMPACTED_MAGIC, OLD_MAGIC))
+    return content.startswith((MAGIC, COMPACTED_MAGIC, FIRST_MAGIC))
 
 
 class StorageError(LedgerError, RunError):
@@ -215,8 +215,8 @@ class RunStore(ABC):
     def has_ledger(self) -> bool:
         """Return whether the run has begun."""
 
-    def has_old_ledger(self) -> bool:
-        """Return whether the ledger is from before release 0.2.0."""
+    def needs_migration(self) -> bool:
+        """Return whether the ledger has the format that only `zoray migrate` reads."""
         return False
 
     @abstractmethod

@@ -19,7 +19,7 @@ from urllib.parse import urlencode, urlsplit
 
 from zoray._core.ledger.floor import FOLDER as FLOOR
 from zoray._core.ledger.floor import SPARE
-from zoray._core.ledger.log import OLD_MAGIC, Ledger
+from zoray._core.ledger.log import FIRST_MAGIC, Ledger
 from zoray._core.store.base import (
     CONFIG,
     LOG,
@@ -207,9 +207,9 @@ class FolderStore(RunStore):
     def has_ledger(self) -> bool:
         return (self.path / self.ledger_file).exists()
 
-    def has_old_ledger(self) -> bool:
+    def needs_migration(self) -> bool:
         with suppress(OSError), (self.path / self.ledger_file).open("rb") as file:
-            return file.read(len(OLD_MAGIC)) == OLD_MAGIC
+            return file.read(len(FIRST_MAGIC)) == FIRST_MAGIC
         return False
 
     def create_ledger(self, header: Mapping[str, Any]) -> Ledger:

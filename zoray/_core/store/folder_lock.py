@@ -163,7 +163,7 @@ class FolderLock(Lock):
         return _is_held(fd, fcntl.LOCK_EX)
 
     def _require_free(self, fd: int, held: bool | None, owner: Owner | None, break_lock: bool) -> None:
-        if owner and is_local(owner) and _has_flock(fd, held, owner):
+        if owner and is_local(owner) and held:
             raise self._refusal(owner, None)
         # A process that has just taken the flock has not written its claim yet.
         is_taken = _seems_alive(fd, held, owner) if owner else held
@@ -231,19 +231,10 @@ def _is_held(fd: int, kind: int) -> bool | None:
 
 def _seems_alive(fd: int, held: bool | None, owner: Owner) -> bool:
     """Return whether the process that wrote the file still has the run."""
-    has_flock = _has_flock(fd, held, owner) if owner.get("host") == socket.gethostname() else None
+    has_flock = held if owner.get("host") == socket.gethostname() else None
     if has_flock is False:
         return False  # also in a new pod with the name of the last one
     return bool(has_flock and is_local(owner)) or _age(fd) < STALE_AFTER
-
-
-def _has_flock(fd: int, held: bool | None, owner: Owner) -> bool | None:
-    """Return `held`, unless the owner is of an earlier release. These name no system, and flock `lock` itself."""
-    if held or "system" in owner:
-        return held
-    held = _is_held(fd, fcntl.LOCK_SH)
-    _unlock(fd)
-    return held
 
 
 def _age(fd: int) -> float:

@@ -7,12 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.lookup.versions import Rule
 from zoray._core.schema.defaults import rules_for
-from zoray._core.schema.spsa import GROUPED, RATE, directions_of, is_new_run, rate_for_length
+from zoray._core.schema.spsa import GROUPED, RATE, directions_of, rate_for_length
 from zoray._core.schema.tasks import section_of, with_template
 from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.base import Trainable
 from zoray._core.trainables.lora import add_adapters
 from zoray.errors import RunError, reason
@@ -64,14 +64,14 @@ class Calibrated(Trainable):
         defaults = GROUPED | task.defaults("calibrated")
         rate = RATE if task.has_targets else _RATE_WITH_REWARDS
         words = _count_label_words(given.get("task"))
-        if is_new_run(given) and words > 2:
+        if words > 2:
             for_words = min(_DIRECTIONS_PER_WORD * words, _MOST_DIRECTIONS)
             if _fits_max_batch_size(for_words, {**defaults, **given}):
                 defaults["directions"] = for_words
             # Between the usual size and that for the words, the rate grows so that a step adds as much noise.
             directions = min(directions_of(given, defaults), for_words)
             rate *= math.sqrt(max(1.0, directions / GROUPED["directions"]))
-        if task is ClassificationTask and Rule.HEAD_START.holds_in(given):
+        if task is ClassificationTask and Trait.SEEDED_HEAD not in dict(given.get("inherited") or {}).get("traits", ()):
             directions = min(directions_of(given, defaults), _MOST_DIRECTIONS)
             rate *= _AFTER_A_PROBE * max(1.0, directions / GROUPED["directions"])
         rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
@@ -115,7 +115,7 @@ class Calibrated(Trainable):
         rank = self.settings.r
         alpha = rank * self._scaling if self._is_for_spsa else _LORA_ALPHA
         lora = LoraConfig(r=rank, lora_alpha=alpha, target_modules=list(output_projections(model)))
-        model = add_adapters(model, lora, model_kind(keys), new, keys.model_rules)
+        model = add_adapters(model, lora, model_kind(keys), new)
         if self._is_for_spsa:
             for name, parameter in model.named_parameters():
                 parameter.requires_grad_(".lora_B." in name)
@@ -194,7 +194,7 @@ class Calibrated(Trainable):
     @property
     def _discriminates(self) -> bool:
         """Return whether A is made for SPSA on classes."""
-        return self._is_for_spsa and self._keys.task.classifies and is_new_run(vars(self.config))
+        return self._is_for_spsa and self._keys.task.classifies
 
     @property
     def _scaling(self) -> int:

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import invalid
 from zoray._core.trainables.base import Logits, Trainable
@@ -36,8 +35,7 @@ _WIDE_PASSES = {"directions": 512, "directions_per_pass": 64}
 """With these, TREC's loss ends within 0.1 % of its optimum, and with half of them within 1 %."""
 
 
-@versioned("rules", rules_5="_probe:defaults")
-def _defaults(given: Mapping[str, Any], rules: int | None) -> dict[str, Any]:
+def _defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return wide passes, unless one of their keys has another value: their ratio decides the number of examples."""
     is_wide = all(given.get(key) in (None, value) for key, value in _WIDE_PASSES.items())
     return _DEFAULTS | (_WIDE_PASSES if is_wide else {})
@@ -62,7 +60,7 @@ class Head(Trainable):
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
-        return _defaults(given, given.get("data_rules")) if given.get("privacy") is None else {}
+        return _defaults(given) if given.get("privacy") is None else {}
 
     def check(self) -> None:
         """Refuse a schedule that lowers the number of directions."""
@@ -78,10 +76,6 @@ class Head(Trainable):
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         """Return the whitening, and the features of the training examples."""
-        return self._make_file(runnable_model, task, self._keys.data_rules)
-
-    @versioned("rules", rules_5="_probe:make_file")
-    def _make_file(self, runnable_model: Callable[[], nn.Module], task: Task, rules: int) -> bytes:
         from zoray._core.batches import Batches
         from zoray._core.memory.sweeps import Sweeps
         from zoray._core.trainables.linear_probe import head_of

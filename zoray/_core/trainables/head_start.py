@@ -19,11 +19,11 @@ from zoray._core.batches import Batches
 from zoray._core.data.base import Task
 from zoray._core.forward.model_loss import has_multiple_labels
 from zoray._core.ledger.header import Prepared
-from zoray._core.lookup.versions import Rule
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.new_head import fitted_rows, new_head, start_at
 from zoray._core.schema import RunConfig
 from zoray._core.schema.head_start import PROBE_ROWS, head_start
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.calibrated_layers import without_head_adapter
 from zoray._core.trainables.linear_probe import EXAMPLES_PREFIX, standardized
 from zoray._core.trainables.probe_whitening import probe_tensors
@@ -116,7 +116,7 @@ def split_file(file: bytes) -> tuple[bytes, Tensors]:
 def recorded_start(config: RunConfig, model: nn.Module) -> Prepared:
     """Return what the ledger's header says of a replica's head."""
     head = new_head(model)
-    if head is None or not Rule.HEAD_START.holds_in(config):
+    if head is None or Trait.SEEDED_HEAD in config.traits:
         return {}
     rows = fitted_rows(head)
     return {"new_head": {"start": "seed" if rows is None else "probe" if rows else "zero", "rows": rows or 0}}

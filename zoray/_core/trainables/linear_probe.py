@@ -32,7 +32,6 @@ from zoray._core.forward.modules import ordered_product, replaced_forwards
 from zoray._core.forward.self_check.questions import on_all_shards
 from zoray._core.forward.self_check.trials import is_hardware_error
 from zoray._core.forward.self_check.turns import try_turns
-from zoray._core.lookup.old_names import old_arguments
 from zoray._core.memory.process_group import processes_of
 from zoray._core.memory.sweeps import Sweeps
 from zoray._core.models.heads import is_classifier, output_layer
@@ -157,7 +156,6 @@ class LinearProbe(nn.Module):
         return lora_a, lora_b
 
 
-@old_arguments(core="probe")
 def unwrap_probe(probe: LinearProbe, *, adapter: bool) -> nn.Module:
     """Return a plain Hugging Face model with R merged into its head, or a `PeftModel` with R as its adapter."""
     lora_a, lora_b = probe.adapter()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from zoray._core.lookup.versions import versioned
-from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.trainables import LoraConfig, TrainableLora
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.base import WithTokenRows
 from zoray.errors import ConfigError, reason, shorten
 
@@ -50,12 +49,14 @@ class Lora(WithTokenRows):
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`."""
         from zoray._core.models.checkpoint import model_kind
+        from zoray._core.models.initial import initialize_adapters
         from zoray._core.trainables.private_probe import limiting_head
 
         keys = self._keys
         with limiting_head(model, keys, self._is_probed(model)):
-            model = add_adapters(model, self.settings, model_kind(keys), new, keys.model_rules)
-        _initialize(model, keys)
+            model = add_adapters(model, self.settings, model_kind(keys), new, keys.traits)
+        if Trait.LIBRARY_INITIALIZATION not in keys.traits:
+            initialize_adapters(model, keys.seed)
         if self.settings.freeze_a:
             _freeze_random_factors(model)
         return model
@@ -132,13 +133,6 @@ def _heads(new: Sequence[str]) -> set[str]:
     return {name.rpartition(".")[0] if ".pooler." in name else name.partition(".")[0] for name in new}
 
 
-@versioned("config.model_rules", rules_1="_models:leave_to_library")
-def _initialize(model: nn.Module, config: TrainableKeys) -> None:
-    from zoray._core.models.initial import initialize_adapters
-
-    initialize_adapters(model, config.seed)
-
-
 def _freeze_random_factors(model: nn.Module) -> None:
     """Freeze the factor of each adapter that does not start as zero. For an embedding, `peft` calls that one B."""
     for name, parameter in model.named_parameters():
@@ -146,12 +140,13 @@ def _freeze_random_factors(model: nn.Module) -> None:
             parameter.requires_grad_(False)
 
 
-def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str], rules: int = 3) -> nn.Module:
+def add_adapters(
+    model: Any, lora: LoraConfig, architecture: str, new: Sequence[str], traits: Set[Trait] = frozenset()
+) -> nn.Module:
     """Return the model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
 
     Args:
         architecture: `causal`, `seq2seq`, `masked` or `classifier`.
-        rules: The run's `model_rules`.
 
     Raises:
         ConfigError: `target_modules` matches nothing.
@@ -166,7 +161,9 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
         modules_to_save=sorted(_heads(new)) or None,
     )
     try:
-        return _wrap(model, adapters, rules)
+        if Trait.PEFT_TARGETS in traits:
+            return peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
+        return _wrap(model, adapters)
     except ValueError as error:
         matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
         what = f"LoRA adapters cannot be added: {reason(error)}."
@@ -175,8 +172,7 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
         raise ConfigError(what, where="trainable.lora.target_modules", advice=advice) from error
 
 
-@versioned("rules", rules_2="_models:wrap")
-def _wrap(model: Any, settings: Any, rules: int) -> nn.Module:
+def _wrap(model: Any, settings: Any) -> nn.Module:
     """Add adapters to those layers of the language model that a `peft.LoraConfig` asks for."""
     import peft
 

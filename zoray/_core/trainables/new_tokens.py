@@ -18,7 +18,6 @@ from torch import nn
 from zoray._core.data.base import Task
 from zoray._core.directions import shape_of
 from zoray._core.forward.token_rows import TokenRows
-from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import gathered
 from zoray._core.schema.replica_keys import TrainableKeys
 from zoray.errors import ConfigError, shorten
@@ -82,7 +81,6 @@ def warn_of_untrained(config: TrainableKeys, model: nn.Module, task: Task, advic
         _log.warning(text, _shown(tokens, task), advice)
 
 
-@versioned("config.model_rules", rules_2="_models:no_untrained_tokens")
 def _untrained_tokens(config: TrainableKeys, model: Any, task: Task) -> list[int]:
     """Return the added tokens of the training data that have an untrained row in a frozen matrix."""
     weights = list(dict.fromkeys(layer.weight for layer in frozen_token_layers(model)))

@@ -25,10 +25,10 @@ from zoray._core.backward.taps import is_linear
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.linear import SMALL_MATRIX
 from zoray._core.forward.modules import replaced_forwards
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.heads import output_parameters
 from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.linear_probe import LinearProbe, feature_statistics, head_inputs, head_of, unwrap_probe
 
 if TYPE_CHECKING:
@@ -96,16 +96,9 @@ def limiting_head(model: nn.Module, config: TrainableKeys, is_probed: bool) -> I
     is_limited = is_probed or (config.privacy and config.task.architecture == "classifier")
     output = output_parameters(model) if is_limited else ()
     yield
-    if output and config.privacy:
-        _freeze_private_head(model, output, config)
-    elif output:
+    # With privacy, each weight gets noise, and a hidden layer has more of them than LoRA.
+    if output and not (config.privacy and Trait.WHOLE_PRIVATE_HEAD in config.traits):
         _freeze_hidden_head(model, output)
-
-
-@versioned("config.data_rules", rules_3="_private_training:train_whole_head")
-def _freeze_private_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
-    """Freeze a head's hidden layers. Each weight gets noise, and such a layer has more than LoRA."""
-    _freeze_hidden_head(model, output)
 
 
 def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...]) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from typing import TYPE_CHECKING
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.schema.trainables import BIAS_AND_NORM
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.base import WithTokenRows
 from zoray.errors import ConfigError, shorten
 
@@ -19,21 +19,20 @@ class Weights(WithTokenRows):
     """All weights, or those that are selected by their kind or their name."""
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
-        select(model, str(self._keys.trainable), new, self._keys.model_rules)
+        select(model, str(self._keys.trainable), new, self._keys.traits)
         return model
 
 
-def select(model: nn.Module, trainable: str, new: Sequence[str] = (), rules: int = 3) -> None:
+def select(model: nn.Module, trainable: str, new: Sequence[str] = (), traits: Set[Trait] = frozenset()) -> None:
     """Apply `full`, `bias_and_norm` or a regular expression; a tied parameter is found under each of its names.
 
     Args:
         new: Names of the parameters that the checkpoint did not have.
-        rules: The run's `model_rules`.
 
     Raises:
         ConfigError: Nothing matches.
     """
-    unused = _not_for_text(model, trainable, rules)
+    unused = _named_as_towers(model, trainable) if Trait.TOWERS_BY_NAME in traits else _not_for_text(model)
     for parameter in unused:
         parameter.requires_grad_(False)
     named = [entry for entry in model.named_parameters(remove_duplicate=False) if entry[1] not in unused]
@@ -54,8 +53,15 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = (), rules: int
             parameter.requires_grad_(id(parameter) in chosen or name in new)
 
 
-@versioned("rules", rules_2="_models:not_for_text")
-def _not_for_text(model: nn.Module, trainable: str, rules: int) -> set[nn.Parameter]:
+def _named_as_towers(model: nn.Module, trainable: str) -> set[nn.Parameter]:
+    """Return the parameters whose names tell of images and audio, unless a pattern selects the trained ones."""
+    if trainable not in ("full", BIAS_AND_NORM):
+        return set()
+    named = model.named_parameters(remove_duplicate=False)
+    return {parameter for name, parameter in named if re.search("vision|audio|multi_modal", name)}
+
+
+def _not_for_text(model: nn.Module) -> set[nn.Parameter]:
     """Return the parameters for images and audio. Text does not reach them, so they would only get noise."""
     from zoray._core.memory.blocks import text_modules
 

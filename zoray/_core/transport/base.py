@@ -23,7 +23,6 @@ from typing import Any, ClassVar
 
 from zoray._core.codecs.slices import Cut
 from zoray._core.ledger.header import Header
-from zoray._core.lookup.old_names import old_members
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_RAY, RoundTrip
 from zoray._core.protocol.membership import Membership, NodesSeen
@@ -67,7 +66,6 @@ _LOCKSTEP_TIMEOUT = 30.0
 """Seconds between the first and the last process of a sharded replica to finish a request that they run together."""
 
 
-@old_members(CORE="TRAINABLE")
 class Stage(Enum):
     """What a replica does, in this order, before it joins the run."""
 

@@ -61,7 +61,7 @@ class HandshakeReply:
         weights, trainable: Number of the model's weights, and of those that are trained.
         tokens_per_example: Mean length of the training examples.
         host, pids: Machine and ids of the replica's processes.
-        eval_digest: Digest of what evaluations measure. Those that earlier releases gave it may follow, after spaces.
+        eval_digest: Digest of what evaluations measure.
         rows: Number of training examples.
         base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
         is_quantized: Whether the loaded model has layers of bitsandbytes, whose products round by the device.

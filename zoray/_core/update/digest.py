@@ -15,7 +15,6 @@ from functools import cache
 
 import torch
 
-from zoray._core.lookup.versions import Rule
 from zoray._core.system import pulse
 
 _CHUNK = 1 << 15
@@ -52,13 +51,13 @@ def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
     return int(total) % 2**64
 
 
-def base_tensor_digest(name: str, values: torch.Tensor, start: int, model_rules: int) -> int:
+def base_tensor_digest(name: str, values: torch.Tensor, start: int, by_index: bool = False) -> int:
     """Return a tensor's share in the digest of the base model that a run records. See `tensor_digest`.
 
-    Hashing the index of each weight takes longer than loading it. So from `model_rules: 6` on, r_i is the product of
+    Hashing the index of each weight takes longer than loading it. So without `by_index`, r_i is the product of
     two odd hashes: one of the name and i // 4096, and one of i % 4096 from a table.
     """
-    if not Rule.FAST_BASE_DIGEST.holds_in(model_rules):
+    if by_index:
         return tensor_digest(name, values, start)
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
     first_row, offset = divmod(start, _ROW)

@@ -25,7 +25,6 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.system.files import local_copy
 from zoray._core.user_code.pickles import forget_pickles, is_stub, load_on_use
 from zoray._core.user_code.restored import RestoringLoader, originals
@@ -217,12 +216,6 @@ def with_models(task: Any, move: Callable[[str], object]) -> dict[str, Any]:
 def short_name(name: str) -> str:
     """Return what the ledger and the metrics call a value of `task.reward`. A model's folder may move."""
     return name.rstrip("/").rpartition("/")[2]
-
-
-@versioned("rules", rules_2="_rewards:implementation")
-def implementation_of(name: str, rules: int) -> str:
-    """Return the function that a name stands for in a run with these `data_rules`."""
-    return name
 
 
 def source_digests(names: Mapping[str, str], folder: str | None) -> list[str]:

@@ -5,7 +5,7 @@ copied there. Objects without a module are pickled, and a *stub* stands for thei
 says in which pickle each name is. So a stub can be read without running anything. A pickle is named after its SHA-256,
 and holds a mapping of `module:name` to objects. Loading it also sets the variables that they use in the copied modules.
 
-Runs of release 0.4.0 have a stub in place of each of the program's modules, too.
+A stub may also stand in place of one of the program's own modules.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NotRequired, TypedDict
 
-from zoray._core.lookup.versions import frozen_part
+from zoray._core.user_code.moved import Unpickler
 from zoray._core.user_code.secret_references import MissingSecretError
 from zoray.errors import ConfigError, reason
 
@@ -198,7 +198,7 @@ def forget_pickles() -> None:
 @cache
 def _load(path: Path) -> tuple[dict[str, Any], dict[int, type]]:
     """Return the objects and the classes of a pickle. It is loaded once, so that they share their variables."""
-    unpickler = frozen_part("aliases:Unpickler")(io.BytesIO(read_pickle(path)))
+    unpickler: Any = Unpickler(io.BytesIO(read_pickle(path)))
     objects = unpickler.load()
     classes = {index: value for index, value in unpickler.memo.copy().items() if _lacks_module(value)}
     STORED_CLASSES.update({id(value): (path, index) for index, value in classes.items()})

@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from zoray._core.lookup.versions import versioned
 from zoray._core.user_code.calls import accepted, awaited, call_all
 from zoray._core.user_code.generators import seed_argument, seed_generators
 from zoray._core.user_code.host import LIMITS_ADVICE, OpenRequests, Outcome, Request, ServiceHost, ServiceProcess
@@ -55,14 +54,13 @@ class ToolProcesses(ServiceHost):
 
     Args:
         seconds: Timeout of a request.
-        rules: The run's `data_rules`. None: the newest.
     """
 
-    def __init__(self, toolbox: Toolbox, seconds: float, rules: int | None = None) -> None:
+    def __init__(self, toolbox: Toolbox, seconds: float) -> None:
         self._workers: dict[int, ServiceProcess] = {}
         self._open = OpenRequests(seconds)
         self._last_output = ""
-        super().__init__(partial(_service, toolbox, rules), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
+        super().__init__(partial(Service, toolbox), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
 
     def __call__(self, requests: Mapping[int, Request]) -> dict[int, Outcome]:
         """Run each row's request, all at the same time. A request names a method of `Service`.
@@ -121,11 +119,6 @@ class ToolProcesses(ServiceHost):
                 worker.kill()
             if worker is None or worker.pipe.closed:
                 self._workers[row] = self._fork()
-
-
-@versioned("rules", rules_4="_user_code:service")
-def _service(toolbox: Toolbox, rules: int | None) -> Service:
-    return Service(toolbox)
 
 
 class Service:

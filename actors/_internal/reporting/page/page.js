@@ -51,7 +51,7 @@ function tiles(run) {
     all.push(element("section", element("small", label), element("b", value), element("small", note)));
   const addChange = (label, values, format) => {
     const first = values.length > 1 && known(values[0]) ? `; ${format(values[0])} at step ${step[0]}` : "";
-    const note = known(step.at(-1)) ? `at step ${step.at(-1)}${first}` : ""; // a head of release 0.8.0 sends no step
+    const note = `at step ${step.at(-1)}${first}`;
     if (known(values.at(-1))) add(label, format(values.at(-1)), note);
   };
   const { step = [], loss = [], accuracy = [], score = [] } = run.evaluations;

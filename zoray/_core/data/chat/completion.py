@@ -17,7 +17,6 @@ from os.path import commonprefix
 from zoray._core.data.chat import turns
 from zoray._core.data.chat.renderer import MARKER, Renderer
 from zoray._core.data.chat.turns import Message, excerpt
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray.errors import DataError
 
 EXCLUDE = 'Give that message "weight": 0'
@@ -144,14 +143,13 @@ class Stops:
 
     Args:
         of_model: Ids in the model's `eos_token_id`.
-        rules: The run's `data_rules`.
 
     Attributes:
         ids: Id of each stop token, by its text.
         pattern: Pattern that finds them in a text.
     """
 
-    def __init__(self, renderer: Renderer, of_model: Sequence[int], rules: int = ANY_RULES) -> None:
+    def __init__(self, renderer: Renderer, of_model: Sequence[int]) -> None:
         tokenizer = renderer.source.tokenizer
         added = {number: token for number, token in tokenizer.added_tokens_decoder.items() if token.content.strip()}
         numbers = {token.content: number for number, token in added.items()}
@@ -171,7 +169,7 @@ class Stops:
         if self._of_call:
             self.ids[self._of_call] = numbers[self._of_call]
         self.pattern = any_of(self.ids)
-        self._marker = self._text_marker(rules)
+        self._marker = self._text_marker()
 
     def warnings(self) -> Iterator[str]:
         """Yield a sentence for each part of the template that a reader could find in the model's replies."""
@@ -206,8 +204,7 @@ class Stops:
             raise renderer.refusal(fault, "Set eos_token in the model's tokenizer_config.json")
         return prompt, self._without_marker(completion).rstrip() + token
 
-    @versioned("rules", rules_5="_chats:no_marker")
-    def _text_marker(self, rules: int) -> str:
+    def _text_marker(self) -> str:
         """Return the plain text with which the template ends an answer, as ChatML does without its tokens."""
         ending = self.pattern.split(_after_last_word(_sample(self._renderer, _ANSWER)))[0].strip()
         closes_own_opening = self._opening() and ending not in self._asked()  # as in <answer>...</answer>

@@ -24,7 +24,6 @@ from zoray._core.data.chat.turns import (
     parse_json,
     parse_turn,
 )
-from zoray._core.lookup.versions import ANY_RULES, versioned
 
 SYSTEM_COLUMNS = ("system", "system_prompt")
 
@@ -52,18 +51,13 @@ class Chat:
         return [turn.message for turn in self.turns]
 
 
-def is_chat(cell: Any, rules: int = 3) -> bool:
+def is_chat(cell: Any) -> bool:
     """Return whether a cell has messages: a list, one message, an object with `messages`, or a list as text."""
     if isinstance(cell, str):
-        return bool(_LOOKS_LIKE_CHAT.match(cell) and _has_role(cell, rules) and _HAS_CONTENT.search(cell))
+        return bool(_LOOKS_LIKE_CHAT.match(cell) and _HAS_LOOSE_ROLE.search(cell) and _HAS_CONTENT.search(cell))
     if isinstance(cell, dict):
         return not cell.keys().isdisjoint(("role", "from", "messages"))
-    return isinstance(cell, list) and bool(cell) and isinstance(cell[0], dict) and is_chat(cell[0], rules)
-
-
-@versioned("rules", rules_2="_chat_encoders:has_role")
-def _has_role(text: str, rules: int) -> bool:
-    return bool(_HAS_LOOSE_ROLE.search(text))
+    return isinstance(cell, list) and bool(cell) and isinstance(cell[0], dict) and is_chat(cell[0])
 
 
 def parsed_chat(cell: Any, place: str) -> Any:
@@ -149,9 +143,7 @@ def _row_columns(cell: Any, cells: Mapping[str, Any]) -> Mapping[str, Any]:
 def parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
     """Return the turns of a cell; a text is one message of that role."""
     if isinstance(cell, str):
-        is_json = is_chat(cell, ANY_RULES) and HAS_ROLE.search(
-            cell
-        )  # encoders parse the rest, as far as their rules do
+        is_json = is_chat(cell) and HAS_ROLE.search(cell)  # encoders parse the rest
         cell = parse_json(cell, "chat", place) if is_json else [{"role": role, "content": cell}]
     if isinstance(cell, dict):
         cell = cell.get("messages") or [cell]
@@ -193,7 +185,7 @@ def _history(cells: Mapping[str, Any], place: str) -> list[Turn]:
     for entry in as_list(cells["history"], "history", place):
         if isinstance(entry, list) and len(entry) == 2 and None not in entry:
             turns += [*parse_turns(entry[0], "user", place), *parse_turns(entry[1], "assistant", place)]
-        elif isinstance(entry, dict) and is_chat(entry, ANY_RULES):
+        elif isinstance(entry, dict) and is_chat(entry):
             turns.append(parse_turn(entry, f"{place}, column history"))
         else:
             what = f"The history has {excerpt(entry)}, which is neither a pair of texts nor a message."

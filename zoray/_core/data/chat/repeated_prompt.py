@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from zoray._core.data.chat.messages import end_of_repeated_prompt, parse_turns
 from zoray._core.data.chat.turns import Turn
-from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 READ_ONCE = "answers that begin with their prompt", "The model reads it once."
@@ -56,8 +55,7 @@ class Exchange(NamedTuple):
     is_split: bool = False
 
 
-@versioned("rules", rules_4="_repeated_prompt:as_given")
-def with_one_prompt(prompt: Any, answers: list[Any], is_plain: bool, place: str, rules: int) -> Exchange:
+def with_one_prompt(prompt: Any, answers: list[Any], is_plain: bool, place: str) -> Exchange:
     """Return a prompt and its completion, or its preferences, without a second copy of the prompt.
 
     An answer may rightly begin with the words of its question. So a single one needs more evidence than several.

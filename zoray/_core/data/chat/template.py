@@ -23,7 +23,6 @@ from zoray._core.data.chat.completion import Stops, any_of, prompt_and_completio
 from zoray._core.data.chat.messages import Chat
 from zoray._core.data.chat.renderer import Renderer, TemplateSource
 from zoray._core.data.chat.turns import TAGS, Message, Span, Turn, excerpt, thinking_turns
-from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError, ModelError
 
 if TYPE_CHECKING:
@@ -144,7 +143,6 @@ class ChatTemplate:
         source: A template to use in place of the tokenizer's.
         variables: The template's variables, unless a chat has its own.
         eos_tokens: Ids at which the model stops, besides the tokenizer's EOS token.
-        rules: The run's `data_rules`.
 
     Raises:
         ModelError: There is no chat template.
@@ -157,7 +155,6 @@ class ChatTemplate:
         source: str | None = None,
         variables: Mapping[str, Any] | None = None,
         eos_tokens: Sequence[int] = (),
-        rules: int = ANY_RULES,
     ) -> None:
         if not (source or tokenizer.chat_template):
             raise ModelError(
@@ -169,7 +166,6 @@ class ChatTemplate:
         self._source = TemplateSource(tokenizer, source)
         self._variables = dict(variables or {})
         self._eos_tokens = eos_tokens
-        self._rules = rules
         self._skeleton = lru_cache(maxsize=_KEPT_SHAPES)(self._make_skeleton)
         self._checked: set[Hashable] = set()
 
@@ -236,7 +232,7 @@ class ChatTemplate:
 
     @cached_property
     def _stops(self) -> Stops:
-        return Stops(self._renderer(Chat((), "task.chat_template_kwargs")), self._eos_tokens, self._rules)
+        return Stops(self._renderer(Chat((), "task.chat_template_kwargs")), self._eos_tokens)
 
     @cached_property
     def _shapes(self) -> Shapes:

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 Message = dict[str, Any]
@@ -208,8 +207,7 @@ def _is_trained(raw: Mapping[str, Any], place: str) -> bool:
     return not masked and all(flags.values())
 
 
-@versioned("rules", rules_2="_chat_encoders:keep_range_flags")
-def read_range_flags(messages: Any, rules: int) -> None:
+def read_range_flags(messages: Any) -> None:
     """Replace texts such as "false" in the flags of Axolotl's ranges. `parse_turn` reports what is malformed."""
     for message in messages if isinstance(messages, list) else [messages]:
         for name in message.keys() & _RANGE_KEYS if isinstance(message, dict) else ():

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from zoray._core.data.class_labels.label_counts import LabelCount
 from zoray._core.data.labels import find_label, integer, is_missing, is_score, label_key, no_label, spelling
-from zoray._core.lookup.versions import ANY_RULES, Rule
 from zoray.errors import DataError, shorten
 
 _MAYBE_MISSING = ("none", "nil", "?", "-", "--", ".", "missing")
@@ -30,8 +29,8 @@ def numerals(count: int) -> list[str]:
     return [str(number) for number in range(count)]
 
 
-def by_rules_2(
-    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str], rules: int = 6
+def number_classes(
+    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str]
 ) -> Numbering:
     """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
@@ -40,7 +39,6 @@ def by_rules_2(
         declared: Names of a `ClassLabel` in the data files.
         trained: Classes of the checkpoint's head.
         warnings: List to which warnings are appended.
-        rules: The run's `data_rules`.
 
     Raises:
         DataError: A label is missing, is a score, or is no number of a declared class.
@@ -51,18 +49,18 @@ def by_rules_2(
             numbering = _from_checkpoint_numbers(labels, trained, warnings)
         if numbering is not None:
             return numbering
-    return _from_declared(labels, declared) if declared else _from_labels(labels, warnings, rules)
+    return _from_declared(labels, declared) if declared else _from_labels(labels, warnings)
 
 
 def from_run_file(labels: list[LabelCount], declared: list[str] | None, given: list[str]) -> Numbering:
     """Return the classes of `task.labels`. A number means the name that the files declare for it, or else a place."""
     numbers = class_positions(given)
     if all(integer(label_key(name)) is None for name in given):
-        meanings = [find_label(name, tuple(given), ANY_RULES) for name in declared or given]
+        meanings = [find_label(name, tuple(given)) for name in declared or given]
         numbers |= {str(number): numbers[name] for number, name in enumerate(meanings) if name}
     known = tuple(numbers)
     for label in labels:
-        match = find_label(label.text, known, ANY_RULES)
+        match = find_label(label.text, known)
         if match is None:
             what = f"The label {label.text!r:.60} is not among task.labels: {shorten(given)}."
             advice = "Add it there, or change the row. For cells with several labels, set task.multi_label."
@@ -79,7 +77,7 @@ def _from_checkpoint_names(
         meanings = {text: declared[number] for text, number in _from_declared(labels, declared).numbers.items()}
     else:
         meanings = {label.text: label.text for label in labels}
-    matches = {text: find_label(meaning, tuple(trained), ANY_RULES) for text, meaning in meanings.items()}
+    matches = {text: find_label(meaning, tuple(trained)) for text, meaning in meanings.items()}
     if not all(matches[label.text] for label in labels):
         return None
     by_name = class_positions(trained)
@@ -122,7 +120,7 @@ def _from_declared(labels: list[LabelCount], declared: list[str]) -> Numbering:
     return Numbering(declared, numbers)
 
 
-def _from_labels(labels: list[LabelCount], warnings: list[str], rules: int) -> Numbering:
+def _from_labels(labels: list[LabelCount], warnings: list[str]) -> Numbering:
     """Return a class for each label. Integers from 0 are the numbers of the classes, and all other labels are names."""
     groups: _Groups = {}
     for label in labels:
@@ -135,10 +133,8 @@ def _from_labels(labels: list[LabelCount], warnings: list[str], rules: int) -> N
         # Codes such as 01 and 02 keep their zeros.
         keep_spelling = not has_variants and all(map(str.isdecimal, names.values()))
         names = {key: names.get(key, key) if keep_spelling else key for key in keys}
-    elif has_variants or Rule.ONE_CLASS_ORDER.holds_in(rules):
-        keys = sorted(groups)  # how a row spells its label must not decide the order
     else:
-        keys = sorted(groups, key=lambda key: names[key])
+        keys = sorted(groups)  # how a row spells its label must not decide the order
     ordered = [names[key] for key in keys]
     by_label = {label.text: number for number, key in enumerate(keys) for label in groups.get(key, ())}
     return Numbering(ordered, class_positions(ordered) | by_label)

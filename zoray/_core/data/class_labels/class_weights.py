@@ -9,7 +9,6 @@ from zoray._core.data import DataConfig
 from zoray._core.data.class_labels.class_numbering import class_positions, from_run_file
 from zoray._core.data.class_labels.classes import Classes, read_classes
 from zoray._core.data.labels import find_label
-from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray.errors import ConfigError, shorten
 
@@ -69,7 +68,7 @@ def _by_number(given: Mapping[str, float], numbers: Mapping[str, int]) -> dict[i
     known = tuple(numbers)
     named: dict[int, str] = {}
     for name in given:
-        label = name if name in numbers else find_label(name, known, ANY_RULES)
+        label = name if name in numbers else find_label(name, known)
         if label is None:
             what = f"task.class_weight has a weight for {name!r:.60}, which is no class."
             raise ConfigError(what, where="task.class_weight", advice=f"Write one of {shorten(list(known))}.")

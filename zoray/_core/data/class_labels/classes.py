@@ -13,7 +13,6 @@ from zoray._core.data.class_labels.label_sets import several_labels
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import integer, is_missing, label_key, no_label, spelling
 from zoray._core.data.source import class_names, find_files
-from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.heads import checkpoint_classes
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.section import named
@@ -31,7 +30,6 @@ class Classes:
         numbers: Class of each spelling in the training data, and of other labels that held-out data may have.
         rows: Number of training rows of each class.
         warnings: What the user should know about the labels.
-        rules: The run's `data_rules`.
         vectors: Whether each cell has a 0 or 1 for every class.
     """
 
@@ -39,11 +37,7 @@ class Classes:
     numbers: dict[str, int]
     rows: list[int]
     warnings: list[str] = field(default_factory=list, compare=False)
-    rules: int = 3
     vectors: bool = False
-
-    def __post_init__(self) -> None:
-        follow_rules(self, self.rules)
 
     @property
     def count(self) -> int:
@@ -86,7 +80,6 @@ class Classes:
         )
 
 
-@versioned("config.data_rules", rules_1="_data:read_classes")
 def read_classes(config: DataConfig) -> Classes:
     """Return `task.labels`, the classes of the training data, or those of a trained classifier that has their labels.
 
@@ -95,41 +88,41 @@ def read_classes(config: DataConfig) -> Classes:
     """
     task = config.task
     assert isinstance(task, ClassificationTask)
-    files = find_files(task.train, rules=config.data_rules)
-    labels = count_labels(files, task, config.data_rules)
+    files = find_files(task.train)
+    labels = count_labels(files, task)
     where = f"{named(task.train)}, column {task.label_column}"
     warnings: list[str] = []
-    declared = _declared(task, files, config.data_rules)
+    declared = _declared(task, files)
     if task.eval:
         # Only to refuse held-out data that declare other classes.
-        held_out = find_files(task.eval, rules=config.data_rules, held_out=True)
-        _declared(task, [*files, *held_out], config.data_rules)
+        held_out = find_files(task.eval, held_out=True)
+        _declared(task, [*files, *held_out])
     if task.labels:
         labels = [label for label in labels if label.text or not task.multi_label]
         numbering = class_numbering.from_run_file(labels, declared, task.labels)
-        classes = _counted(numbering, labels, config.data_rules)
-        classes.vectors = bool(task.multi_label and vector_width(files, task, config.data_rules))
+        classes = _counted(numbering, labels)
+        classes.vectors = bool(task.multi_label and vector_width(files, task))
         return classes
     trained = checkpoint_classes(config.model_keys)
     width = None
     if task.multi_label:
         labels = _without_empty(labels, where, warnings)
-        if width := vector_width(files, task, config.data_rules):
+        if width := vector_width(files, task):
             trained = trained if trained and len(trained) == width else None
             declared = trained or class_numbering.numerals(width)
     if not declared:
         _check_single_labels(config, labels, trained or [], warnings)
-    numbering = class_numbering.by_rules_2(labels, declared, trained, warnings, config.data_rules)
-    classes = with_rows(numbering, labels, where, config.data_rules)
+    numbering = class_numbering.number_classes(labels, declared, trained, warnings)
+    classes = with_rows(numbering, labels, where)
     classes.vectors = width is not None
     warnings += _spelling_warnings(classes, labels) + _size_warnings(classes, labels)
     classes.warnings = [f"{where}: {text}" for text in warnings]
     return classes
 
 
-def _declared(task: ClassificationTask, files: list[stores.File], rules: int) -> list[str] | None:
+def _declared(task: ClassificationTask, files: list[stores.File]) -> list[str] | None:
     """Return the names that the files give to the numbers of the classes, if they do."""
-    parts = files_by_form(task, files, rules)
+    parts = files_by_form(task, files)
     declared = [names for form, of_form in parts if (names := class_names(of_form, form.label_column))]
     for names in declared:
         if names != declared[0]:
@@ -150,7 +143,6 @@ def _without_empty(labels: list[LabelCount], where: str, warnings: list[str]) ->
     return labels
 
 
-@versioned("config.data_rules", rules_2="_tables:unchecked")
 def _check_single_labels(config: DataConfig, labels: list[LabelCount], trained: list[str], warnings: list[str]) -> None:
     """Refuse a class that is clearly several labels, and warn of one that may be."""
     task = config.task
@@ -168,19 +160,19 @@ def _check_single_labels(config: DataConfig, labels: list[LabelCount], trained: 
         warnings.append(f"{what}, and is one class. {evidence.advice}")
 
 
-def with_rows(numbering: class_numbering.Numbering, labels: list[LabelCount], where: str, rules: int) -> Classes:
+def with_rows(numbering: class_numbering.Numbering, labels: list[LabelCount], where: str) -> Classes:
     """Return the classes with the number of rows of each, and refuse data that have only one."""
-    classes = _counted(numbering, labels, rules)
+    classes = _counted(numbering, labels)
     if sum(map(bool, classes.rows)) == 1:
         advice = "A classifier needs rows of at least two classes. Add some, or name another task.label_column."
         raise DataError(f"Every row has the label {labels[0].text}.", where=where, advice=advice)
     return classes
 
 
-def _counted(numbering: class_numbering.Numbering, labels: list[LabelCount], rules: int) -> Classes:
+def _counted(numbering: class_numbering.Numbering, labels: list[LabelCount]) -> Classes:
     """Return the classes with the number of rows of each."""
     names, numbers = numbering
-    classes = Classes(names, numbers, [0] * len(names), rules=rules)
+    classes = Classes(names, numbers, [0] * len(names))
     for label in labels:
         classes.rows[numbers[label.text]] += label.rows
     return classes

@@ -18,8 +18,7 @@ from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
 from zoray._core.data.parts.contents import Shared, local_key
 from zoray._core.data.preparation import current_preparation
-from zoray._core.data.source import find_files, lookahead_rules, read_rows
-from zoray._core.lookup.versions import versioned
+from zoray._core.data.source import find_files, read_rows
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.system import files as stores
@@ -41,7 +40,7 @@ class LabelCount:
     place: str
 
 
-def count_labels(files: list[stores.File], task: ClassificationTask, rules: int) -> list[LabelCount]:
+def count_labels(files: list[stores.File], task: ClassificationTask) -> list[LabelCount]:
     """Return the labels of some files, in the order of their first rows.
 
     With `task.multi_label`, the rows without a label are counted under the empty text.
@@ -49,20 +48,20 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
     Raises:
         DataError: The files cannot be read or have too many labels, or the cache cannot be written.
     """
-    recipe = [_CACHE_VERSION, of_section(task), rules]
+    recipe = [_CACHE_VERSION, of_section(task)]
     cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{local_key(files, recipe)}.json"
 
     def own() -> list[LabelCount]:
         labels = _parsed(cached.read_bytes()) if cached.exists() else None
         if labels is None:
-            labels = _count(files, task, rules)
+            labels = _count(files, task)
             _write_cache(cached, _as_json(labels))
         return labels
 
     run = current_preparation().run_for(files)
     if run is None or (cached.exists() and not run.may_write):
         return own()
-    shared = Shared(run, files, recipe, lambda: find_files(task.train, rules=rules))
+    shared = Shared(run, files, recipe, lambda: find_files(task.train))
     name = f"{shared.key}.json"
     # A run's counts are not cached: other runs would trust them.
     with run.turn(shared.key, lambda: _parsed(shared.run.read(name))) as labels:
@@ -83,25 +82,25 @@ def _parsed(content: bytes | None) -> list[LabelCount] | None:
     return None
 
 
-def _count(files: list[stores.File], task: ClassificationTask, rules: int) -> list[LabelCount]:
+def _count(files: list[stores.File], task: ClassificationTask) -> list[LabelCount]:
     counts: dict[str, LabelCount] = {}
-    for text, place, column in with_progress(_labels(files, task, rules), "counting the labels", "labels"):
+    for text, place, column in with_progress(_labels(files, task), "counting the labels", "labels"):
         if text not in counts:
             counts[text] = LabelCount(text, 0, f"{place}, column {column}")
-            if _too_many(len(counts), rules):
+            if len(counts) > MAX_CLASSES:
                 what = f"There are more than {MAX_CLASSES:,} different labels, such as {text!r:.60}."
                 raise DataError(what, where=counts[text].place, advice="Name a column of classes in task.label_column.")
         counts[text].rows += 1
     return list(counts.values())
 
 
-def _labels(files: list[stores.File], task: ClassificationTask, rules: int) -> Iterator[tuple[str, str, str]]:
+def _labels(files: list[stores.File], task: ClassificationTask) -> Iterator[tuple[str, str, str]]:
     """Yield each label of each row, with the row's place and the column."""
-    width = vector_width(files, task, rules) if task.multi_label else None
-    for form, of_form in files_by_form(task, files, rules):
+    width = vector_width(files, task) if task.multi_label else None
+    for form, of_form in files_by_form(task, files):
         column = form.label_column
         # All of the task's columns are asked for, because they decide which sheet of a workbook is read.
-        for cells, place in read_rows(of_form, form.columns, rules=rules):
+        for cells, place in read_rows(of_form, form.columns):
             if not task.multi_label:
                 yield label_text(cells[column]), place, column
                 continue
@@ -122,21 +121,16 @@ def label_set_of(cell: Any, form: ClassificationTask, width: int | None, place: 
     return [str(number) for number, flag in enumerate(flags) if flag]
 
 
-def vector_width(files: list[stores.File], task: ClassificationTask, rules: int) -> int | None:
+def vector_width(files: list[stores.File], task: ClassificationTask) -> int | None:
     """Return the number of classes if the cells are multi-hot vectors, and None if they list their labels."""
-    form, of_form = files_by_form(task, files, rules)[0]
-    for cells, place in read_rows(of_form, form.columns, rules=lookahead_rules(rules)):
+    form, of_form = files_by_form(task, files)[0]
+    for cells, place in read_rows(of_form, form.columns):
         flags = as_flags(split_labels(cells[form.label_column], form.label_separator, place))
         if flags is None:
             return None
         if sorted(flags) != [False, True]:  # [0, 1] may be either
             return len(flags)
     return 2
-
-
-@versioned("rules", rules_1="_data:too_many_labels")
-def _too_many(labels: int, rules: int) -> bool:
-    return labels > MAX_CLASSES
 
 
 def _write_cache(path: Path, text: str) -> None:

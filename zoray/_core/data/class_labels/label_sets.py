@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.labels import label_key
-from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.prompt import label_text
 from zoray.errors import DataError
 
@@ -89,7 +88,7 @@ def _joined_by(separator: str, cells: list[str]) -> Evidence | None:
 def _as_list(cell: Any) -> Any:
     if isinstance(cell, str | dict) and (choices := _CHOICES.fullmatch(str(cell))):
         cell = choices[1]
-    return as_texts(as_text(cell, ANY_RULES), ANY_RULES)
+    return as_texts(as_text(cell))
 
 
 def _parts(cell: str, separator: str) -> list[str]:

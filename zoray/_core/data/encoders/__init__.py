@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.masked import MaskedEncoder
-from zoray._core.lookup.versions import versioned
 from zoray._core.models.masked import check_mask, is_masked
 from zoray._core.models.source import require_vocabulary
 from zoray._core.schema import RunConfig
@@ -21,18 +20,13 @@ if TYPE_CHECKING:
 
 def make_encoder(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
     """Return the encoder of a run's task. That of a classification with a head only reads rows."""
-    _check_tokenizer(config, tokenizer)
+    if is_built_in(config.task):  # a user's task may make its tokens without the tokenizer
+        require_vocabulary(config.model_keys.model, tokenizer)
     check_mask(config.model_keys)
     if is_masked(config.model_keys):
         return MaskedEncoder(config, tokenizer)
     encoder: Encoder = class_of(config.task.encoder)(config, tokenizer)
     return encoder
-
-
-@versioned("config.data_rules", rules_5="_tokens:any_tokenizer")
-def _check_tokenizer(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
-    if is_built_in(config.task):  # a user's task may make its tokens without the tokenizer
-        require_vocabulary(config.model_keys.model, tokenizer)
 
 
 def is_built_in(section: TaskSection) -> bool:

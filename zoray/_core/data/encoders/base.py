@@ -21,10 +21,10 @@ from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray._core.data.tokens import Example
 from zoray._core.data.unused import UnusedColumns, warn_of_class_numbers, warn_of_labels
-from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.traits import Trait
 from zoray._core.system.files import File
 from zoray.errors import DataError
 
@@ -53,7 +53,6 @@ class Encoder(Generic[_Section]):
 
     Attributes:
         task: The section `task` of the configuration.
-        rules: The run's `data_rules`.
         seq2seq: Whether the model is an encoder-decoder. An example is then its source, and from `start` its target.
         masked: Whether the model is a masked language model. An example then has its mask at `start`.
         prefix_length: Number of tokens in the few-shot prefix that all prompts share. Truncation keeps it.
@@ -78,12 +77,11 @@ class Encoder(Generic[_Section]):
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.task = cast(_Section, config.task)
         self.tokenizer = tokenizer
-        self.rules = config.data_rules
         self.model = config.model
         self.seq2seq = is_seq2seq(config.model_keys)
+        self.traits = config.traits
         self._privacy_unit = config.privacy.unit if config.privacy else None
         self._config = config  # for the chat template. Other keys must become attributes here, which caches go by
-        follow_rules(self, self.rules)
 
     @property
     def reads_all_columns(self) -> bool:
@@ -97,9 +95,9 @@ class Encoder(Generic[_Section]):
             DataError: They cannot be read, or no training row has a column that the prompt asks for.
         """
         task = self._config.task if self.task.classifies else self.task  # the split decides the few-shot examples
-        rows = rows_of_side(self._rows(files, warn, held_out), task, held_out, self.rules, warn)
+        rows = rows_of_side(self._rows(files, warn, held_out), task, held_out, warn)
         names = sorted(columns(self._prompt_template) - getattr(self.task, "given", set()))
-        return counting_blank(rows, names, warn, keeps_empty_rows(self.task, self.rules)) if names else rows
+        return counting_blank(rows, names, warn, keeps_empty_rows(self.task)) if names else rows
 
     def _rows(self, files: list[File], warn: Callable[[str], None], held_out: bool) -> Iterator[Row]:
         needed = self.task.columns
@@ -117,9 +115,8 @@ class Encoder(Generic[_Section]):
             files,
             needed,
             self.reads_all_columns,
-            rules=self.rules,
             warn=warn,
-            keep_empty=keeps_empty_rows(self.task, self.rules),
+            keep_empty=keeps_empty_rows(self.task),
             see=None if may_use_any else unused.see,
         )
         try:
@@ -158,10 +155,10 @@ class Encoder(Generic[_Section]):
 
     def text(self, prompt: str, cells: Cells, place: str) -> str:
         """Return a prompt's text for a row."""
-        text = render(prompt, cells, place, self.rules)
+        text = render(prompt, cells, place)
         for name in columns(prompt):
             cell = cells.get(name)
-            if isinstance(cell, str) and is_chat(cell, self.rules) and cell in text:
+            if isinstance(cell, str) and is_chat(cell) and cell in text:
                 what = f"The column {name!r} has a list of messages, {excerpt(cell)}, and this prompt needs a text."
                 advice = f"Let task.prompt be '{{{name}}}' alone, with task.kind causal_lm, multiple_choice or reward."
                 raise DataError(what, where=place, advice=advice)
@@ -174,15 +171,14 @@ class Encoder(Generic[_Section]):
             if expression.endswith("[:-1]") and (messages := self._unanswered(expression, cells, place)):
                 return messages
             value = cells.get(expression) if expression in cells else evaluate(expression, cells, place)
-            if is_chat(value, self.rules) and (expression in cells or not isinstance(value, str)):
+            if is_chat(value) and (expression in cells or not isinstance(value, str)):
                 return parsed_chat(value, place)
         return self.text(self._prompt_template, cells, place)
 
-    @versioned("self.rules", rules_5="_chats:plain_slice")
     def _unanswered(self, expression: str, cells: Cells, place: str) -> list[Any] | None:
         """Return the chat of `messages[:-1]`. One that ends with a question has no answer to lose, and stays whole."""
         cell = cells.get(expression.removesuffix("[:-1]"))
-        messages = parsed_chat(cell, place) if is_chat(cell, self.rules) else None
+        messages = parsed_chat(cell, place) if is_chat(cell) else None
         if not isinstance(messages, list):
             return None
         return messages[:-1] if is_of_assistant(messages[-1]) else messages
@@ -198,7 +194,6 @@ class Encoder(Generic[_Section]):
         named |= {name.lower() for name in cells if name.lower() in SYSTEM_COLUMNS and self._repeats(cells, name)}
         return {name: cell for name, cell in cells.items() if name.lower() not in named}
 
-    @versioned("self.rules", rules_3="_texts:repeats_system_prompt")
     def _repeats(self, cells: Cells, name: str) -> bool:
         """Return whether a column of the prompt begins with the lines of the system prompt in another column."""
         system = cells[name]
@@ -207,15 +202,13 @@ class Encoder(Generic[_Section]):
         texts = [cells.get(column) for column in columns(self._prompt_template)]
         return any(isinstance(text, str) and text.lstrip().startswith(f"{system.strip()}\n") for text in texts)
 
-    @versioned("self.rules", rules_3="_texts:never")
     def is_formatted(self, text: str) -> bool:
         """Return whether a text has been through the run's chat template already."""
         return self.has_template and self.template.has_formatted(text)
 
-    @versioned("self.rules", rules_3="_texts:never")
     def _is_continued(self, text: str) -> bool:
         """Return whether the answer follows a prompt directly: TRL's column `prompt`, or a cell that is formatted."""
-        column = sole_expression(self._prompt_template)
+        column = None if Trait.SPACED_ANSWERS in self.traits else sole_expression(self._prompt_template)
         return column is not None and (column.lower() == "prompt" or self.is_formatted(text))
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
@@ -276,8 +269,8 @@ class Encoder(Generic[_Section]):
         ]
         if self.seq2seq:
             prompts, answers, places = map(list, zip(*clipped_pairs, strict=True))
-            sources = tokens.without_frame(self.tokenizer, prompts, self.rules)
-            targets = tokens.without_frame(self.tokenizer, answers, self.rules, "text_target")
+            sources = tokens.without_frame(self.tokenizer, prompts)
+            targets = tokens.without_frame(self.tokenizer, answers, "text_target")
             examples = tokens.encode_pairs(self.tokenizer, list(zip(sources, targets, places, strict=True)), length)
         else:
             with_spaces = [
@@ -291,7 +284,7 @@ class Encoder(Generic[_Section]):
                 reserved,
                 self.prefix_length,
                 whole_words=whole_words,
-                one_bos=True,
+                one_bos=Trait.DOUBLE_BOS not in self.traits,
                 spaced=False,
             )
         return [
@@ -319,7 +312,6 @@ class Encoder(Generic[_Section]):
         of_pairs = iter(self.encode_pairs(pairs, reserved, whole_words))
         return [list(islice(of_chats, count)) if count else [next(of_pairs)] for count in text_counts]
 
-    @versioned("self.rules", rules_2="_chat_encoders:chat_examples")
     def _encode_chats(self, texts: Sequence[tuple[Rendered, str]]) -> list[Example]:
         if not texts:
             return []

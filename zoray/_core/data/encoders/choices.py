@@ -22,10 +22,10 @@ from zoray._core.data.labels import find_label, integer, label_key, number_of_la
 from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.models.masked import is_masked
 from zoray._core.schema.prompt import MASK, evaluate
 from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
+from zoray._core.schema.traits import Trait
 from zoray._core.system.files import File
 from zoray.errors import DataError
 
@@ -50,7 +50,9 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         self._has_words = isinstance(config.task, LabelWordsTask)
-        self._shares_prompt = _shares_prompt(config) and not self.seq2seq
+        # A row's choices are cut together. Label words reserve the same room in all rows instead.
+        are_together = isinstance(config.task, MultipleChoiceTask) and Trait.SEPARATE_CHOICES not in config.traits
+        self._shares_prompt = are_together and not self.seq2seq
         self._are_answers = self._shares_prompt and _has_preferences(config)
         self._eos = str(tokenizer.eos_token or "") if self._are_answers else ""
         self._template_text = template_text(config, tokenizer)
@@ -137,7 +139,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         """Return the prompt with each choice, and the indices of the right ones."""
         task = self.task
         if isinstance(task, LabelWordsTask):
-            right = {number_of_label(task, cells, place, self.rules)}
+            right = {number_of_label(task, cells, place)}
             prompt = self.text(task.prompt, cells, place)
             return [(prompt, word, place) for word in task.label_words.values()], right
         (question, choices, _, is_split), right = self._exchange(task, cells, place)
@@ -157,12 +159,12 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
 
     def _exchange(self, task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[Exchange, set[int]]:
         """Return a row's prompt and what continues it for each choice, and the indices of the right ones."""
-        choices, right = choices_of(task, cells, place, self.rules)
+        choices, right = choices_of(task, cells, place)
         choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
         question = None if task.prompt is None else self.prompt(cells, place)
         if question is None or not self._are_answers:
             return Exchange(question, choices), right
-        return with_one_prompt(question, choices, not task.chat, place, self.rules), right
+        return with_one_prompt(question, choices, not task.chat, place), right
 
     def _markup(self, cells: Cells, place: str) -> Iterator[str]:
         assert isinstance(self.task, MultipleChoiceTask)
@@ -183,7 +185,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
 
     def _continuation(self, choice_text: str, choice: Any, cells: Cells, place: str) -> Any:
         """Return what continues the prompt for a choice: a text, or messages."""
-        if is_chat(choice, self.rules) and choice_text == "{choice}":
+        if is_chat(choice) and choice_text == "{choice}":
             return parsed_chat(choice, place)
         return self.text(choice_text, {**cells, "choice": choice}, place)
 
@@ -210,12 +212,6 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         }
 
 
-@versioned("config.data_rules", rules_2="_chat_encoders:shares_prompt")
-def _shares_prompt(config: DataConfig) -> bool:
-    """Return whether a row's choices are cut together. Label words reserve the same room in all rows instead."""
-    return isinstance(config.task, MultipleChoiceTask)
-
-
 def _has_preferences(config: DataConfig) -> bool:
     """Return whether choices are whole answers: the loss is DPO's, or the right one is always in the same column."""
     task = config.task
@@ -224,7 +220,7 @@ def _has_preferences(config: DataConfig) -> bool:
     return is_fixed or config.loss == "dpo"
 
 
-def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int) -> tuple[list[Any], set[int]]:
+def choices_of(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[list[Any], set[int]]:
     """Return the choices of a row, each a text or messages, and the numbers of the right ones.
 
     Raises:
@@ -234,17 +230,15 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int) -
         given = evaluate(task.choices, cells, place)
     else:
         given = [evaluate(expression, cells, place) for expression in task.choices]
-    choices = as_texts(given, rules)
-    are_choices = isinstance(choices, list) and all(
-        isinstance(choice, str) or is_chat(choice, ANY_RULES) for choice in choices
-    )
+    choices = as_texts(given)
+    are_choices = isinstance(choices, list) and all(isinstance(choice, str) or is_chat(choice) for choice in choices)
     if not are_choices or len(choices) < 2:
         raise refusals.no_choices(task, given, place)
     answer = evaluate(task.answer, cells, place)
     has_numbers = isinstance(given, list) and given != choices
     if isinstance(task.choices, list) and task.answer in task.choices:  # it names a column, whatever that holds
         return choices, {task.choices.index(task.answer)} if has_numbers else _exactly(choices, answer)
-    named = as_text(answer, ANY_RULES) if has_numbers else answer
+    named = as_text(answer) if has_numbers else answer
     right = _exactly(choices, named) or _loosely(choices, named)
     if not right:
         raise refusals.unknown_answer(task, answer, choices, place)
@@ -258,7 +252,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int) -
 
 def _exactly(choices: list[Any], answer: Any) -> set[int]:
     """Return the indices of the choices that an answer, or one of several, names by text or by number."""
-    if isinstance(answer, list) and not is_chat(answer, ANY_RULES):
+    if isinstance(answer, list) and not is_chat(answer):
         return {index for element in answer for index in _exactly(choices, element)}
     if answer in choices:
         return {i for i, choice in enumerate(choices) if choice == answer}
@@ -268,7 +262,7 @@ def _exactly(choices: list[Any], answer: Any) -> set[int]:
 
 def _loosely(choices: list[Any], answer: Any) -> set[int]:
     """Return the choices for an answer such as `1.0`, ` paris` or `B`, unless it has several readings."""
-    answer = as_texts(answer, ANY_RULES)
+    answer = as_texts(answer)
     if isinstance(answer, list):
         parts = [_loosely(choices, element) for element in answer]
         return set().union(*parts) if all(parts) else set()
@@ -376,7 +370,7 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
     task = config.task
     assert isinstance(task, LabelWordsTask)
     reader = Encoder(config, tokenizer)
-    rows = reader.read(find_files(task.train, rules=reader.rules), warn=lambda warning: None)
+    rows = reader.read(find_files(task.train), warn=lambda warning: None)
     pools: dict[str, list[str]] = {label: [] for label in task.label_words}
     masked = is_masked(config.model_keys)
 
@@ -388,7 +382,7 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
     for number, (cells, place) in enumerate(rows):
         if number >= _ROWS and all(len(pool) >= per_label for pool in pools.values()):
             break
-        label = find_label(cells[task.label_column], tuple(task.label_words), reader.rules)
+        label = find_label(cells[task.label_column], tuple(task.label_words))
         if label is not None and (number < _ROWS or len(pools[label]) < per_label):
             pools[label].append(answered(cells, place, task.label_words[label]) + "\n\n")
 

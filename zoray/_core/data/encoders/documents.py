@@ -11,7 +11,6 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.chat.turns import excerpt
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, common_tokens, token_ids, without_second_bos
-from zoray._core.lookup.versions import follow_rules, versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
@@ -30,17 +29,15 @@ _TOKEN_BOUNDARIES = (re.compile(r"(?<=\w) (?=\w)"), re.compile(r"(?<=[^\W\d_])[\
 
 
 class Documents:
-    """The documents in a column. `rules` is the run's `data_rules`."""
+    """The documents in a column."""
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, column: str, rules: int) -> None:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, column: str) -> None:
         self._tokenizer = tokenizer
         self._column = column
-        self._rules = rules
-        follow_rules(self, rules)
 
     def is_document(self, cell: Any) -> bool:
         """Return whether a cell is plain text, and not a chat."""
-        return isinstance(cell, str) and not is_chat(cell, self._rules)
+        return isinstance(cell, str) and not is_chat(cell)
 
     def split(self, rows: Iterator[Row]) -> Iterator[Row]:
         """Cut documents into pieces whose tokens are those of the whole. A reader's own pieces are joined first.
@@ -144,13 +141,11 @@ class Documents:
                 advice="Name the column with the text in task.text_column.",
             )
 
-    @versioned("self._rules", rules_3="_texts:never")
     def _has_ended(self, text: str) -> bool:
         """Return whether a text spells out the EOS token at its end. A chat template may put a line break after it."""
         eos = self._tokenizer.eos_token
         return bool(eos) and text.rstrip().endswith(str(eos))
 
-    @versioned("self._rules", rules_2="_chat_encoders:sequence_start")
     def _sequence_start(self, document: list[int]) -> list[int]:
         """Return the BOS token that the tokenizer puts before every text, or that the first document spells out."""
         (plain,) = token_ids(self._tokenizer, ["a"])

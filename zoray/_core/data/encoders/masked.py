@@ -79,7 +79,7 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         for chunk in chunks(rows):
             for prompt, (cells, place) in zip(self.prompts(chunk), chunk, strict=True):
-                right = number_of_label(self.task, cells, place, self.rules)
+                right = number_of_label(self.task, cells, place)
                 correct = [int(number == right) for number in range(len(self.words))]
                 yield {
                     "tokens": prompt["tokens"],

@@ -10,7 +10,6 @@ from zoray._core.data.cells import as_texts, is_blank
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.labels import UNLABELED
 from zoray._core.data.source import Cells
-from zoray._core.lookup.versions import ANY_RULES
 from zoray._core.schema.prompt import columns
 from zoray._core.schema.tasks.supervised import MultipleChoiceTask
 from zoray.errors import DataError
@@ -97,9 +96,9 @@ def no_choices(task: MultipleChoiceTask, given: Any, place: str) -> DataError:
     if len(task.choices) == 1:
         advice = f"If it has all choices, write {setting('choices', task.choices[0])}. Or list a column for each."
         return DataError(f"task.choices lists only {task.choices[0]}.", where=place, advice=advice)
-    cells = zip(task.choices, as_texts(given, ANY_RULES), strict=True)
-    faulty = ((name, cell) for name, cell in cells if not (isinstance(cell, str) or is_chat(cell, ANY_RULES)))
-    name, cell = next(faulty, (task.choices[0], given[0]))  # older data rules take no numbers
+    cells = zip(task.choices, as_texts(given), strict=True)
+    faulty = ((name, cell) for name, cell in cells if not (isinstance(cell, str) or is_chat(cell)))
+    name, cell = next(faulty)
     what = f"The columns {' and '.join(task.choices)} take one answer each, and {name} has {cell!r:.100}."
     advice = "Write only the answer's text into the cell." if cell else _FILL_IN
     if isinstance(cell, list) and len(cell) > 1 and len(task.choices) == 2:
@@ -110,7 +109,7 @@ def no_choices(task: MultipleChoiceTask, given: Any, place: str) -> DataError:
 
 
 def _advice_for_choices(expression: str, given: Any) -> str:
-    given = as_texts(given, ANY_RULES)
+    given = as_texts(given)
     atom = _atom(expression)
     if isinstance(given, str) and (separator := next((mark for mark in "|\n;," if mark in given), None)):
         texts: str | None = f"{atom}.split({separator!r}) | map('trim') | list"

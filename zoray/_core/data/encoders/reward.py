@@ -18,7 +18,6 @@ from zoray._core.data.encoders.unread import Note, notes_of_chat, notes_of_promp
 from zoray._core.data.prompting import VARIABLES, own_template, template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
-from zoray._core.lookup.versions import versioned
 from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.system.files import File
@@ -111,7 +110,7 @@ class RewardEncoder(Encoder[RewardTask]):
         others = self.other_cells(cells)
         is_text = isinstance(prompt, str)
         if not is_text:
-            chat = self._chat_of_messages(prompt, others, place)
+            chat = prompt_chat(prompt, others, place)
         elif self.task.chat:
             # The other columns of a plain prompt are the reward function's.
             others = {name: cell for name, cell in others.items() if name.lower() in SYSTEM_COLUMNS}
@@ -124,19 +123,12 @@ class RewardEncoder(Encoder[RewardTask]):
             return _Prompt(given, formatted[0], "{}")  # it counts as a chat, so the template's stop tokens apply
         if is_text and not self.has_template and (pair := self.without_template(chat, required=False)):
             return _Prompt(given, pair[0])
-        if self._thinks_by_default():
+        # The switch is set, and not left out, so that the ledger has it for `zoray serve` and for exports.
+        if self._needs_switch:
             chat = replace(chat, options={_SWITCH: True} | chat.options)
         text = self.template.prompt(chat)
         require_unicode(text, place)
         return _Prompt(given, text, self.template.variables(chat), is_rendered=True, chat=chat)
-
-    @versioned("self.rules", rules_4="_thinking:thinking_off")
-    def _thinks_by_default(self) -> bool:
-        """Return whether the switch must be on for the prompt that the template makes without it.
-
-        The switch is set, and not left out, so that the ledger has it for `zoray serve` and for exports.
-        """
-        return self._needs_switch
 
     @cached_property
     def _needs_switch(self) -> bool:
@@ -169,11 +161,6 @@ class RewardEncoder(Encoder[RewardTask]):
                 f"The model thinks before it answers, and few thoughts end within task.max_new_tokens, {tokens}. One "
                 f"that does not leaves no answer. Raise that key and task.max_length by 1,000 or more{remedy}."
             )
-
-    @versioned("self.rules", rules_3="_texts:chat_of_messages")
-    def _chat_of_messages(self, messages: Any, cells: Cells, place: str) -> Chat:
-        """Return the chat of a prompt that is messages. `task.chat` is only about texts."""
-        return prompt_chat(messages, cells, place)
 
 
 def _opening(prompt: _Prompt, place: str) -> list[int]:

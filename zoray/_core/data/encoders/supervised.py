@@ -20,7 +20,6 @@ from zoray._core.data.encoders.useless_rows import FAULT, LONG_CHAT, counting_bl
 from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, without_frame
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray._core.schema.prompt import evaluate
 from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask
 from zoray._core.system.files import File
@@ -42,7 +41,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
-        self._documents = Documents(tokenizer, self.task.text_column, self.rules)
+        self._documents = Documents(tokenizer, self.task.text_column)
         self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
         self._template_text = template_text(config, tokenizer)
         self._warn_of_rest: Callable[[str], None] | None = None
@@ -102,23 +101,23 @@ class CausalEncoder(Encoder[CausalLMTask]):
         prompt = self.prompt(cells, place)
         yield from notes_of_chat(prompt, self._template_text, place, is_answer=False)
         yield from notes_of_prompt(prompt, cell, place)
-        if note := self._exchange(prompt, parsed_chat(cell, place) if is_chat(cell, self.rules) else cell, place).note:
+        if note := self._exchange(prompt, parsed_chat(cell, place) if is_chat(cell) else cell, place).note:
             yield note
 
     def _exchange(self, prompt: Any, cell: Any, place: str) -> Exchange:
         """Return a prompt and its completion. An encoder-decoder's target may well repeat its source."""
-        if self.seq2seq or not (isinstance(cell, str) or is_chat(cell, self.rules)):
+        if self.seq2seq or not (isinstance(cell, str) or is_chat(cell)):
             return Exchange(prompt, [cell])
         if type(prompt) is str and type(cell) is str and not all(map(cell.__contains__, prompt[:_GLANCE].split())):
             return Exchange(prompt, [cell])  # most completions lack one of the prompt's first words
-        return with_one_prompt(prompt, [cell], not self.task.chat, place, self.rules)
+        return with_one_prompt(prompt, [cell], not self.task.chat, place)
 
     def _pair_or_chat(self, cells: Cells, place: str) -> Pair | Chat:
         """Return what a row is: a prompt with its completion, or a chat."""
         cell = cells[self.task.text_column]
-        if is_chat(cell, self.rules):
+        if is_chat(cell):
             cell = parsed_chat(cell, place)
-            read_range_flags(cell, self.rules)
+            read_range_flags(cell)
         if self.task.prompt is None:
             chat = conversation(cell, self.other_cells(cells), place)
             pair = self.without_template(chat, required=True)
@@ -126,10 +125,10 @@ class CausalEncoder(Encoder[CausalLMTask]):
                 refusals.refuse_answer_beside_chat(self.task.text_column, cells, place)
             return chat if pair is None else with_end(pair, self._eos)
         prompt = self.prompt(cells, place)
-        cell = as_text(cell, ANY_RULES)
-        has_messages = not isinstance(prompt, str) or is_chat(cell, self.rules)
+        cell = as_text(cell)
+        has_messages = not isinstance(prompt, str) or is_chat(cell)
         is_list_of_objects = isinstance(cell, list) and any(isinstance(item, dict) for item in cell)
-        if not (isinstance(cell, str) or is_chat(cell, self.rules) or (has_messages and is_list_of_objects)):
+        if not (isinstance(cell, str) or is_chat(cell) or (has_messages and is_list_of_objects)):
             raise refusals.no_completion(cell, f"{place}, column {self.task.text_column}")
         prompt, (cell,), _, is_split = self._exchange(prompt, cell, place)
         if has_messages or self.task.chat:
@@ -172,7 +171,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
         except DataError as error:
             refusals.advise_on_answer(error, self.task.answer, cells)
             raise
-        texts = as_texts(value if isinstance(value, list) else [value], ANY_RULES)
+        texts = as_texts(value if isinstance(value, list) else [value])
         answers = [self._without_ending(text.strip()) if isinstance(text, str) else "" for text in texts]
         if not answers or not all(answers):
             raise refusals.no_references(self.task.answer, value, answers, place)
@@ -181,7 +180,6 @@ class GenerationEncoder(Encoder[GenerationTask]):
             raise DataError(what, where=place, advice="Set task.stop to a text that no answer contains.")
         return answers
 
-    @versioned("self.rules", rules_3="_texts:with_ending")
     def _without_ending(self, answer: str) -> str:
         """Remove the EOS token and the stop that an answer spells out at its end. No generated text has them."""
         for ending in (str(self.tokenizer.eos_token or ""), *self.stops):
@@ -196,7 +194,7 @@ def encode_texts(
     for chunk in chunks(rows):
         texts = [cells[task.text_column] for cells, _ in chunk]
         pairs = [cells[task.text_pair_column] for cells, _ in chunk] if task.text_pair_column else None
-        encoded = tokenize_texts(tokenizer, texts, pairs, task.max_length, classes.rules)
+        encoded = tokenize_texts(tokenizer, texts, pairs, task.max_length)
         types = encoded.get("token_type_ids") if pairs else None
         for index, (cells, place) in enumerate(chunk):
             tokens = encoded["input_ids"][index]
@@ -214,17 +212,12 @@ def encode_texts(
 
 
 def tokenize_texts(
-    tokenizer: PreTrainedTokenizerBase, texts: list[str], pairs: list[str] | None, max_length: int, rules: int
+    tokenizer: PreTrainedTokenizerBase, texts: list[str], pairs: list[str] | None, max_length: int
 ) -> BatchEncoding:
     """Return a classifier's inputs for texts or pairs of texts, cut to `max_length`."""
-    texts = [_clip(text, max_length, rules) for text in without_frame(tokenizer, texts, rules)]
+    texts = [clipped(text, max_length) for text in without_frame(tokenizer, texts)]
     if pairs:
         between = "" if tokenizer.num_special_tokens_to_add(pair=True) else "\n"  # or nothing would separate them
-        pairs = [between + _clip(text, max_length, rules) for text in without_frame(tokenizer, pairs, rules)]
+        pairs = [between + clipped(text, max_length) for text in without_frame(tokenizer, pairs)]
     encoded: BatchEncoding = tokenizer(texts, pairs, truncation=True, max_length=max_length, verbose=False)
     return encoded
-
-
-@versioned("rules", rules_1="_data:whole_text")
-def _clip(text: str, max_length: int, rules: int) -> str:
-    return clipped(text, max_length)

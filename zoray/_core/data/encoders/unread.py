@@ -9,7 +9,6 @@ from typing import Any
 from zoray._core.data.chat.messages import is_chat, parse_turns, parsed_chat
 from zoray._core.data.chat.turns import TAGS, is_of_assistant, unread_keys
 from zoray._core.data.source import Cells, Row
-from zoray._core.lookup.versions import ANY_RULES
 from zoray.errors import DataError
 
 Note = tuple[str, str]
@@ -70,7 +69,7 @@ def notes_of_chat(cell: Any, template: str, place: str, is_answer: bool) -> Iter
         template: Source of the chat template.
         is_answer: Whether the cell should end with a trained turn.
     """
-    if not is_chat(cell, ANY_RULES):
+    if not is_chat(cell):
         return
     cell = parsed_chat(cell, place)
     entries = (cell.get("messages") or [cell]) if isinstance(cell, dict) else cell

@@ -15,7 +15,6 @@ from zoray._core.data.chat.turns import Message
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import CONTINUED, Cells, Row
 from zoray._core.data.tokens import Example
-from zoray._core.lookup.versions import ANY_RULES, versioned
 from zoray.errors import DataError, shorten
 
 FAULT = "\0fault"
@@ -48,7 +47,7 @@ def fault_note(fault: str, cause: str, place: str) -> tuple[int, ...]:
     return tuple(json.dumps([fault, cause, place]).encode())
 
 
-def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rules: int) -> Iterator[Example]:
+def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool) -> Iterator[Example]:
     """Yield examples without their `FAULT`. Warn when they end, or when the caller has read enough.
 
     Held-out examples whose choices are all equal are left out: they would score the same for every model. So are
@@ -58,7 +57,7 @@ def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rul
         DataError: No example is left.
     """
     left_out = {LONG_CHAT: " They are left out."}
-    if held_out and _not_evaluated(rules):
+    if held_out:
         left_out[ALL_EQUAL] = " Evaluations leave them out."
     counts: dict[str, Counter[str]] = {}
     places: dict[str, list[str]] = {}
@@ -84,11 +83,6 @@ def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rul
         has = " or ".join(fault + _listed(counts[fault]) for fault in faults)
         what = f"All {'held-out' if held_out else 'training'} rows have {has}."
         raise DataError(what, where=places[faults[0]][0], advice=_advice(faults[0], counts[faults[0]]))
-
-
-@versioned("rules", rules_3="_texts:not_evaluated")
-def _not_evaluated(rules: int) -> str | None:
-    return ALL_EQUAL
 
 
 def _listed(causes: Counter[str]) -> str:
@@ -146,7 +140,7 @@ def _counting(
 
 
 def _is_empty(cell: Any, has_prompt: bool, place: str) -> bool:
-    if not is_chat(cell, ANY_RULES):
+    if not is_chat(cell):
         return has_prompt and isinstance(cell, str) and not cell.strip()
     if not _BLANK_VALUE.search(str(cell)):
         return False

@@ -11,14 +11,12 @@ import pyarrow as pa
 
 from zoray._core.data.readers.columnar import schema_of
 from zoray._core.data.readers.columns import Cells
-from zoray._core.lookup.versions import versioned
 
 _READ_AS_TEXT = ("arguments", "parameters", "tools", "functions", "documents", "chat_template_kwargs")
 """Parts of a chat whose objects lose their nulls, and whose JSON text keeps them."""
 
 
-@versioned("rules", rules_4="_json_feature:as_texts")
-def with_json_values(rows: Iterator[Cells], path: str, rules: int) -> Iterator[Cells]:
+def with_json_values(rows: Iterator[Cells], path: str) -> Iterator[Cells]:
     """Return the rows of a Parquet or Arrow file as `datasets` gives them, with values in place of JSON text."""
     types = {field.name: field.type for field in schema_of(path) if "arrow.json" in str(field.type)}
     if not types:

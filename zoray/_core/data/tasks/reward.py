@@ -17,7 +17,6 @@ from zoray._core.data.examples import Examples
 from zoray._core.data.source import Cells
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.objective import references
-from zoray._core.lookup.old_names import old_members
 from zoray._core.memory.process_group import processes_of
 from zoray._core.models.generator import Generator
 from zoray._core.schema.tasks.reward import RewardTask
@@ -36,7 +35,6 @@ _SEED_STRIDE = 1_000_003
 """Number of seeds per example and step, so that those of two steps do not overlap."""
 
 
-@old_members(sampled_answers="sample_completions")
 class Reward(Task[RewardTask]):
     """An example is a prompt, in the model's chat template if it has one.
 

@@ -53,7 +53,7 @@ class Generation(Task[GenerationTask]):
         self._generates_in_training = config.objective != "loss"
         assert isinstance(self.encoder, GenerationEncoder)
         generator = Generator(tokenizer, self.pad_id, self.settings.max_new_tokens, self.encoder.stops)
-        self.objective = Text(generator, score_of(config.objective, config.task.functions_dir), config.data_rules)
+        self.objective = Text(generator, score_of(config.objective, config.task.functions_dir))
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
         """Return the tokens and labels; where text is generated, also prompts and references."""

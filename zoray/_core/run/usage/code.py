@@ -20,7 +20,6 @@ from zoray._core.data.encoders.masked import MaskedEncoder
 from zoray._core.data.prompting import own_template, stop_tokens_of
 from zoray._core.data.tokens import closes_texts, token_ids
 from zoray._core.ledger.header import Header
-from zoray._core.lookup.versions import Rule
 from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import padding_id
@@ -35,6 +34,7 @@ from zoray._core.run.usage.generation import off_in_sampler
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import MASK, columns, evaluate, optional_columns, render, sole_expression
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
+from zoray._core.schema.traits import Trait
 from zoray.errors import DataError
 
 _NEW_TOKENS = 256
@@ -93,11 +93,10 @@ def code_of(config: RunConfig, tokenizer: Any, header: Header) -> Code:
 
     Args:
         tokenizer: The run's tokenizer.
-        header: The ledger's header, with the `prompt` and the `tools` that an older run has not recorded.
+        header: The ledger's header, with the `prompt` and the `tools` also if the run has not recorded them.
     """
     task = config.task
-    rules = {rule.name for rule in Rule if rule.holds_in(config)}
-    facts: dict[str, Any] = {"task": task, "rules": rules, "pad": padding_id(tokenizer), "tools": None}
+    facts: dict[str, Any] = {"task": task, "traits": config.traits, "pad": padding_id(tokenizer), "tools": None}
     if isinstance(task, ClassificationTask):
         facts |= _of_head(config, task, tokenizer)
     else:
@@ -113,13 +112,13 @@ def code_of(config: RunConfig, tokenizer: Any, header: Header) -> Code:
     if facts["kind"] == "completion" and facts.get("chats") and (facts["prompt"] is None or facts["drops_answer"]):
         example = {name: [{"role": "user", "content": text}] for name, text in example.items()}
     generates = facts["kind"] == "completion" or facts.get("preferences", False)
-    return Code(facts["kind"], _template().render(facts), example, _fits(facts, example, config.data_rules), generates)
+    return Code(facts["kind"], _template().render(facts), example, _fits(facts, example), generates)
 
 
-def _fits(facts: dict[str, Any], example: dict[str, Any], rules: int) -> bool:
+def _fits(facts: dict[str, Any], example: dict[str, Any]) -> bool:
     try:
         if not facts.get("drops_answer"):
-            render(facts["prompt"] or "", example, "", rules=rules)
+            render(facts["prompt"] or "", example, "")
         return isinstance(evaluate(facts.get("choices", "[]"), example, ""), list)
     except DataError:
         return False
@@ -190,7 +189,7 @@ def _of_chats(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, An
             roles.setdefault(role, []).append(alias)
     if seq2seq or not (own_template(config) or tokenizer.chat_template):
         return {"chats": task.chat or seq2seq, "roles": roles}
-    if "prompting" not in header and Rule.RECORDED_CHATS.holds_in(config):
+    if "prompting" not in header and Trait.UNRECORDED_CHATS not in config.traits:
         return {}  # no row was a chat
     source = TemplateSource(tokenizer, own_template(config))
     if not source.knows_developer:
@@ -208,7 +207,7 @@ def _of_chats(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, An
         "roles": roles,
         "has_template": True,
         "needs_parts": source.needs_parts,
-        "opening": Rule.FRAMED_TEXTS.holds_in(config) and opening,
+        "opening": Trait.REPEATED_FRAMES not in config.traits and opening,
         # The exported template has the recorded variables as its defaults.
         "variables": {} if "prompting" in header else {"enable_thinking": False},
         "tools": json.loads(header.get("tools", "[]")) if getattr(task, "has_turns", False) else None,
@@ -238,7 +237,7 @@ def _of_label_words(config: RunConfig, task: LabelWordsTask, tokenizer: Any, pro
 
 def _of_choices(config: RunConfig, task: MultipleChoiceTask, tokenizer: Any) -> dict[str, Any]:
     choices = task.choices if isinstance(task.choices, str) else f"[{', '.join(task.choices)}]"
-    shares_prompt = Rule.SHARED_CHOICE_PROMPT.holds_in(config) and not is_seq2seq(config.model_keys)
+    shares_prompt = Trait.SEPARATE_CHOICES not in config.traits and not is_seq2seq(config.model_keys)
     has_fixed_answer = isinstance(task.choices, list) and (task.answer in task.choices or task.answer.isdecimal())
     preferences = shares_prompt and (has_fixed_answer or config.loss == "dpo")
     has_trl_prompt = (sole_expression(task.prompt or "") or "").lower() == "prompt"
@@ -248,7 +247,7 @@ def _of_choices(config: RunConfig, task: MultipleChoiceTask, tokenizer: Any) -> 
         "columns": sorted(columns(f"{task.prompt or ''}{task.choice_text}{{ {choices} }}") - task.given),
         "shares_prompt": shares_prompt,
         "preferences": preferences,
-        "verbatim": preferences and has_trl_prompt and not task.chat and Rule.VERBATIM_PREFERENCES.holds_in(config),
+        "verbatim": preferences and has_trl_prompt and not task.chat and Trait.SPACED_ANSWERS not in config.traits,
         "has_eos": bool(tokenizer.eos_token),
         "reserved": 0,
     }
@@ -264,7 +263,7 @@ def _added_tokens(tokenizer: Any) -> tuple[list[str], list[str]]:
 
 def _frame_pattern(config: RunConfig, tokenizer: Any) -> str:
     """Return a pattern of what `without_frame` removes from a text, or an empty text."""
-    if not Rule.FRAMED_TEXTS.holds_in(config):
+    if Trait.REPEATED_FRAMES in config.traits:
         return ""
     leading, trailing = ("|".join(map(re.escape, tokens)) for tokens in _added_tokens(tokenizer))
     return "|".join(filter(None, [leading and rf"^(\s*({leading})\s*)+", trailing and rf"(\s*({trailing}))+\s*$"]))

@@ -37,7 +37,7 @@ def _agrees(kind: str, encoded: Any, encoder: Encoder, row: Row) -> bool:
     if kind == "head":
         cells, _ = row
         pairs = [cells[task.text_pair_column]] if task.text_pair_column else None
-        expected = tokenize_texts(encoder.tokenizer, [cells[task.text_column]], pairs, task.max_length, encoder.rules)
+        expected = tokenize_texts(encoder.tokenizer, [cells[task.text_column]], pairs, task.max_length)
         return bool(encoded["input_ids"] == expected["input_ids"][0])
     *_, example = encoder.encode(iter([row]))  # of a chat with several, the last has the last turn
     tokens = list(example["tokens"])

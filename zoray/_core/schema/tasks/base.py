@@ -123,6 +123,12 @@ class TaskSection(Section):
         gt=0,
         lt=1,
     )
+    split_by: Literal["prompt", "row"] = key(
+        "prompt",
+        "What `eval_share` keeps on one side: all rows with one `prompt`, or only equal rows. With `row`, a held-out "
+        "prompt may be trained on.",
+        fixed=True,
+    )
     score_trained_rows: bool = key(
         False,
         "Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out.",
@@ -172,11 +178,6 @@ class TaskSection(Section):
     def held_out(self) -> str | list[str] | None:
         """Return the data that have the held-out rows, or None if there are none."""
         return self.train if self.eval is None and self.eval_share else self.eval
-
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out, because they have the value that release 0.2.0 ran with."""
-        return frozenset()
 
     @property
     def rows_per_example(self) -> int:

@@ -8,9 +8,6 @@ from pydantic import AfterValidator, JsonValue
 
 from zoray._core.schema.section import invalid, key
 
-CHAT_KEYS = ("task.chat_template", "task.chat_template_kwargs", "task.skip_long_chats")
-"""Keys that a ledger records only if they are set."""
-
 
 def is_jinja(text: str) -> bool:
     """Return whether a text is a template itself, and not the name of one."""

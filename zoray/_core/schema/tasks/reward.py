@@ -8,10 +8,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     Field,
-    SerializerFunctionWrapHandler,
     ValidationInfo,
     field_validator,
-    model_serializer,
     model_validator,
 )
 
@@ -46,8 +44,6 @@ _EPISODE_LENGTH = 2048
 """Default `max_length` of an episode, with all its turns and replies."""
 
 _OF_EPISODES = ("max_turns", "max_reply_tokens", "response_template", "tool_timeout")
-_ONLY_IF_SET = ("judge", "tools", "environment", "unsandboxed_code", *_OF_EPISODES)
-"""Keys that neither config.yaml nor the ledger has at their defaults."""
 
 _NAME_ADVICE = {
     "reward": "Write package.module:function, as in zoray.rewards:valid_json, or a model's folder, or a list.",
@@ -179,15 +175,6 @@ class RewardTask(PromptTask):
         """Return the code that an episode calls."""
         return Toolbox(tuple(self.tools), self.environment, self.functions_dir)
 
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        return super().unrecorded | self._unset | ({"reward_weights"} if self.reward_weights is None else set())
-
-    @property
-    def _unset(self) -> set[str]:
-        unset = {name for name in _ONLY_IF_SET if getattr(self, name) == RewardTask.model_fields[name].default}
-        return unset - {"max_turns", "max_reply_tokens"} if self.has_turns else unset
-
     @classmethod
     def for_backprop(cls, given: dict[str, Any]) -> dict[str, Any]:
         """Return a run's unchecked keys, with the defaults of a policy gradient."""
@@ -225,15 +212,10 @@ class RewardTask(PromptTask):
     @model_validator(mode="after")
     def _keys_of_episodes_apply(self) -> Self:
         for name in () if self.has_turns else _OF_EPISODES:
-            if name not in self._unset:
+            if getattr(self, name) != RewardTask.model_fields[name].default:
                 what = f"task.{name} is a key of episodes, and the task has neither tools nor an environment."
                 raise invalid(f"task.{name}", what, "Leave it out, or give task.tools or task.environment.")
         return self
-
-    @model_serializer(mode="wrap")
-    def _leave_out_unset_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        unset = self._unset
-        return {name: value for name, value in dump(self).items() if name not in unset}
 
     @field_validator(*_NAME_ADVICE, mode="before")
     @classmethod

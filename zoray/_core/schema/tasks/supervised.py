@@ -50,10 +50,6 @@ class CausalLMTask(TaskSection):
     def optional_columns(self) -> frozenset[str]:
         return optional_columns(self.prompt or "")
 
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        return frozenset() if self.chat else frozenset({"chat"})
-
     @classmethod
     def defaults(cls, trainable: str) -> dict[str, Any]:
         """Give calibrated adapters more directions on fewer examples: each example has many labeled tokens."""
@@ -107,11 +103,6 @@ class ClassificationTask(TaskSection):
         pair: dict[str, CellKind] = {self.text_pair_column: "text"} if self.text_pair_column else {}
         return {self.text_column: "text", **pair, self.label_column: "value" if self.multi_label else "label"}
 
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        unset = frozenset() if self.multi_label else frozenset({"multi_label", "label_separator"})
-        return unset | {name for name in ("labels", "class_weight") if not getattr(self, name)}
-
     @field_validator("labels", mode="before")
     @classmethod
     def _labels_are_different_texts(cls, value: Any) -> Any:
@@ -157,10 +148,6 @@ class LabelWordsTask(PromptTask):
         ge=0,
     )
     class_weight: ClassWeight = class_weight_key()
-
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        return frozenset() if self.class_weight else frozenset({"class_weight"})
 
     @property
     def columns(self) -> dict[str, CellKind]:
@@ -225,10 +212,6 @@ class MultipleChoiceTask(PromptTask):
         """Return the prompts, and expressions in braces."""
         choices = [self.choices] if isinstance(self.choices, str) else self.choices
         return (self.prompt or "", self.choice_text, *(f"{{ {text} }}" for text in (*choices, self.answer)))
-
-    @property
-    def unrecorded(self) -> frozenset[str]:
-        return frozenset() if self.chat else frozenset({"chat"})
 
     @property
     def rows_per_example(self) -> int:

@@ -1,1 +1,0 @@
-"""Runs the previous release's tests of public behavior against today's code: `make test-previous`."""
