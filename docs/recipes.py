@@ -1,4 +1,4 @@
-"""The sections on recipes in `docs/configuration.md`. Each value comes from a run file that is resolved here."""
+"""The section on recipes in `docs/configuration.md`. Each value comes from a run file that is resolved here."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.load import from_document
-from zoray._core.config.recipe_choice import RECIPES, describe_method, implied_method
+from zoray._core.config.recipe_choice import RECIPES
 from zoray._core.config.yaml12 import Document, in_yaml
 from zoray._core.schema import RunConfig
 from zoray._core.schema.defaults import unused_keys
@@ -27,7 +27,7 @@ _RECIPES = f"""
 
 A recipe is one line of the run file. It chooses the method, what is trained, and the defaults of other keys:
 
-- `optimizer: adamw`, if a backward pass fits into memory;
+- `optimizer: adamw`, if a backward pass fits into memory. A file with no recipe and no `method` gets this one;
 - `trainable: calibrated`, if only forward passes are possible;
 - `trainable: head`, for a quick classifier.
 
@@ -39,12 +39,6 @@ Writing one of these values into the file changes no other. The exception is in 
 that you write [counts progress](scaling.md), and no longer the examples of one epoch.
 """
 
-_IMPLIED = """
-## Files that name no recipe
-
-A file with no recipe, no `method`, no `find_rate` and no `optimizer` keeps the meaning that it had in earlier releases.
-There, even a number can select another method. A run names the implied method when it starts.
-"""
 
 _TASKS: dict[str, _Keys] = {
     "text": {"kind": "causal_lm", "prompt": "{text}", "text_column": "chosen"},
@@ -79,28 +73,17 @@ KEYS = (
 )
 """The keys whose default depends on the recipe or its task."""
 
-_WITHOUT_RECIPE: tuple[tuple[str, _Keys], ...] = (
-    ("text", {}),
-    ("text", {"directions": 32}),
-    ("text", {"learning_rate": 0.1}),
-    ("text", {"trainable": "lora"}),
-    ("text", {"trainable": "subspace"}),
-    ("text", {"estimator": "backprop"}),
-    ("preference pairs", {"loss": "dpo", "trainable": "lora"}),
-    ("rewards", {}),
-)
-
 
 @cache
 def markdown() -> str:
-    """Return both sections."""
+    """Return the section."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         _write_inputs(folder)
         logging.disable(logging.WARNING)  # each file would say what it has filled in
         try:
             tables = [_recipe_table(recipe, folder) for recipe in RECIPES]
-            return "\n".join([_RECIPES, *tables]) + "\n".join([_IMPLIED, _implied_table(folder)])
+            return "\n".join([_RECIPES, *tables])
         finally:
             logging.disable(logging.NOTSET)
 
@@ -141,15 +124,6 @@ def _values(config: RunConfig) -> dict[str, str]:
 
 def _cell(on_cpus: str, on_gpus: str) -> str:
     return on_cpus if on_cpus == on_gpus else f"{on_cpus}; {on_gpus} on a GPU in bfloat16"
-
-
-def _implied_table(folder: Path) -> str:
-    rows = []
-    for task, keys in _WITHOUT_RECIPE:
-        config = _resolved(task, keys, folder)
-        keep = _as_lines(implied_method(keys, config))
-        rows.append([task, _as_lines(keys) or "none", describe_method(config), f"`{config.trainable_name}`", keep])
-    return _table(["task", "keys in the file", "implied method", "`trainable`", "the line that keeps it"], rows)
 
 
 def _as_lines(keys: _Keys) -> str:

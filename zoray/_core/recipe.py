@@ -207,15 +207,15 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def with_early_defaults(cls, given: dict[str, Any]) -> dict[str, Any]:
-        """Add the defaults of the task, and those of privacy."""
-        given = section_of(given.get("task")).for_backprop(given)
+        """Add the optimizer, the defaults of the task, and those of privacy."""
+        given = section_of(given.get("task")).for_backprop(given | {"optimizer": optimizer_name(given)})
         allows_probe = given.get("optimizer") == "adamw" and given.get("loss") in (None, "likelihood")
         return with_private_backprop_defaults(given, allows_probe)
 
     @classmethod
     def loss_for_pairs(cls, given: Mapping[str, Any]) -> str | None:
         """Return DPO for AdamW, unless a loss is given."""
-        return "dpo" if given.get("optimizer") == "adamw" and given.get("loss") is None else None
+        return "dpo" if optimizer_name(given) == "adamw" and given.get("loss") is None else None
 
     @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
@@ -266,6 +266,7 @@ class BackpropRecipes(Recipes):
 class SpsaRecipes(Recipes):
     """`estimator: spsa`. The run's method says which variant measures its slopes."""
 
+    implied_by = ("method", "find_rate")
     keys: ClassVar[Mapping[str, str | None]] = {
         "method": None,
         "find_rate": None,
@@ -408,11 +409,15 @@ def _variant(config: RunConfig) -> type[Recipes]:
     return variant
 
 
+def optimizer_name(given: Mapping[str, Any]) -> Any:
+    """Return the key `optimizer`, or its default."""
+    return "adamw" if given.get("optimizer") is None else given["optimizer"]
+
+
 def optimizer_class(given: Mapping[str, Any]) -> type[GradientOptimizer[Any]]:
     """Return the class of the optimizer, from keys that need not be checked yet."""
-    name = "muon" if given.get("optimizer") is None else given["optimizer"]
     optimizer: type[GradientOptimizer[Any]] = find_part(
-        OPTIMIZERS, name, "optimizer", GradientOptimizer, given.get("task")
+        OPTIMIZERS, optimizer_name(given), "optimizer", GradientOptimizer, given.get("task")
     )
     return optimizer
 

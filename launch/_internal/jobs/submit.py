@@ -27,7 +27,7 @@ from launch._internal.jobs.stopping import STOP_SIGNAL
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from launch._internal.runtime.idle_replicas import idle_notes
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
@@ -68,7 +68,7 @@ def submit(
     """
     server = JobServer(address)
     with leaving_remote_data():
-        config = NewRunFile(config_path, overrides).complete()
+        config = RunFile(config_path, overrides).complete()
     name = new_name(config, Path(config_path).stem)
     runs = server.runs()
     if name in runs and runs[name]["status"] not in ("FAILED", "STOPPED"):  # those may have left no folder

@@ -42,7 +42,7 @@ from launch._internal.kubernetes.templates import (
 )
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import volume_notes
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.yaml12 import dump_manifests, dump_yaml
 from zoray._core.run.folder import new_name
@@ -73,7 +73,7 @@ def render_run(
         DataError: Data that go from this machine to the run's bucket do not fit the task.
         ConfigError, ModelError: The run does not fit its model.
     """
-    run_file = NewRunFile(config_path, overrides)
+    run_file = RunFile(config_path, overrides)
     with leaving_remote_data():
         local = run_file.complete()
     policy = policy_of(local)

@@ -24,7 +24,7 @@ from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
 from launch._internal.terminal.run_time import RunTime, estimate
 from launch._internal.watching.growth import describe_plan, planned_steps
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.recipe_choice import describe_training
 from zoray._core.config.yaml12 import in_yaml
 from zoray._core.loading.dry_run import dry_run
@@ -81,7 +81,7 @@ def plan(
         ConfigError, ModelError: The run would be refused once its model is loaded.
         ResourceError: Not one replica fits.
     """
-    run_file = NewRunFile(path, overrides)
+    run_file = RunFile(path, overrides)
     config = run_file.complete()
     shapes = dry_run(config)
     machine = _machine(config, device_memory, host_memory, devices)
@@ -152,8 +152,6 @@ def plan(
             print(line)
     if not machines:
         advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
-        if changes and "find_rate" in run_file.implied_method(config):
-            advice += ". Also add find_rate=true: without it, a key of SPSA selects method curvature"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
 
 

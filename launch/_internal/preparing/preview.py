@@ -23,7 +23,7 @@ from actors._internal.reporting.status import counted
 from launch._internal.runtime.preflight import check_prompt
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.differences import differences_of, differences_to_show
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.recipe_choice import describe_training
 from zoray._core.data.class_labels.classes import Classes, read_classes
 from zoray._core.data.encoders import encoder_of_form, make_encoder
@@ -101,7 +101,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     Raises:
         ZorayError: The run would not start with these rows.
     """
-    config = NewRunFile(config_path, overrides).complete()
+    config = RunFile(config_path, overrides).complete()
     check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config.model_keys))

@@ -82,8 +82,8 @@ class TaskKeys(TypedDict, total=False):
     label_words: Mapping[Any, Any]
     """The word for each label: `{0: terrible, 1: great}`."""
     examples: int | None
-    """Few-shot examples: training rows with their answers, put before every prompt. Default: 4 with `trainable:
-    head`, which reads them once; else none. They take at most half of `max_length`.
+    """Few-shot examples: training rows with their answers, put before every prompt. They take at most half of
+    `max_length`, and exports quote them. Default: none.
     """
     choices: str | Sequence[str]
     """A list of columns (`[choice1, choice2]`), or an expression for a list."""
@@ -154,7 +154,7 @@ class RunKeys(TypedDict, total=False):
     """As `revision`, for that adapter."""
     teacher: Path | None
     """A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md).
-    The key implies `task.kind: reward`, and `optimizer: adamw` unless another is given.
+    The key implies `task.kind: reward`.
     """
     teacher_revision: str | None
     """As `revision`, for the teacher."""
@@ -198,8 +198,9 @@ class RunKeys(TypedDict, total=False):
     `package.module:function` (docs/tasks.md).
     """
     estimator: Literal["spsa", "backprop"]
-    """How the gradient is estimated; a recipe sets it. `spsa`: zeroth-order, from differences of losses; works for
-    any score. `backprop`: from a backward pass, which needs a differentiable loss.
+    """How the gradient is estimated; a recipe, `optimizer` or `method` sets it. `spsa`: zeroth-order, from
+    differences of losses; works for any score. `backprop`: from a backward pass, which needs a differentiable
+    loss.
     """
     optimizer: Literal["adamw", "muon"] | Code
     """`adamw` is the recipe for a model whose backward pass fits: AdamW on LoRA adapters, with the gradient sent in
@@ -209,8 +210,7 @@ class RunKeys(TypedDict, total=False):
     loss: Code
     """What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards
     (docs/reward.md); `dpo`, the default of `adamw` if columns of preference pairs are recognized or `beta` is
-    given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md). Write it beside
-    `optimizer: adamw`: alone, it implies `optimizer: muon`.
+    given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md).
     """
     beta: float | None
     """Weight of the KL term against the reference, which is the model at step 0. Default: 0.1 with `dpo`, 0 with
@@ -221,10 +221,11 @@ class RunKeys(TypedDict, total=False):
     mask_truncated_completions: bool
     """For `policy_gradient`: ignore completions that `task.max_new_tokens` truncated."""
     method: str
-    """For `spsa`: how losses become an update (docs/methods.md). A recipe sets it. `grouped`: steps of one length,
-    from one loss for each direction. `bold_driver`: steps that grow while the loss falls. `evolution`: steps of
-    one length, from two losses for each direction. `mezo`: plain SGD. `fzoo`: one-sided losses on one batch per
-    step, divided by their deviation. `curvature`: SGD scaled by the measured curvature.
+    """For `spsa`: how losses become an update (docs/methods.md). A recipe sets it; the key implies `estimator:
+    spsa`. `grouped`: steps of one length, from one loss for each direction. `bold_driver`: steps that grow while
+    the loss falls. `evolution`: steps of one length, from two losses for each direction. `mezo`: plain SGD.
+    `fzoo`: one-sided losses on one batch per step, divided by their deviation. `curvature`: SGD scaled by the
+    measured curvature.
     """
     learning_rate: float | None
     """Its meaning depends on the method, and each recipe has a default. With `adamw` it is torch's, and the default
@@ -235,8 +236,7 @@ class RunKeys(TypedDict, total=False):
     """
     find_rate: bool
     """For `grouped`, which it implies: the first steps measure how steep the loss is, and scale `learning_rate` to
-    the model. A file that names no recipe, and sets no `trainable`, no `learning_rate` and no key of `spsa`, gets
-    it.
+    the model.
     """
     lr_scheduler_type: Literal["linear", "cosine", "constant", "constant_with_warmup"]
     """`linear` and `cosine` fall to 0 at `max_steps`."""
@@ -275,14 +275,14 @@ class RunKeys(TypedDict, total=False):
     """
     directions: int | Mapping[int, int]
     """For `spsa`: directions per step, on all replicas together. Or a schedule of them, as in `batch_size`. Default
-    without a recipe: 16; 32 with `find_rate` or rewards.
+    with `method`: 16; 32 with `find_rate` or rewards.
     """
     per_direction_batch_size: int
-    """For `spsa`: examples for each direction. Default without a recipe: 4; 2 with `find_rate`."""
+    """For `spsa`: examples for each direction. Default with `method`: 4; 2 with `find_rate`."""
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
     fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples.
-    Default without a recipe: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; [with
+    Default with `method`: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; [with
     rewards](gpus.md#sampling), 8 or more.
     """
     batch_size: int | Mapping[int, int]

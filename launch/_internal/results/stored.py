@@ -16,7 +16,6 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
-from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.load import load_task
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.data.preparation import Preparation
@@ -243,9 +242,7 @@ def _has_examples_of_run(task: Task, header: Header) -> bool:
 
 def has_examples(config: RunConfig) -> bool:
     """Return whether prompts begin with few-shot examples from the training data."""
-    if not isinstance(config.task, LabelWordsTask):
-        return False
-    return bool(config.task.examples or default_examples(config))
+    return isinstance(config.task, LabelWordsTask) and bool(config.task.examples)
 
 
 def place_of(replica: Replica) -> str:

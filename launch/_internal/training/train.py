@@ -30,7 +30,7 @@ from launch._internal.training.changes import resumed_config
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch._internal.watching.distant import publishing_page
 from launch._internal.watching.status import show_end
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.recipe_choice import describe_training
 from zoray._core.config.uploads import as_submitted, within_upload
 from zoray._core.data.parts.with_run import RunTokens
@@ -102,7 +102,7 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
         config_path: The run file, or None if the overrides are all its keys.
         again: Whether the folder of `run_name` is there, with the tokens of a start that was interrupted.
     """
-    config, threads = with_shared_cores(NewRunFile(config_path, overrides).complete())
+    config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
     if threads:
         plain_console().print(threads)
     given_folder = config.output_dir

@@ -24,9 +24,9 @@ from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect
 from launch._internal.runtime.preflight import check_inputs, check_machine
 from launch._internal.runtime.threads import with_shared_cores
-from zoray._core.config.load import NewRunFile
+from zoray._core.config.load import RunFile
 from zoray._core.config.recipe_choice import describe_method, method_keys
-from zoray._core.config.yaml12 import in_yaml, read_document
+from zoray._core.config.yaml12 import read_document
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.source import pin_revision
 from zoray._core.run.folder import RunFolder
@@ -67,7 +67,7 @@ def tune(
     """
     rates = _numbers(learning_rates, "--learning-rates")
     epsilon_values = _numbers(epsilons, "--epsilons")
-    config, configured_rate, method_overrides = _load(path, overrides)
+    config, configured_rate = _load(path, overrides)
     if not (rates or configured_rate) and not config.minimizes_loss:
         what = "Only for a loss can a first learning rate be guessed."
         raise ConfigError(what, where="--learning-rates", advice="give some to try, as in 1e-4,1e-3,1e-2")
@@ -105,11 +105,11 @@ def tune(
     if best.trial.learning_rate in (min(rates), max(rates)) and len(rates) > 1:
         console.print("  it is at the edge of what was tried: look further with --learning-rates")
     best_keys = (f"{name}={json.dumps(value)}" for name, value in best_values.items())
-    command = train_command or ["zoray", "train", path, *overrides, *method_overrides]
+    command = train_command or ["zoray", "train", path, *overrides]
     console.print(f"  {shlex.join([*command, *best_keys])}", markup=False)
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]
-        with_method = best_values | method_keys(config)  # a rate alone may select another method
+        with_method = best_values | method_keys(config)  # a rate has its meaning only with the method
         print(json.dumps({"best": with_method, "gain": gain, "standard_error": error, "last_round": rows}))
 
 
@@ -118,33 +118,25 @@ def _with_error(mean: float, error: float) -> str:
     return f"{mean:.4f} ± {error:.4f}" if math.isfinite(error) else f"{mean:.4f}"
 
 
-def config_to_tune(path: str, overrides: Sequence[str]) -> tuple[RunConfig, list[str]]:
-    """Read a run file, and refuse what cannot be tuned.
-
-    Returns:
-        Its configuration, with a learning rate of 0 if it lacks one; and the overrides that name its method, if the
-        file only implies that.
-    """
+def config_to_tune(path: str, overrides: Sequence[str]) -> RunConfig:
+    """Read a run file, with a learning rate of 0 if it lacks one, and refuse what cannot be tuned."""
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
-        run_file = NewRunFile(path, overrides)
-        config = run_file.complete()
+        config = RunFile(path, overrides).complete()
     except ConfigError:
         if in_file:
             raise
-        run_file = NewRunFile(path, ["learning_rate=0", *overrides])
-        config = run_file.complete()
+        config = RunFile(path, ["learning_rate=0", *overrides]).complete()
     policy_of(config).check_tuning()
-    return config, [f"{name}={in_yaml(value)}" for name, value in run_file.implied_method(config).items()]
+    return config
 
 
-def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None, list[str]]:
-    """Return the trials' configuration, the rate to search around or None, and the overrides of `config_to_tune`."""
-    config, method_overrides = config_to_tune(path, overrides)
-    config, _ = with_shared_cores(config)
+def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
+    """Return the trials' configuration, and the rate to search around or None."""
+    config, _ = with_shared_cores(config_to_tune(path, overrides))
     # `learning_rate` is that of the first batch, and trials must be comparable whatever the machines.
-    return config.with_fixed_batch(), config.peak_rate or None, method_overrides
+    return config.with_fixed_batch(), config.peak_rate or None
 
 
 def _numbers(text: str | None, option: str) -> list[float]:

@@ -33,7 +33,7 @@ def tune(
         RunError: The cluster runs a search of this name.
         SystemExit: The search has failed. This has its exit status.
     """
-    config, method_overrides = config_to_tune(path, overrides)
+    config = config_to_tune(path, overrides)
     name = config.run_name or Path(path).stem
     server = JobServer(address)
     for job in server.short_jobs():
@@ -42,7 +42,7 @@ def tune(
             advice = f"repeat this command when it has ended, or end it: `{stop}`"
             raise RunError(f"A search for {name} is in progress.", where=server.address, advice=advice)
     has_environment = any(runtime_env.values())
-    submit = ["zoray", "submit", "--address", server.address, path, *overrides, *method_overrides]
+    submit = ["zoray", "submit", "--address", server.address, path, *overrides]
     if working_dir is not None:
         submit.append(f"--working-dir={working_dir}")
     config, runtime_env, _ = send_inputs(server, config, working_dir or local_working_dir(runtime_env), runtime_env)

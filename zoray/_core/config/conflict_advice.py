@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from zoray._core.config.recipe_choice import ADAMW, CALIBRATED, implied_method, recipe_of
+from zoray._core.config.recipe_choice import ADAMW, CALIBRATED, recipe_of
 from zoray._core.config.yaml12 import Document
 from zoray._core.schema.conflicts import CONFLICTS
 from zoray._core.schema.defaults import unused_keys
@@ -50,7 +50,7 @@ def explain_conflict(context: Mapping[str, Any], document: Document) -> tuple[st
 
 
 def _toward_recipes(instead: _Change | str, document: Document, rule: str) -> list[_Change | str]:
-    """Return the changes to advise in place of one that would lead away from the recipes, or to an implied method.
+    """Return the changes to advise in place of one that would lead away from the recipes, or to SPSA without a method.
 
     Args:
         rule: The run's `update_rule` before the change.
@@ -61,14 +61,13 @@ def _toward_recipes(instead: _Change | str, document: Document, rule: str) -> li
     run = _run_of(data)
     if instead.keys().isdisjoint(_CHOOSING_KEYS) and (run is None or run.update_rule == rule):
         return [instead]
-    implied = implied_method(data, run) if run else {}
     has_own_method = document.data.get("method") or document.data.get("optimizer") not in (None, "adamw")
-    if run and not implied and (recipe_of(run) or has_own_method):
+    if run and (recipe_of(run) or has_own_method):
         return [instead]
     changes = [change for recipe in (ADAMW, CALIBRATED) if (change := _with_recipe(instead, recipe, document))]
     if instead.get("method") and _written(["learning_rate"], document):
         return [instead, *changes]  # the rate may be meant for that method
-    return [*changes] or [{**instead, **implied}]
+    return [*changes] or [_with_method(instead, document)]
 
 
 def _with_recipe(instead: _Change, recipe: dict[str, str], document: Document) -> _Change | None:
@@ -83,6 +82,14 @@ def _with_recipe(instead: _Change, recipe: dict[str, str], document: Document) -
     change = {**recipe, **instead, key: value, "method": None}
     run = _run_of(_changed(change, document))
     return change if run and recipe_of(run) == recipe else None
+
+
+def _with_method(instead: _Change, document: Document) -> _Change:
+    """Return a change that leads to SPSA with the first method that fits the run, and any other change as it is."""
+    if instead.get("estimator") != "spsa" or instead.get("method"):
+        return instead
+    changes = ({**instead, "method": method} for method in ("grouped", "evolution", "mezo"))
+    return next((change for change in changes if _run_of(_changed(change, document))), instead)
 
 
 def _advice(feature: Feature, instead: _Change | str, document: Document, rule: str) -> tuple[str, bool]:
@@ -120,7 +127,7 @@ def _changed(change: _Change, document: Document) -> dict[str, Any]:
 
 def _run_of(data: dict[str, Any]) -> RunConfig | None:
     """Return the run with these keys, or None if it is invalid. A missing learning rate is no fault here."""
-    for rate in ({}, {"learning_rate": 0.0}):  # a rate may select another method
+    for rate in ({}, {"learning_rate": 0.0}):
         with suppress(ValidationError):
             return RunConfig.model_validate({"max_steps": 1} | rate | data)
     return None

@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.differences import Difference, differences_to_show
-from zoray._core.config.load import check_without_data, implied_run, validate_keys
+from zoray._core.config.load import check_without_data, validate_keys
 from zoray._core.config.other_trainers import rules
 from zoray._core.config.other_trainers import source as theirs
 from zoray._core.config.other_trainers.data_sets import has_held_out
 from zoray._core.config.other_trainers.source import Advice, GivenKeys, Rule, is_on, items, mapping
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, follow, rule_for, write
 from zoray._core.config.other_trainers.zeroth_order import rule_in_context
-from zoray._core.config.recipe_choice import implied_method
 from zoray._core.config.validation_errors import is_ours
 from zoray._core.config.yaml12 import Document, Keys, read_document
 from zoray._core.lookup.registry import OPTIMIZERS
@@ -88,8 +87,6 @@ def convert_document(document: Document, path: Path, folder: Path) -> Conversion
         advised.append((name, advice))
     _move_paths(data, path.parent, folder)
     _check(data, source, document)
-    if config := implied_run(data, [source.path.parent, folder]):  # so that no later edit selects another method
-        data |= implied_method(data, config)
     # In the other trainers a batch is that of one device, so theirs follows the machines too.
     if source.is_foreign and "grow" not in data and _can_grow(data, source, document):
         data["grow"] = defaults["grow"] = "replicas"

@@ -18,7 +18,6 @@ from zoray._core.config.adapter import follow_adapter
 from zoray._core.config.no_secrets import refuse_secrets
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.path_variables import expand_paths, is_of_a_run
-from zoray._core.config.recipe_choice import advice_on_implied, implied_method
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
 from zoray._core.config.uploads import INPUTS, follow_upload
 from zoray._core.config.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
@@ -88,22 +87,6 @@ class RunFile:
             DataError: The data cannot be read.
         """
         return _completed(self._document, self._folders)
-
-
-class NewRunFile(RunFile):
-    """The run file of a command that starts or describes a new run. It tells the user of a method that it implies."""
-
-    def complete(self) -> RunConfig:
-        """Return the configuration, and log which line to write if the file names neither a recipe nor its method."""
-        config = super().complete()
-        given = self._document.data if self.has_rate else self._document.data | {"learning_rate": None}
-        if advice := advice_on_implied(given, config):
-            _log.warning("no recipe is given, which implies %s", advice)
-        return config
-
-    def implied_method(self, config: RunConfig) -> dict[str, Any]:
-        """Return the key that would name the method of the completed `config`, unless the file names it or a recipe."""
-        return implied_method(self._document.data, config)
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
@@ -201,24 +184,7 @@ def _refuse_wrong_keys(document: Document, folders: Sequence[Path]) -> None:
         if isinstance(task := draft.data.get("task"), dict):
             task.pop("chat_template", None)  # one that the advice names has not been read
         fill_in_stand_ins(draft.data, folders)
-        error = config_error(wrong, _errors_of_single_keys(draft), document)
-        config = implied_run(draft.data, folders)
-        if config and not config.find_rate and (advice := advice_on_implied(draft.data, config)):
-            error.advice = f"{error.advice or ''} The file then names no recipe, which implies {advice}".lstrip()
-        raise error
-
-
-def implied_run(given: dict[str, Any], folders: Sequence[Path]) -> RunConfig | None:
-    """Return a run with the method that valid keys imply, without reading data. Return None if they imply none."""
-    data = deepcopy(given)
-    fill_in_stand_ins(data, folders)
-    if data.get("trainable") in ("head", CORE):
-        return None  # the data may be a classification, and then this is a recipe
-    try:
-        config = RunConfig.model_validate(data)
-    except ValidationError:
-        return None
-    return config if implied_method(data, config) else None
+        raise config_error(wrong, _errors_of_single_keys(draft), document)
 
 
 def _recognize(document: Document, folders: Sequence[Path]) -> None:

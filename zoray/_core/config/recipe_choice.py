@@ -1,18 +1,13 @@
 """The three recipes that Zoray offers, and the words that tell a user what a run file has chosen.
 
-A recipe is one line of a run file. It chooses the method, the trainable, and the defaults that suit them. A file with
-no such line, and no `method` or `optimizer`, only *implies* its method, and there a number can select another one.
-`zoray._core.recipe` builds the stages of a step from the result.
+A recipe is one line of a run file. It chooses the method, the trainable, and the defaults that suit them. A file
+with no such line and no `method` has the first recipe. `zoray._core.recipe` builds the stages of a step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from typing import Any
 
-from pydantic import ValidationError
-
-from zoray._core.config.yaml12 import in_yaml
 from zoray._core.schema import RunConfig
 
 ADAMW = {"optimizer": "adamw"}
@@ -36,20 +31,6 @@ def method_keys(config: RunConfig) -> dict[str, Any]:
     return keys | {"find_rate": True} if _finds_rate(config) else keys
 
 
-def implied_method(given: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
-    """Return the key that would name a run's method, or nothing if the file names that or a recipe.
-
-    Args:
-        given: The keys of the run file.
-        config: The run that they resolve to.
-    """
-    keys = method_keys(config)
-    if recipe_of(config) or any(given.get(name) for name in keys):
-        return {}
-    # `method: grouped` alone would be another run: one with a fixed rate.
-    return {"find_rate": True} if _finds_rate(config) else keys
-
-
 def describe_training(config: RunConfig) -> str:
     """Return the line with which a run starts: its method, its trainable, and the distinct examples of a step."""
     parts = [describe_method(config)]
@@ -66,40 +47,8 @@ def describe_method(config: RunConfig) -> str:
     return " with ".join(words) or f"estimator {config.estimator}"
 
 
-def advice_on_implied(given: Mapping[str, Any], config: RunConfig) -> str | None:
-    """Return an implied method, the line that keeps it, and the lines that take a recipe; None if none is implied."""
-    implied = implied_method(given, config)
-    if not implied:
-        return None
-    text = f"{describe_method(config)}. To keep it, write {_as_line(implied)}."
-    # Rates and SPSA's sizes were chosen for the implied method, and would spoil a recipe.
-    of_method = ["learning_rate", "bytes_per_step", "lower_blocks"]
-    if not config.recipe_rules.backpropagates:
-        of_method += config.recipe_rules.keys
-    for removed in (of_method, [*of_method, "trainable", "estimator"]):
-        if recipes := [recipe for recipe in RECIPES if takes_recipe(given, recipe, removed)]:
-            text += f" For a recommended recipe, write {' or '.join(map(_as_line, recipes))}"
-            in_file = [name for name in removed if given.get(name) is not None]
-            return text + (f", and leave {' and '.join(in_file)} out." if in_file else ".")
-    return text
-
-
-def takes_recipe(given: Mapping[str, Any], recipe: dict[str, str], removed: Collection[str] = ()) -> bool:
-    """Return whether a run file is valid, and has the recipe, once its line is written and the `removed` keys go."""
-    kept = {name: value for name, value in given.items() if name not in removed and value is not None}
-    try:
-        return recipe_of(RunConfig.model_validate({"max_steps": 1} | kept | recipe)) == recipe
-    except ValidationError:
-        return False
-
-
 def _finds_rate(config: RunConfig) -> bool:
     return config.find_rate and config.method == "grouped"
-
-
-def _as_line(keys: Mapping[str, Any]) -> str:
-    ((name, value),) = keys.items()
-    return f"`{name}: {in_yaml(value)}`"
 
 
 def _describe_examples(config: RunConfig) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 from zoray._core.lookup.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
+from zoray._core.methods import METHODS
 from zoray._core.schema.privacy import PRIVATE_DEFAULTS, hiding_key, with_default_parts
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
@@ -18,7 +19,6 @@ from zoray._core.schema.trainables import trainable_name
 _ON_GPU = {"directions_per_pass": 8, "per_pass_batch_size": 8}
 _ON_CPU = {"directions_per_pass": 2, "per_pass_batch_size": 4}
 
-_SPSA_RECIPES = ("calibrated", "head")
 
 _EPSILON_IN_16_BITS = 3e-3
 """Default `epsilon` in 16 bits, whose rounding hides smaller changes. At it, bfloat16 learns as much as float32."""
@@ -78,6 +78,7 @@ def without_unused(given: dict[str, Any]) -> dict[str, Any]:
     estimator = _estimator_name(given)
     if estimator not in ESTIMATORS:
         return given  # the key's own check reports it
+    _require_method(given, estimator)
     unused = unused_keys(given)
     for key, value in given.items():
         if key in unused and value is not None:
@@ -94,7 +95,7 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
     otherwise = "Or to do without its effect, leave it out."
     optimizer = next((name for name in OPTIMIZERS if key in OPTIMIZERS[name].keys), None)
     if optimizer and key in own.keys:
-        chosen = given.get("optimizer") or "muon"
+        chosen = given.get("optimizer") or "adamw"
         what = f"{key} is a key of optimizer {optimizer}, and this run's optimizer is {chosen}."
         return invalid(key, what, f"Set optimizer to {optimizer}. {otherwise} {removal}")
     losses = [name for name in LOSSES if key in LOSSES[name].keys]
@@ -108,7 +109,7 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
     change = _change_of_estimator(key, owner, optimizer, given)
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
     if given.get("estimator") is None:
-        causes = [name for name in _implying_keys() if given.get(name) is not None]
+        causes = [name for name in (*_implying_keys(), "trainable") if given.get(name)]
         what += f" That follows from {causes[0]}." if causes else " That is the default."
     nearest = ESTIMATORS[owner].keys[key]
     advice = f"{change}. {otherwise}"
@@ -118,7 +119,7 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
 
 
 def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Mapping[str, Any]) -> str:
-    """Return the advice that makes a key apply. It names a recipe or a method: `estimator` alone would imply one.
+    """Return the advice that makes a key apply. It names a recipe or a method: `estimator` alone is not enough.
 
     Args:
         owner: The estimator that has the key.
@@ -130,10 +131,9 @@ def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Map
         if settings["optimizer"] == "adamw" and given.get("trainable") == "full":
             settings["trainable"] = "lora"
     elif "method" in ESTIMATORS[owner].keys and not (given.get("method") or given.get("find_rate")):
-        classifies = section_of(given.get("task")).classifies
         if hiding_key(given):  # the recipes of SPSA would store features of rows
             settings["method"] = "mezo" if given.get("privacy") else "grouped"
-        elif trainable_name(given.get("trainable"), classifies=classifies) not in _SPSA_RECIPES:
+        elif not _has_spsa_trainable(given):
             settings["trainable"] = "calibrated"
     in_the_way = [name for name in _implying_keys() if given.get(name) and name not in ESTIMATORS[owner].keys]
     changes = [f"{name} to {value}" for name, value in settings.items()] + [f"leave {name} out" for name in in_the_way]
@@ -141,8 +141,32 @@ def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Map
 
 
 def _estimator_name(given: Mapping[str, Any]) -> str:
-    implied = (name for key, name in _implying_keys().items() if given.get(key) is not None)
-    return str(given.get("estimator") or next(implied, "spsa"))
+    """Return the estimator that a file names or implies. Only a name implies one, and never a number."""
+    implied = (name for key, name in _implying_keys().items() if given.get(key) not in (None, False))
+    return str(given.get("estimator") or next(implied, "spsa" if _has_spsa_trainable(given) else "backprop"))
+
+
+def _has_spsa_trainable(given: Mapping[str, Any]) -> bool:
+    name = trainable_name(given.get("trainable"), classifies=section_of(given.get("task")).classifies)
+    return bool(TRAINABLES[name].chooses_spsa)
+
+
+def _require_method(given: Mapping[str, Any], estimator: str) -> None:
+    """Refuse a file that asks for SPSA, or sets one of its keys, and says neither a method nor a recipe."""
+    if any(given.get(key) for key in _implying_keys()) or _has_spsa_trainable(given):
+        return
+    of_spsa = [key for key in ESTIMATORS["spsa"].keys if key in unused_keys(given) and given.get(key)]
+    if estimator != "spsa" and (given.get("estimator") or not of_spsa):
+        return
+    key = "estimator" if estimator == "spsa" else of_spsa[0]
+    task = section_of(given.get("task"))
+    is_on_loss = task.has_targets and given.get("objective") in (None, "loss")
+    method = "mezo" if given.get("privacy") else "curvature" if is_on_loss else "evolution"
+    lines = f"`method: {method}`, or another of {', '.join(name for name in METHODS if name != method)}"
+    if not (hiding_key(given) or given.get("trainable")):
+        lines = f"the recipe `trainable: calibrated`; or {lines}"
+    what = f"{'estimator is spsa' if key == 'estimator' else f'{key} is a key of SPSA'}, and the file names no method."
+    raise invalid(key, what, f"Add {lines}. To train with AdamW, leave {' and '.join(of_spsa or [key])} out.")
 
 
 def _implying_keys() -> dict[str, str]:

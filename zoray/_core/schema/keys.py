@@ -56,7 +56,7 @@ class TopLevelKeys(Section):
     teacher: str | None = key(
         None,
         "A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md). "
-        "The key implies `task.kind: reward`, and `optimizer: adamw` unless another is given.",
+        "The key implies `task.kind: reward`.",
         fixed="content",
         min_length=1,
     )
@@ -119,13 +119,14 @@ class TopLevelKeys(Section):
         fixed=True,
     )
     estimator: EstimatorName = key(
-        "spsa",
-        "How the gradient is estimated; a recipe sets it. `spsa`: zeroth-order, from differences of losses; works for "
-        "any score. `backprop`: from a backward pass, which needs a differentiable loss.",
+        "backprop",
+        "How the gradient is estimated; a recipe, `optimizer` or `method` sets it. `spsa`: zeroth-order, from "
+        "differences of losses; works for any score. `backprop`: from a backward pass, which needs a differentiable "
+        "loss.",
         fixed=True,
     )
     optimizer: str = key(
-        "muon",
+        "adamw",
         "`adamw` is the recipe for a model whose backward pass fits: AdamW on LoRA adapters, with the gradient sent "
         "in a few bits a weight (docs/adamw.md). The other values are `muon`, which sends orthogonalized sketches and "
         "can train all weights, and a class of yours, `package.module:Class`. The key implies `estimator: backprop`.",
@@ -135,8 +136,7 @@ class TopLevelKeys(Section):
         "likelihood",
         "What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards "
         "(docs/reward.md); `dpo`, the default of `adamw` if columns of preference pairs are recognized or `beta` is "
-        "given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md). Write it beside "
-        "`optimizer: adamw`: alone, it implies `optimizer: muon`.",
+        "given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md).",
         fixed=True,
     )
     beta: float | None = key(
@@ -156,10 +156,11 @@ class TopLevelKeys(Section):
     )
     method: str = key(
         "curvature",
-        "For `spsa`: how losses become an update (docs/methods.md). A recipe sets it. `grouped`: steps of one "
-        "length, from one loss for each direction. `bold_driver`: steps that grow while the loss falls. `evolution`: "
-        "steps of one length, from two losses for each direction. `mezo`: plain SGD. `fzoo`: one-sided losses on one "
-        "batch per step, divided by their deviation. `curvature`: SGD scaled by the measured curvature.",
+        "For `spsa`: how losses become an update (docs/methods.md). A recipe sets it; the key implies "
+        "`estimator: spsa`. `grouped`: steps of one length, from one loss for each direction. `bold_driver`: steps "
+        "that grow while the loss falls. `evolution`: steps of one length, from two losses for each direction. `mezo`: "
+        "plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `curvature`: SGD "
+        "scaled by the measured curvature.",
         fixed=True,
     )
     learning_rate: float | None = key(
@@ -175,8 +176,7 @@ class TopLevelKeys(Section):
     find_rate: bool = key(
         False,
         "For `grouped`, which it implies: the first steps measure how steep the loss is, and scale `learning_rate` to "
-        "the model. A file that names no recipe, and sets no `trainable`, no `learning_rate` and no key of `spsa`, "
-        "gets it.",
+        "the model.",
         fixed=True,
     )
     lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
@@ -232,7 +232,7 @@ class TopLevelKeys(Section):
     directions: int = key(
         16,
         "For `spsa`: directions per step, on all replicas together. Or a schedule of them, as in `batch_size`. "
-        "Default without a recipe: 16; 32 with `find_rate` or rewards.",
+        "Default with `method`: 16; 32 with `find_rate` or rewards.",
         fixed=True,
         ge=1,
         le=MAX_DIRECTIONS,
@@ -240,13 +240,13 @@ class TopLevelKeys(Section):
     # A direction's gain per example goes as 1 / (batch + gradient noise), so small batches learn most per forward pass:
     # 4 reach MeZO's loss in 0.6 to 0.8 of the passes that 16 take. 1 learns no more, and is slower on short examples.
     per_direction_batch_size: int = key(
-        4, "For `spsa`: examples for each direction. Default without a recipe: 4; 2 with `find_rate`.", fixed=True, ge=1
+        4, "For `spsa`: examples for each direction. Default with `method`: 4; 2 with `find_rate`.", fixed=True, ge=1
     )
     directions_per_pass: int = key(
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
         "fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples. "
-        "Default without a recipe: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; "
+        "Default with `method`: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; "
         "[with rewards](gpus.md#sampling), 8 or more.",
         fixed=True,
         ge=1,

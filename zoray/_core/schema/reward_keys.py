@@ -19,13 +19,9 @@ SCORING_KEYS = ("reward", "judge", "environment", "tools")
 
 
 def imply_distillation(given: dict[str, Any]) -> None:
-    """Fill in the kind of task and the optimizer of a run file that names a teacher."""
-    if given.get("teacher") is None:
-        return
-    if "template" not in given["task"]:
+    """Fill in the kind of task of a run file that names a teacher."""
+    if given.get("teacher") is not None and "template" not in given["task"]:
         given["task"].setdefault("kind", "reward")
-    if given.get("optimizer") is None and given.get("estimator") in (None, "backprop"):
-        given["optimizer"] = "adamw"
 
 
 def imply_kind(task: dict[str, Any]) -> None:

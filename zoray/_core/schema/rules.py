@@ -192,7 +192,7 @@ class TrainableRules(Generic[_Config]):
             a logit for each label.
         compiles: Whether long runs on GPUs gain from compiled passes.
         takes_seq2seq: Whether it works with encoder-decoder models.
-        few_shot_examples: Default of `task.examples`.
+        chooses_spsa: Whether naming it is enough to train by SPSA, with a method that its `defaults` give.
         trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
         trains_scales: Whether it changes the scales of 4-bit weights, which stay packed from checkpoint to export.
         takes_head_start: Whether a new classification head starts from a linear probe (`schema.head_start`).
@@ -204,7 +204,7 @@ class TrainableRules(Generic[_Config]):
     is_linear_probe: ClassVar[bool] = False
     compiles: ClassVar[bool] = True
     takes_seq2seq: ClassVar[bool] = True
-    few_shot_examples: ClassVar[int] = 0
+    chooses_spsa: ClassVar[bool] = False
     trains_tokens: ClassVar[bool] = False
     trains_scales: ClassVar[bool] = False
     takes_head_start: ClassVar[bool] = False

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zoray._core.methods import METHODS
-from zoray._core.schema.defaults import noise_factor, rules_for
+from zoray._core.schema.defaults import noise_factor
 from zoray._core.schema.tasks import section_of
 
 GROUPED: dict[str, Any] = {
@@ -16,7 +16,7 @@ GROUPED: dict[str, Any] = {
     "directions_per_pass": 8,
     "per_direction_batch_size": 2,
 }
-"""The step of `calibrated`, and of a run on all weights that chooses nothing."""
+"""The step of `calibrated`, and of a run with `find_rate`."""
 
 RATE = 1.4e-2
 """Learning rate of `calibrated` and of `find_rate` at the slope `TARGET_SLOPE`, before `rate_for_length`."""
@@ -33,19 +33,13 @@ def rate_for_length(rate: float, max_steps: Any, directions: int) -> float:
 
 
 def found_rate_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults of a run that finds its learning rate, and nothing for any other run.
-
-    It is one with `find_rate`, or one on all weights that sets none of SPSA's keys and no learning rate.
-    """
+    """Return the defaults of a run with `find_rate`, and nothing for any other run."""
+    if given.get("find_rate") is not True or given.get("method") not in (None, "grouped"):
+        return {}
     is_on_loss = section_of(given.get("task")).has_targets and given.get("objective") in (None, "loss")
-    if not is_on_loss or given.get("privacy") is not None or given.get("method") not in (None, "grouped"):
+    if not is_on_loss or given.get("privacy") is not None:
         return {}
-    has_chosen = any(given.get(key) is not None for key in (*rules_for(given).keys, "learning_rate"))
-    is_plain = given.get("trainable") in (None, "full") and given.get("estimator") in (None, "spsa")
-    if given.get("find_rate") is not True and (has_chosen or not is_plain):
-        return {}
-    rate = rate_for_length(RATE, given.get("max_steps"), directions_of(given, GROUPED))
-    return {**GROUPED, "find_rate": True, "learning_rate": rate}
+    return {**GROUPED, "learning_rate": rate_for_length(RATE, given.get("max_steps"), directions_of(given, GROUPED))}
 
 
 def directions_of(given: Mapping[str, Any], defaults: Mapping[str, Any]) -> int:

@@ -54,6 +54,7 @@ class Calibrated(Trainable):
     has_file = True
     needs_store = True
     takes_head_start = True
+    chooses_spsa = True
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:

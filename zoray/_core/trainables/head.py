@@ -50,8 +50,7 @@ class Head(Trainable):
     needs_store = True
     compiles = False
     takes_seq2seq = False
-    # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
-    few_shot_examples = 4
+    chooses_spsa = True
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
@@ -138,8 +137,6 @@ class Head(Trainable):
 
 class _PrivateHead(Head):
     """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
-
-    few_shot_examples = 0
 
     def check(self) -> None:
         """Accept any schedule: each step samples its own examples."""

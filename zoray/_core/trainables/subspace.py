@@ -36,6 +36,7 @@ class Subspace(Trainable):
 
     section = TrainableSubspace
     is_adapter = True
+    chooses_spsa = True
     has_file = True
     compiles = False
     takes_seq2seq = False

@@ -127,7 +127,7 @@ def with_optimizer(ours: str) -> Rule:
 
 
 def _unnamed_optimizer(source: GivenKeys) -> dict[str, Any]:
-    """Return the optimizer that a file takes for granted. Without the key, it would become a run of SPSA."""
+    """Return the optimizer that a file takes for granted."""
     is_unnamed = source.optimizer.is_usual and source.get("optim", "optimizer") is None
     return {"optimizer": source.optimizer.name} if is_unnamed else {}
 

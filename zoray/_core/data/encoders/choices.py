@@ -332,7 +332,7 @@ def prompt_with_examples(config: DataConfig, tokenizer: PreTrainedTokenizerBase)
     """
     task = config.task
     assert isinstance(task, LabelWordsTask)
-    count = task.examples if task.examples is not None else default_examples(config)
+    count = task.examples or 0
     per_label = math.ceil(count / len(task.label_words))
     pools = _few_shot_pools(config, tokenizer, per_label) if count else []
 
@@ -351,11 +351,6 @@ def prompt_with_examples(config: DataConfig, tokenizer: PreTrainedTokenizerBase)
         else:
             break
     return f"{prefix}{task.prompt}"
-
-
-def default_examples(config: DataConfig) -> int:
-    """Return the default of `task.examples`. A masked language model has no KV cache that would make them cheap."""
-    return 0 if is_masked(config.model_keys) else config.trainable_rule.few_shot_examples
 
 
 def around_mask(reader: Encoder, prompt: str, cells: Cells, place: str) -> tuple[str, str]:

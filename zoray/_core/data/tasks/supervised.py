@@ -12,7 +12,6 @@ from zoray._core.data import DataConfig
 from zoray._core.data.base import Task, score_of
 from zoray._core.data.class_labels.class_weights import class_weights, numbers_of_classes, numbers_of_words
 from zoray._core.data.class_labels.classes import read_classes
-from zoray._core.data.encoders.choices import default_examples
 from zoray._core.data.encoders.supervised import GenerationEncoder, encode_texts
 from zoray._core.data.examples import Examples
 from zoray._core.data.source import Row
@@ -121,8 +120,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         trainable = config.trainable_rule
-        wants_examples = isinstance(self.settings, LabelWordsTask) and self.settings.examples != 0
-        if wants_examples and default_examples(config) and not self.prefix_length:
+        if isinstance(self.settings, LabelWordsTask) and self.settings.examples and not self.prefix_length:
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         self.train_split.check_label_words(self._train.count("words"), self._train.count("start"))
         multiple_choice = isinstance(config.task, MultipleChoiceTask)

@@ -68,8 +68,10 @@ def upgrade(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any
         unwritten["quantization.type"] = "fp4"
     if recorded.get("task.eval_share") and data_rules < 7:
         unwritten["task.split_by"] = "row"
-    if header and (classes := _classes_in_other_order(header, data_rules)) and "task.label_column" in recorded:
+    if header and (classes := _classes_in_other_order(header, data_rules)) and "task.label_words" not in recorded:
         unwritten["task.labels"] = classes
+    if header and "task.label_words" in recorded and _had_default_examples(recorded, header, model_rules):
+        unwritten["task.examples"] = 4
     changes = {name: value for name, value in unwritten.items() if recorded.get(name) is None}
 
     trainable = recorded.get("trainable")
@@ -106,6 +108,11 @@ def upgraded_mathematics(header: Header) -> dict[str, Any]:
 
 def _traits(table: Mapping[int, tuple[Trait, ...]], rules: int) -> list[str]:
     return [trait.value for last, traits in table.items() if rules <= last for trait in traits]
+
+
+def _had_default_examples(recorded: Mapping[str, Any], header: Header, model_rules: int) -> bool:
+    """Return whether the prompts of a run with label words began with a linear probe's few-shot examples."""
+    return "prompt" in header if model_rules > 1 else recorded.get("trainable") == "core"
 
 
 def _classes_in_other_order(header: Header, data_rules: int) -> list[str] | None:

@@ -142,8 +142,8 @@ class LabelWordsTask(PromptTask):
     label_column: str = key("label", "Column with the label.", fixed=True, min_length=1)
     examples: int | None = key(
         None,
-        "Few-shot examples: training rows with their answers, put before every prompt. Default: 4 with "
-        "`trainable: head`, which reads them once; else none. They take at most half of `max_length`.",
+        "Few-shot examples: training rows with their answers, put before every prompt. They take at most half of "
+        "`max_length`, and exports quote them. Default: none.",
         fixed=True,
         ge=0,
     )
