@@ -6,7 +6,8 @@ task:
   kind: classification
   train: quickstart/data/reviews.jsonl    # rows: {"sentence": "a fine film", "label": 1}
   eval: quickstart/data/reviews-eval.jsonl
-  prompt: "{sentence} It was"    # after four few-shot examples
+  prompt: "{sentence} It was"
+  examples: 4                 # training rows before each prompt. Exports quote them
   label_words: {0: terrible, 1: great}
 trainable: head               # the recipe: a linear probe, by the method bold_driver
 layers: 20                    # of 30: faster, and as good on film reviews

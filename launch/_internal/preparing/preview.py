@@ -252,8 +252,6 @@ class _Preview:
             if episode.failure:
                 self.warnings.append(f"The episode of row {number} is lost: {episode.failure}")
                 continue
-            if episode.sums.cut_replies:
-                self.warnings.append("The end of what reset returns is not used: it is cut to task.max_reply_tokens.")
             prompts.append(_ModelInput(episode.prompt, [_IGNORED] * len(episode.prompt), None, False))
         return prompts
 

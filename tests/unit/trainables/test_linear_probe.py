@@ -21,10 +21,9 @@ from tests.support.run_builder import BuiltRun, build_run
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.load import load_task
 from zoray._core.ledger.log import Ledger
-from zoray._core.loading.load import load_model, make_batches
+from zoray._core.loading.load import load_model, make_batches, make_trainable_file
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
-from zoray._core.trainables.linear_probe import measure_scale
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
@@ -276,7 +275,7 @@ def test_a_model_that_changes_its_logits_is_refused(tmp_path: Path, tiny_model: 
     model = load_model(run.config)
     model.register_forward_hook(lambda _, args, output: setattr(output, "logits", output.logits / 2))
     with pytest.raises(ModelError, match=r"LlamaForCausalLM.*logits"):
-        measure_scale(model, load_task(run.config, load_tokenizer(run.config)))
+        make_trainable_file(run.config, model, load_task(run.config, load_tokenizer(run.config)))
 
 
 @pytest.mark.slow

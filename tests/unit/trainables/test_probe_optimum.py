@@ -51,6 +51,15 @@ def test_steps_end_where_the_gradient_vanishes(labels: list[Any], tmp_path: Path
     assert commit.loss == pytest.approx(loss.item(), abs=1e-3)
 
 
+def test_a_probe_with_dozens_of_classes_is_at_its_optimum_after_a_short_run(tmp_path: Path) -> None:
+    run = noise_run(tmp_path, [f"class {number}" for number in range(24)], rows=240, max_steps=5, directions=64)
+    list(run.steps())
+    (last,) = torch.autograd.grad(penalized_loss(run.model), run.model.core.weight)
+    run.model.core.weight.data.zero_()
+    (at_zero,) = torch.autograd.grad(penalized_loss(run.model), run.model.core.weight)
+    assert last.norm() < 0.02 * at_zero.norm()
+
+
 def test_a_few_dozen_rows_are_not_overfitted(tmp_path: Path) -> None:
     """Random labels cannot be learned, so the best eval loss is ln 2. Without the penalty, the rows are memorized."""
     losses = []

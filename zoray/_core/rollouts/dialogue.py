@@ -176,15 +176,15 @@ class Dialogue:
     def __init__(self, dialogues: Dialogues, text: str) -> None:
         self._dialogues = dialogues
         self._text = text
-        self._prompts: dict[str, tuple[list[int], str]] = {}
+        self._prompts: dict[str, list[int]] = {}
 
-    def prompt(self, observation: str) -> tuple[list[int], str]:
-        """Return the tokens of the first prompt, and as much of the environment's observation as they hold."""
+    def prompt(self, observation: str) -> list[int]:
+        """Return the tokens of the first prompt, with all of the environment's observation."""
         if observation not in self._prompts:
             dialogues = self._dialogues
             first, is_broken, rest = self._prompt_text(dialogues.as_text(observation)).partition(_BREAK)
             tokens = self._first_tokens(first) + (dialogues.tokens(rest, "\n") if is_broken else [])
-            self._prompts[observation] = tokens, observation
+            self._prompts[observation] = tokens
         return self._prompts[observation]
 
     def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:

@@ -53,7 +53,7 @@ class Tools:
         self.reader = TurnReader(config, task)
         self.resets = Resets()
         self._warnings: set[str] = set()
-        tokens, _ = self.dialogues(task.batch([0]))[0].prompt("")
+        tokens = self.dialogues(task.batch([0]))[0].prompt("")
         if (needed := len(tokens) + settings.max_new_tokens) > settings.max_length:
             what = f"With the tools, the first prompt and one turn have {needed} tokens."
             raise ConfigError(what, where="task.max_length", advice="raise it: it bounds a whole episode")
@@ -221,13 +221,11 @@ class ToolLoop(EpisodeBatch):
         """Give an episode its prompt, with the tools and the environment's observation, and its first turn."""
         episode = self.episodes[row]
         try:
-            prompt, episode.observation = self._dialogues[row].prompt(observation)
+            prompt = self._dialogues[row].prompt(observation)
         except DataError as error:
             episode.failure = error.what
             return
-        if episode.observation != observation:
-            episode.sums.cut_replies += 1
-            self._tools.warn_once("what reset returns was cut at task.max_reply_tokens. Raise it in a new run")
+        episode.observation = observation
         if (needed := len(prompt) + self._task.max_new_tokens) > self._task.max_length:
             episode.failure = f"its prompt has {len(prompt)} tokens, which needs task.max_length {needed}"
             return

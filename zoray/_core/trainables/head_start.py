@@ -13,7 +13,6 @@ from collections.abc import Mapping
 import torch
 from safetensors.torch import load, save
 from torch import nn
-from torch.nn import functional
 
 from zoray._core.batches import Batches
 from zoray._core.data.base import Task
@@ -26,11 +25,8 @@ from zoray._core.schema.head_start import PROBE_ROWS, head_start
 from zoray._core.schema.traits import Trait
 from zoray._core.trainables.calibrated_layers import without_head_adapter
 from zoray._core.trainables.linear_probe import EXAMPLES_PREFIX, standardized
-from zoray._core.trainables.probe_whitening import probe_tensors
+from zoray._core.trainables.probe_whitening import probe_tensors, solve
 from zoray.errors import DataError
-
-_ITERATIONS = 100
-"""Limit of L-BFGS. On whitened features it needs a few dozen."""
 
 _WEIGHT = "head_start.weight"
 _ROWS = "head_start.rows"
@@ -61,32 +57,11 @@ def fit_head(config: RunConfig, model: nn.Module, task: Task, store: Sweeps) -> 
     except DataError:
         logging.getLogger(__name__).warning("the new head starts at zero: all training rows have the same features")
         return {_WEIGHT: torch.zeros(head.out_features, head.in_features), _ROWS: torch.tensor(0)}
-    weight = _solve(probe, head.out_features, has_multiple_labels(model), task.objective.class_weights)
-    return {_WEIGHT: store.from_all(weight)[0], _ROWS: torch.tensor(rows)}  # shards may be on unlike machines
-
-
-@torch.enable_grad()
-def _solve(probe: Tensors, classes: int, is_multi_label: bool, class_weights: torch.Tensor | None) -> torch.Tensor:
-    """Return the head's weight (classes, width) at the optimum of the loss that `PenalizedProber` measures."""
-    features = probe[EXAMPLES_PREFIX + "hidden"]
-    labels = probe[EXAMPLES_PREFIX + "labels"]
-    weight = torch.zeros(classes, features.shape[1], requires_grad=True)
-    solver = torch.optim.LBFGS([weight], max_iter=_ITERATIONS, history_size=10, line_search_fn="strong_wolfe")
-
-    def penalized_loss() -> torch.Tensor:
-        logits = features @ weight.t()
-        if is_multi_label:
-            losses = functional.binary_cross_entropy_with_logits(logits, labels, reduction="none")
-        else:
-            factors = None if class_weights is None else class_weights.float()
-            losses = functional.cross_entropy(logits, labels, factors, reduction="none")
-        loss = losses.mean() + (probe["penalty"] * weight.square()).sum() / 2
-        (weight.grad,) = torch.autograd.grad(loss, weight)
-        return loss.detach()
-
-    solver.step(penalized_loss)  # type: ignore[no-untyped-call]
+    zero = torch.zeros_like(probe[EXAMPLES_PREFIX + "logits"])  # the probe replaces the random head
+    whitened = solve(probe, zero, has_multiple_labels(model), task.objective.class_weights)
     scaling = standardized(torch.eye(len(probe["mean"])), probe["mean"], probe["along"], probe["across"])
-    return (weight.detach() @ probe["whitening"] @ scaling.t()).contiguous()
+    weight = (whitened @ probe["whitening"] @ scaling.t()).contiguous()
+    return {_WEIGHT: store.from_all(weight)[0], _ROWS: torch.tensor(rows)}  # shards may be on unlike machines
 
 
 def start_head(config: RunConfig, model: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:

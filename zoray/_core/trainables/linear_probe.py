@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from safetensors.torch import load, save
+from safetensors.torch import load
 from torch import nn
 from torch.nn import functional
 
@@ -59,7 +59,8 @@ class LinearProbe(nn.Module):
 
     Args:
         model: A language model or a classifier. It is frozen.
-        scale: The file from `make_probe_file`; or from `measure_scale`, which has no whitening, penalty or examples.
+        scale: The file from `make_probe_file`. That of a private probe, and of a run with `Trait.UNWHITENED_PROBE`,
+            has no whitening, penalty or examples.
 
     Attributes:
         core: R. The name is part of the parameter's name, and so of the run's identity.
@@ -92,14 +93,16 @@ class LinearProbe(nn.Module):
         buffers = load(scale)
         self.is_whitened = "whitening" in buffers
         self.problem_type = getattr(model.config, "problem_type", None)
-        count = len(buffers["words"])
-        buffers["contrasts"] = torch.eye(count) if has_multiple_labels(model) else _helmert_contrasts(count)
+        start = buffers.pop("start", None)
+        buffers["contrasts"] = contrasts_of(model, len(buffers["words"]))
         rank = buffers["contrasts"].shape[1]
         for name, tensor in buffers.items():
             self.register_buffer(name, tensor.to(device), persistent=False)
         axes = len(self.whitening if self.is_whitened else self.mean)
         self.core = nn.Linear(axes, rank, bias=False, device=device, dtype=torch.float32)
         nn.init.zeros_(self.core.weight)
+        if start is not None:
+            self.core.weight.data.copy_(start)
 
     @property
     def examples(self) -> Batch:
@@ -221,6 +224,11 @@ def label_logits(words: torch.Tensor, model: nn.Module, batch: Batch) -> torch.T
     return word_logits.cpu()
 
 
+def contrasts_of(model: nn.Module, count: int) -> torch.Tensor:
+    """Return B for this number of label words or classes."""
+    return torch.eye(count) if has_multiple_labels(model) else _helmert_contrasts(count)
+
+
 def _helmert_contrasts(count: int) -> torch.Tensor:
     """Return B (words, words - 1), whose orthonormal column k compares word k + 1 with the words before it."""
     earlier_words = torch.tril(torch.ones(count, count))[:-1]
@@ -229,26 +237,6 @@ def _helmert_contrasts(count: int) -> torch.Tensor:
 
 
 # The scale of the features
-
-
-def measure_scale(model: nn.Module, task: Task) -> bytes:
-    """Return the safetensors file of a `LinearProbe` without whitening, from a few examples.
-
-    It has the buffers `words`, `mean`, `along` and `across`, and under `beginning` the tokens of a `PrefixCache`.
-
-    Raises:
-        ModelError: The model cannot have a linear probe.
-        ConfigError: Label words cannot be told apart by their first tokens.
-        DataError: The examples are all the same.
-    """
-    batches = first_batches(model, task)
-    words, prefix = words_and_prefix(model, task, batches)
-    cache = None if prefix is None else PrefixCache(model, prefix)
-    hidden = torch.cat([head_inputs(model, batch, cache) for batch in batches]).float()
-    tensors = {"words": words, **feature_statistics(hidden)}
-    if prefix is not None:
-        tensors["beginning"] = prefix
-    return save({name: tensor.cpu().contiguous() for name, tensor in tensors.items()})
 
 
 def first_batches(model: nn.Module, task: Task) -> list[Batch]:

@@ -9,12 +9,13 @@ the same curvature along all principal axes of the features.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import torch
 from safetensors.torch import save
 from torch import nn
+from torch.nn import functional
 
 from zoray._core.data.base import Task
 from zoray._core.forward.batch import Batch, join_batches
@@ -23,6 +24,7 @@ from zoray._core.memory.sweeps import Sweeps
 from zoray._core.trainables.linear_probe import (
     EXAMPLES_PREFIX,
     PrefixCache,
+    contrasts_of,
     feature_statistics,
     first_batches,
     raw_features,
@@ -45,10 +47,22 @@ _FINAL_CURVATURE = 0.02
 _DIRECTIONS = 1024
 """Number of directions with which a learning rate of 1 is the best first step. `bold_driver` adapts it to others."""
 
+_MOST_CLASSES_FROM_ZERO = 8
+"""Most classes with which R starts at zero. SPSA's steps grow with R's size, and 100 do not suffice for dozens."""
+
+_ITERATIONS = 100
+"""Limit of L-BFGS. On whitened features it needs a few dozen."""
+
 
 def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> bytes:
-    """Return the safetensors file with the `probe_tensors`."""
-    return save(probe_tensors(model, task, batches, store))
+    """Return the safetensors file with the `probe_tensors`. With many classes, its `start` is the optimum of R."""
+    tensors = probe_tensors(model, task, batches, store)
+    classes = len(tensors["words"])
+    if classes > _MOST_CLASSES_FROM_ZERO:
+        logits = tensors[EXAMPLES_PREFIX + "logits"]
+        weight = solve(tensors, logits, has_multiple_labels(model), task.objective.class_weights)
+        tensors["start"] = (contrasts_of(model, classes).t() @ weight).contiguous()
+    return save(tensors)
 
 
 @torch.no_grad()
@@ -56,7 +70,8 @@ def probe_tensors(model: nn.Module, task: Task, batches: Sequence[Batch], store:
     """Return the buffers of a `LinearProbe` that learns from these batches. The store's processes divide them.
 
     Raises:
-        ZorayError: As `measure_scale` does, or a feature is not finite.
+        ZorayError: The model cannot have a linear probe, label words cannot be told apart by their first tokens, the
+            examples are all the same, or a feature is not finite.
     """
     words, prefix = words_and_prefix(model, task, first_batches(model, task))
     cache = None if prefix is None else PrefixCache(model, prefix)
@@ -73,6 +88,36 @@ def probe_tensors(model: nn.Module, task: Task, batches: Sequence[Batch], store:
     if prefix is not None:
         tensors["beginning"] = prefix
     return {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
+
+
+@torch.enable_grad()
+def solve(
+    probe: Mapping[str, torch.Tensor], logits: torch.Tensor, is_multi_label: bool, class_weights: torch.Tensor | None
+) -> torch.Tensor:
+    """Return the weight (classes, axes) at the optimum of the loss that `PenalizedProber` measures.
+
+    Args:
+        probe: The `probe_tensors`.
+        logits: What the probe adds its logits to, (examples, classes).
+    """
+    features = probe[EXAMPLES_PREFIX + "hidden"]
+    labels = probe[EXAMPLES_PREFIX + "labels"]
+    weight = torch.zeros(logits.shape[1], features.shape[1], requires_grad=True)
+    solver = torch.optim.LBFGS([weight], max_iter=_ITERATIONS, history_size=10, line_search_fn="strong_wolfe")
+
+    def penalized_loss() -> torch.Tensor:
+        outputs = logits + features @ weight.t()
+        if is_multi_label:
+            losses = functional.binary_cross_entropy_with_logits(outputs, labels, reduction="none")
+        else:
+            factors = None if class_weights is None else class_weights.float()
+            losses = functional.cross_entropy(outputs, labels, factors, reduction="none")
+        loss = losses.mean() + (probe["penalty"] * weight.square()).sum() / 2
+        (weight.grad,) = torch.autograd.grad(loss, weight)
+        return loss.detach()
+
+    solver.step(penalized_loss)  # type: ignore[no-untyped-call]
+    return weight.detach()
 
 
 def _whiten(features: torch.Tensor, classes: int, is_multi_label: bool) -> tuple[torch.Tensor, torch.Tensor]:
