@@ -25,6 +25,7 @@ ADAMW = {
 
 BACKPROP = {
     "estimator": "backprop",
+    "optimizer": "muon",
     "directions": None,
     "per_direction_batch_size": None,
     "batch_size": 8,

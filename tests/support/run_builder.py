@@ -27,7 +27,7 @@ from zoray._core.run.identity import identify, ledger_header
 from zoray._core.schema import RunConfig
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
-_BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
+_BACKPROP = {"optimizer": "muon", "batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
 _ADAMW = {"batch_size": 4, "per_pass_batch_size": 2}
 
 

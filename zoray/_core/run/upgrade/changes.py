@@ -2,9 +2,9 @@
 
 Those releases recorded no `format`. They numbered their rules for data and for models, and left some defaults out.
 
-| release       | 0.2.0 | 0.3.0   | 0.4.0 | 0.5.0 | 0.6.0 to 0.8.0 | 0.9.0 |
-| `data_rules`  | 1     | up to 3 | 4     | 5     | 6              | 7     |
-| `model_rules` | 1     | up to 3 | 4     | 5     | 6              | 7     |
+| release       | 0.2.0 | bdb4d72 | 0.3.0 | 0.4.0 | 0.5.0 | 0.6.0 | 0.7.0, 0.8.0 | 0.9.0 |
+| `data_rules`  | none  | 2       | 3     | 4     | 5     | 6     | 6            | 7     |
+| `model_rules` | none  | 2       | 3     | 3     | 4     | 5     | 6            | 7     |
 """
 
 from __future__ import annotations
