@@ -1,5 +1,6 @@
 """Runs without a model, whose ledgers grow and are compacted."""
 
+from tests.support.configs import by_spsa
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.floor import Floor, first_kept
 from zoray._core.run.folder import RunFolder
@@ -7,7 +8,7 @@ from zoray._core.schema import RunConfig
 
 
 def new_run(output_dir, **keys):
-    keys = {"model": "m", "max_steps": 99, "task": {"kind": "causal_lm", "train": "t"}, **keys}
+    keys = {"model": "m", "max_steps": 99, "task": {"kind": "causal_lm", "train": "t"}, **by_spsa(keys)}
     config = RunConfig.model_validate({**keys, "output_dir": output_dir, "run_name": "a"})
     return RunFolder.create(config, ""), config
 

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from actors._internal.storage.scaling import record_scaling
 from launch._internal.training import train
 from launch.cli import app
+from zoray._core import __version__
 from zoray._core.config.load import load
 from zoray._core.run.folder import RunFolder
 from zoray.errors import DataError, RunError
@@ -24,7 +25,7 @@ def run_file(tmp_path, output_dir, request):
     task = {"kind": "causal_lm", "train": str(tmp_path / "train.jsonl"), "text_column": "text"}
     model = request.config.rootpath / "tests" / "model"
     keys = {"model": str(model), "task": task, "max_steps": 6, "replicas": 1, "run_name": "a", "output_dir": output_dir}
-    (tmp_path / "run.yaml").write_text(json.dumps({**keys, "dtype": "float32"}))
+    (tmp_path / "run.yaml").write_text(json.dumps({**keys, "dtype": "float32", "find_rate": True}))
     return tmp_path / "run.yaml"
 
 
@@ -32,7 +33,7 @@ def run_file(tmp_path, output_dir, request):
 def stopped(run_file):
     """A run that was stopped at step 0."""
     folder = RunFolder.create(load(run_file), "")
-    folder.store.create_ledger({"run_seed": 0}).close()
+    folder.store.create_ledger({"run_seed": 0, "identity": {"version": __version__}}).close()
     folder.write_state({"state": "stopped", "text": "stopped"})
     return folder
 
@@ -102,7 +103,7 @@ def check_status_without_folder(run_file, output_dir, start):
 
 def check_status_of_refused_run(stopped, run_file, start):
     with pytest.raises(RunError, match="epsilon"):
-        zoray("train", "--or-resume", run_file, "epsilon=0.5", "find_rate=true")
+        zoray("train", "--or-resume", run_file, "epsilon=0.5")
     assert "would become 0.5" in zoray("status", stopped.address).stdout
     assert json.loads(zoray("status", stopped.address, "--json").stdout)["state"] == "stopped"
     start("resume", stopped.address)

@@ -9,7 +9,8 @@ from zoray._core.protocol import messages as m
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 
-KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3, "directions": 1}
+KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3}
+KEYS |= {"method": "curvature", "directions": 1}
 
 
 def start_with_one_replica(coordinator, ledger):

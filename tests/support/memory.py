@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from tests.support.configs import by_spsa
 from zoray._core.loading.load import load_model
 from zoray._core.schema import RunConfig
 
@@ -19,5 +20,5 @@ def batch_of(seed: int, rows: int = 4, length: int = 9, classes: bool = False) -
 
 def load(folder: Path, dtype: str = "float32", classes: bool = False, **keys: Any) -> nn.Module:
     task = {"kind": "classification" if classes else "causal_lm", "train": "t", "max_length": 16}
-    config = {"model": str(folder), "max_steps": 1, "task": task, "dtype": dtype, **keys}
+    config = {"model": str(folder), "max_steps": 1, "task": task, "dtype": dtype, **by_spsa(keys)}
     return load_model(RunConfig.model_validate(config), num_labels=3 if classes else None)
