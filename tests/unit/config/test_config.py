@@ -12,13 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docs.configuration import markdown
+from tests.support.configs import with_traits
 from tests.support.paths import ROOT
 from zoray._core.config.load import dump, with_memory
-from zoray._core.config.validation_errors import REMOVED_KEYS
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import as_settled, changed, fixed_keys
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import CausalLMTask, LabelWordsTask
+from zoray._core.schema.traits import Trait
 from zoray.config import load
 from zoray.errors import ConfigError
 
@@ -166,16 +167,6 @@ def test_a_column_for_a_task_with_a_prompt_belongs_into_the_prompt(file: Path) -
 
 def test_a_run_may_be_called_like_a_number(file: Path) -> None:
     assert load(file, ["run_name=1e-4"]).run_name == "1e-4"
-
-
-def test_removed_keys_say_what_to_do_instead(file: Path) -> None:
-    for name, advice in REMOVED_KEYS.items():
-        if "=" in name:  # a value, which the table above has
-            continue
-        section, _, key = name.rpartition(".")
-        override = f"trainable={{lora: {{{key}: 1}}}}" if section == "trainable.lora" else f"{name}=1"
-        message = refused(file, *(["trainable={}"] if section == "trainable" else []), override)
-        assert f"key {name}." in message and advice in message
 
 
 def test_all_errors_are_told_at_once_with_their_lines(file: Path) -> None:
@@ -340,11 +331,11 @@ def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
     assert "zoray tune" in refused(file, VLLM, adapter, "method=mezo")
 
 
-def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):
+def test_only_a_stored_run_has_traits_and_keeps_them(tmp_path):
     path = tmp_path / "config.yaml"
     path.write_text("model: m\nmax_steps: 1\nmethod: curvature\ntask: {kind: causal_lm, train: data.jsonl}\n")
-    new, stored = load(path), load(path, stored=True)
-    assert (new.data_rules, stored.data_rules) == (7, 1)
-    assert ("data_rules", 1, 7) in changed(stored, new)
+    new = load(path)
+    stored = with_traits(new, Trait.DOUBLE_BOS)
+    assert not new.traits and changed(stored, new)
     assert changed(stored, as_settled(stored, new)) == []
-    assert fixed_keys(new)["data_rules"] == 7 and "data_rules" not in fixed_keys(stored)
+    assert "inherited" in refused(path, "inherited.traits=[double_bos]")

@@ -1,4 +1,4 @@
-"""A run says what it trains, and no example or advice leads to a method that the file does not name."""
+"""A run says what it trains. It has AdamW with LoRA, unless its file names another method or recipe."""
 
 import re
 
@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.advice import loaded, problems, ways_out, write_inputs
 from tests.support.paths import ROOT
+from tests.support.private_runs import write_rows
 from zoray._core.config.conversion import convert
-from zoray._core.config.load import NewRunFile
-from zoray._core.config.recipe_choice import RECIPES, describe_training, implied_method, method_keys, recipe_of
+from zoray._core.config.recipe_choice import RECIPES, describe_training, method_keys, recipe_of
 from zoray._core.config.yaml12 import dump_yaml, parse, read_document
 
 TEXTS = {"model": "model", "task": {"train": "texts.jsonl"}}
@@ -16,6 +16,7 @@ PAIRS = TEXTS | {"task": {"train": "pairs.jsonl"}}
 REWARDS = TEXTS | {"task": {"train": "prompts.jsonl", "reward": "zoray.rewards:exact"}}
 LABELS = {"label_column": "answer", "label_words": {"Monday": "a", "Sunday": "b"}}
 WORDS = TEXTS | {"task": {"train": "prompts.jsonl", "prompt": "{prompt}", **LABELS}}
+CLASSES = TEXTS | {"task": {"kind": "classification", "train": "classes.jsonl"}}
 PRIVATE = {
     "model": "model",
     "max_steps": 5,
@@ -23,29 +24,23 @@ PRIVATE = {
     "privacy": {"epsilon": 3},
 }
 ADAMW, CALIBRATED, HEAD = RECIPES
-CHOOSING = ("estimator", "optimizer", "method", "trainable", "loss")
+CURVATURE = {"method": "curvature"}
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("recipes")
     write_inputs(folder)
+    write_rows(folder / "classes.jsonl", ({"text": f"note {row}", "label": row % 2} for row in range(64)))
     return folder
-
-
-def started(folder, keys, caplog):
-    """Return a new run, and the lines that it logs about recipes."""
-    (folder / "run.yaml").write_text(dump_yaml(keys))
-    caplog.clear()
-    config = NewRunFile(folder / "run.yaml").complete()
-    return config, [line for line in caplog.messages if "recipe" in line]
 
 
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        (TEXTS, ["grouped", "find_rate", "full", " 8 distinct"]),
-        (TEXTS | {"directions": 32}, ["curvature", "full", " 128 distinct"]),
+        (TEXTS, ["adamw", "lora", " 16 distinct"]),
+        (TEXTS | {"find_rate": True}, ["grouped", "find_rate", "full", " 8 distinct"]),
+        (TEXTS | CURVATURE | {"directions": 32}, ["curvature", "full", " 128 distinct"]),
         (PAIRS | ADAMW, ["adamw", "dpo", "lora", " 16 distinct"]),
         (WORDS | CALIBRATED, ["grouped", "calibrated", " 8 distinct"]),
         (WORDS | HEAD, ["bold_driver", "head", " 2,048 distinct"]),
@@ -59,48 +54,55 @@ def test_a_start_names_the_method_the_trainable_and_the_distinct_examples(keys, 
 
 
 @pytest.mark.parametrize(
-    "keys",
+    ("keys", "loss"),
     [
-        TEXTS | ADAMW,
-        REWARDS | CALIBRATED | {"directions": 8},
-        WORDS | {"trainable": "core"},
-        TEXTS | {"find_rate": True},
-        TEXTS | {"method": "curvature"},
-        TEXTS | {"optimizer": "muon"},
+        (TEXTS, "likelihood"),
+        (CLASSES, "likelihood"),
+        (WORDS, "likelihood"),
+        (PAIRS, "dpo"),
+        (REWARDS, "policy_gradient"),
+        (PRIVATE, "likelihood"),
     ],
 )
-def test_a_file_that_names_its_recipe_or_method_gets_no_advice(keys, folder, caplog):
-    assert started(folder, keys, caplog)[1] == []
+def test_a_file_without_a_recipe_has_adamw_with_lora(keys, loss, folder):
+    config = loaded(folder, keys)
+    assert (recipe_of(config), config.trainable_name, config.loss) == (ADAMW, "lora", loss)
+    assert config == loaded(folder, keys | ADAMW) == loaded(folder, keys | {"estimator": "backprop"})
+
+
+@pytest.mark.parametrize("recipe", [{}, CALIBRATED, HEAD, CURVATURE, {"find_rate": True}, {"optimizer": "muon"}])
+def test_no_number_changes_the_method(recipe, folder):
+    config = loaded(folder, WORDS | recipe)
+    sizes = {"batch_size": 8} if config.recipe_rules.backpropagates else {"directions": 64, "epsilon": 0.01}
+    for name, value in {"learning_rate": 2e-4, "max_steps": 3, "weight_decay": 0.1, **sizes}.items():
+        other = loaded(folder, WORDS | recipe | {name: value})
+        assert (method_keys(other), other.trainable_name) == (method_keys(config), config.trainable_name), name
 
 
 @pytest.mark.parametrize(
-    ("keys", "offered"),
+    ("keys", "of_spsa", "method"),
     [
-        (TEXTS, [ADAMW, CALIBRATED]),
-        (WORDS | {"directions": 32, "learning_rate": 0.1}, [ADAMW, CALIBRATED, HEAD]),
-        (TEXTS | {"estimator": "spsa", "trainable": "lora"}, [CALIBRATED]),
-        (TEXTS | HEAD, [ADAMW, CALIBRATED]),  # outside of a classification it is a pattern
-        (TEXTS | {"estimator": "backprop", "trainable": "full", "bytes_per_step": 9000}, [ADAMW, CALIBRATED]),
-        (TEXTS | CALIBRATED | {"estimator": "backprop"}, [ADAMW]),
-        (PAIRS | {"loss": "dpo", "trainable": "lora"}, [ADAMW]),
-        (REWARDS | {"trainable": "lora"}, [ADAMW, CALIBRATED]),
-        (PRIVATE | {"learning_rate": 1e-6}, [ADAMW]),
+        (TEXTS, {"directions": 32}, "curvature"),
+        (TEXTS, {"estimator": "spsa"}, "curvature"),
+        (TEXTS | {"trainable": "lora"}, {"epsilon": 0.01, "directions_per_pass": 4}, "curvature"),
+        (WORDS, {"per_direction_batch_size": 8}, "curvature"),
+        (REWARDS | {"trainable": "lora"}, {"directions": 32}, "evolution"),
+        (PRIVATE | {"learning_rate": 1e-6}, {"directions": 4}, "mezo"),
     ],
 )
-def test_the_advised_lines_keep_an_implied_method_or_take_a_recipe(keys, offered, folder, caplog):
-    config, (advice,) = started(folder, keys, caplog)
-    keep, *recipes = (parse(line, "advice") for line in re.findall("`(.*?)`", advice))
-    assert started(folder, keys | keep, caplog) == (config, [])
-    assert recipes == offered
-    left_out = re.search("leave (.*) out", advice)
-    kept = {name: value for name, value in keys.items() if not left_out or name not in left_out[1].split(" and ")}
-    for recipe in recipes:
-        other, advice = started(folder, kept | recipe, caplog)
-        assert (recipe_of(other), advice) == (recipe, [])
-        assert other.learning_rate != keys.get("learning_rate", -1)
+def test_a_key_of_spsa_without_a_method_is_refused_and_the_advised_lines_work(keys, of_spsa, method, folder):
+    (problem,) = problems(folder, keys | of_spsa)
+    assert problem.key in of_spsa
+    lines = [parse(line, "advice") for line in re.findall("`(.*?)`", problem.advice)]
+    assert {"method": method} in lines
+    for line in lines:
+        config = loaded(folder, keys | of_spsa | line)
+        assert config.estimator == "spsa" and line in (recipe_of(config), method_keys(config))
+    assert set(re.search("leave (.*) out", problem.advice)[1].split(" and ")) == set(of_spsa)
+    assert recipe_of(loaded(folder, keys)) == ADAMW
 
 
-@pytest.mark.parametrize("keys", [TEXTS, TEXTS | {"epsilon": 0.01}, REWARDS, WORDS | HEAD, TEXTS | ADAMW])
+@pytest.mark.parametrize("keys", [TEXTS, TEXTS | {"find_rate": True}, TEXTS | CURVATURE, REWARDS, WORDS | HEAD])
 def test_a_rate_with_the_keys_of_its_method_changes_nothing_else(keys, folder):
     config = loaded(folder, keys)
     tuned = loaded(folder, keys | method_keys(config) | {"learning_rate": 0.005})
@@ -111,17 +113,16 @@ def test_a_rate_with_the_keys_of_its_method_changes_nothing_else(keys, folder):
 @pytest.mark.parametrize(
     "keys",
     [
-        PAIRS | {"loss": "dpo"},
-        PAIRS | {"beta": 0.1},
-        TEXTS | {"quantization": {"bits": 4}},
-        TEXTS | {"quantization": {"bits": 4}, "learning_rate": 0.1, "directions": 8},
-        TEXTS | {"delay": 1},
-        TEXTS | {"estimator": "backprop", "delay": 1},
+        PAIRS | CURVATURE | {"beta": 0.1},
+        TEXTS | {"find_rate": True, "quantization": {"bits": 4}},
+        TEXTS | CURVATURE | {"quantization": {"bits": 4}, "learning_rate": 0.1, "directions": 8},
+        TEXTS | {"find_rate": True, "delay": 1},
+        TEXTS | {"optimizer": "muon", "delay": 1},
         TEXTS | {"loss": "policy_gradient"},
         TEXTS | {"method": "bold_driver"},
         TEXTS | {"method": "bold_driver", "trainable": "lora"},
-        TEXTS | {"trainable": "lora", "batch_size": 8},
-        TEXTS | {"trainable": "full", "batch_size": 8},
+        TEXTS | CURVATURE | {"trainable": "lora", "batch_size": 8},
+        TEXTS | CURVATURE | {"trainable": "full", "batch_size": 8},
         TEXTS | {"trainable": "subspace", "memory": {"kind": "streamed"}},
         TEXTS | ADAMW | {"directions": 8},
         TEXTS | ADAMW | {"trainable": "lora", "epsilon": 0.01},
@@ -137,24 +138,15 @@ def test_a_rate_with_the_keys_of_its_method_changes_nothing_else(keys, folder):
     ],
     ids=lambda keys: str({name: value for name, value in keys.items() if name not in TEXTS}),
 )
-def test_no_way_out_of_an_error_leads_to_muon_or_curvature_unless_it_names_them(keys, folder):
+def test_each_way_out_of_an_error_works_and_one_leads_to_a_recipe(keys, folder):
     (problem,) = problems(folder, keys)
-    runs = [(way, loaded(folder, way)) for way in ways_out(keys, problem)]
-    assert any(recipe_of(run) for _, run in runs), problem
-    for way, run in runs:
-        is_the_files_own = all(way.get(name) == keys.get(name) for name in CHOOSING)  # the advice chooses nothing
-        assert run.update_rule not in ("muon", "curvature") or not implied_method(way, run) or is_the_files_own, problem
+    runs = [loaded(folder, way) for way in ways_out(keys, problem)]
+    assert any(recipe_of(run) for run in runs), problem
 
 
-def test_advice_on_another_trainers_key_names_the_method_that_it_leads_to(folder):
-    (problem,) = problems(folder, TEXTS | {"lora_r": 8})
-    assert "`method: curvature`" in problem.advice and "`optimizer: adamw`" in problem.advice
-    assert "curvature" not in problems(folder, TEXTS | ADAMW | {"lora_r": 8})[0].advice
-
-
-def test_a_converted_file_names_its_method(folder):
+def test_a_converted_file_has_adamw(folder):
     (folder / "theirs.yaml").write_text(dump_yaml(TEXTS | {"lora_r": 8}))
-    assert convert(folder / "theirs.yaml", folder).keys["method"] == "curvature"
+    assert recipe_of(loaded(folder, convert(folder / "theirs.yaml", folder).keys)) == ADAMW
 
 
 def test_pairs_whose_columns_the_file_names_are_told_of_dpo(folder, caplog):

@@ -16,14 +16,11 @@ from pydantic import BaseModel, ValidationError
 
 from tests.support.paths import ROOT
 from zoray._core.data import dependencies
-from zoray._core.data.examples import open_examples
 from zoray._core.data.load import load_task
 from zoray._core.data.parts import contents
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
-from zoray._core.system.files import list_files
-from zoray.compat.rules_5._tokens import recipe_of
 from zoray.errors import ZorayError
 
 MODEL = str(ROOT / "tests" / "model")
@@ -299,29 +296,3 @@ def test_an_edit_of_what_a_task_imports_is_noticed():
     forget_code()
     config = config_of(RUNS["own"])
     assert before != outcome(config) == outcome(config, cache=None)
-
-
-def resumed(config, digest):
-    return load_task(config, tokenizer_with(), is_of_run=lambda task: task.digest == digest)
-
-
-@pytest.mark.parametrize(("cached", "loss"), [("likelihood", "dpo"), ("dpo", "likelihood")])
-def test_an_old_run_keeps_the_tokens_of_another_loss_with_a_warning(cached, loss):
-    old = {**RUNS["choices"], "data_rules": 5}
-    digests = outcome(config_of(old, "loss", cached))[:2]
-    config = config_of(old, "loss", loss)
-    task = resumed(config, digests[0])
-    sound = resumed(config, outcome(config)[0])
-    assert (task.digest, task.eval_digest) == digests and type(task.objective) is type(sound.objective)
-    assert "stale" in task.warnings[-1] and "stale" not in str(sound.warnings)
-    assert resumed(config_of(RUNS["choices"], "loss", loss), digests[0]).digest != digests[0]
-
-
-def test_an_old_run_keeps_stale_rows_unless_the_edit_came_later():
-    config = config_of(RUNS["documents"], "data_rules", 5)
-    key = contents.key_of(list_files("train.jsonl"), recipe_of(config, load_task(config, tokenizer_with())))
-    stale = open_examples(key, lambda: [{"tokens": [5, 6, 7]}])
-    task = resumed(config, stale.digest)
-    assert (task.digest, task.train_size) == (stale.digest, 1) and "stale" in task.warnings[-1]
-    os.utime("train.jsonl", (0, 0))
-    assert resumed(config, stale.digest).digest != stale.digest

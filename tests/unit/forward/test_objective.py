@@ -13,11 +13,11 @@ import torch
 from tests.support.architectures import batch_for, make
 from tests.support.directions import really_perturbed
 from tests.support.scores import last_logit, length, margin
+from zoray._core.data.base import score_of
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.objective import Candidates, Objective, Text
 from zoray._core.forward.score import ACCURACY, Score
 from zoray._core.replica import Replica
-from zoray.compat._loading import load_function
 from zoray.errors import ConfigError, NumericsError, RunError, ZorayError
 
 EPSILON = 0.05
@@ -46,7 +46,7 @@ def test_accuracy_of_a_classifier() -> None:
 @pytest.mark.parametrize(("name", "function"), [("bert", margin), ("gpt2", last_logit)])
 def test_a_function_is_given_the_logits_of_one_sign(name: str, function: Any) -> None:
     model = make(name)
-    score = load_function(f"tests.support.scores:{function.__name__}")
+    score = score_of(f"tests.support.scores:{function.__name__}")
     replica, batch = Replica(model, objective=Objective(score)), batch_for(model)
     checked = replica.run_self_check(batch)
     assert checked.by_row and not checked.chunked
@@ -114,7 +114,7 @@ def test_each_text_is_written_at_a_point_of_its_own() -> None:
     data = batch_for(model, rows=8)
     raw = torch.tensor([[*json.dumps(["5"]).encode(), 0]] * 8)
     batch = {**data, "prompt_ids": data["input_ids"], "prompt_mask": torch.ones(8, 10).long(), "references": raw}
-    objective = Text(write, load_function("tests.support.scores:length"))
+    objective = Text(write, score_of("tests.support.scores:length"))
     replica = Replica(model, objective=objective)
     assert replica.run_self_check(batch).by_row and replica._prober is not None
     points, pairs = [((0, k), sign) for k in range(2) for sign in (1, -1)], [(0, 2), (2, 4), (4, 6), (6, 8)]
@@ -145,7 +145,7 @@ def test_functions_that_do_not_fit_are_refused_before_the_first_step(
 ) -> None:
     model = make("bert")
     with pytest.raises(kind) as caught:
-        Replica(model, objective=Objective(load_function(name))).run_self_check(batch_for(model))
+        Replica(model, objective=Objective(score_of(name))).run_self_check(batch_for(model))
     assert caught.value.where == "objective"
     for word in words:
         assert word in str(caught.value)
@@ -160,5 +160,5 @@ def test_a_function_with_another_source_is_another_objective(tmp_path: Path, mon
         (tmp_path / "behind.py").write_text(f"def score(outputs, batch):\n    {body}\n")
         for module in ("front", "behind"):
             sys.modules.pop(module, None)
-        found |= {load_function("front:score").identity, load_function("behind:score").identity}
+        found |= {score_of("front:score").identity, score_of("behind:score").identity}
     assert len(found) == 4

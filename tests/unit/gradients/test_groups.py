@@ -17,9 +17,6 @@ from zoray._core.gradients.groups import GroupedSpsa
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Slopes, State
 from zoray._core.methods.probes import MeanLoss
-from zoray._core.schema import RunConfig
-from zoray.compat._estimators import Spsa
-from zoray.errors import ConfigError
 
 
 def test_each_loss_is_compared_with_the_finite_others() -> None:
@@ -56,10 +53,3 @@ def test_a_pass_has_one_batch_that_the_frozen_blocks_read_once(tmp_path: Path) -
     expected = [slope - (sum(exact) - slope) / 3 for slope in exact]
     slopes = [probe.slope for probe in grouped.probes(0, 0)]
     assert slopes == pytest.approx(expected, abs=0.05 * max(map(abs, expected)))
-
-
-def test_the_estimators_of_earlier_releases_refuse_it() -> None:
-    task = {"kind": "causal_lm", "train": "t"}
-    config = RunConfig.model_validate({"model": "m", "task": task, "max_steps": 1, "method": "grouped"})
-    with pytest.raises(ConfigError, match="grouped"):
-        Spsa.from_config(config)

@@ -7,9 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
-import threading
 import time
-from http.server import ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -19,7 +17,6 @@ import pytest
 import torch
 
 from actors._internal.worker.yielding import is_serving
-from launch._internal.compat.aliases import handler_for
 from launch._internal.results.export import export
 from launch._internal.serving.serve import Served, VllmServedModel
 from launch._internal.stored.summary import stored_status
@@ -73,16 +70,6 @@ def test_completions_come_from_the_newest_weights(tmp_path: Path, estimator: str
         last = ask(f"{url}/completions", **ASKED)
         assert last["model"] == f"tiny@{STEPS}" and last["choices"][0]["text"] != first["choices"][0]["text"]
         assert all(map(torch.equal, served.model.parameters(), run.built.model.parameters()))
-
-
-@pytest.mark.slow
-def test_the_handler_of_release_0_2_0_still_answers(tmp_path: Path) -> None:
-    served = Served("tiny", build_run(tmp_path, max_steps=1).output_dir)
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler_for(served)) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        reply = ask(f"http://127.0.0.1:{server.server_port}/v1/completions", **ASKED)
-        server.shutdown()
-    assert reply["model"] == "tiny@1" and reply["usage"]["completion_tokens"] == 6
 
 
 @pytest.mark.slow

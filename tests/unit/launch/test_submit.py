@@ -11,40 +11,17 @@ from typing import Any
 from urllib.request import proxy_bypass
 
 import pytest
-import yaml
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from launch._internal.compat.submit import train_command
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch._internal.jobs.submit import resume
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
-
-
-@pytest.mark.slow
-@settings(max_examples=30)
-@given(st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Cs"]), min_size=1))
-def test_a_configuration_survives_the_shell(tmp_path_factory: pytest.TempPathFactory, stop: str) -> None:
-    task = {"kind": "generation", "prompt": "{text}\n'$HOME' `x` \\t", "train": "t.jsonl", "stop": stop}
-    config = RunConfig.model_validate({"model": "m", "task": task, "max_steps": 1, "epsilon": 1e-6})
-    command = train_command(config).replace("zoray train /dev/stdin", "cat")
-    path = tmp_path_factory.mktemp("config") / "run.yaml"
-    path.write_bytes(subprocess.run(command, shell=True, capture_output=True, check=True).stdout)
-    assert load(path) == config
 
 
 @pytest.mark.parametrize("name", ["$HOME `id` $(id)", 'a "b" it\'s \\n', "a: b #c", "läufe 😀"])
 def test_the_folder_of_the_runs_stays_text(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def words(command: str) -> list[str]:
-        script = f'ZORAY_START="/my start"; zoray() {{ printf "%s\\n" "$@"; }}; {command}'
+        script = f'zoray() {{ printf "%s\\n" "$@"; }}; {command}'
         return subprocess.run(script, shell=True, capture_output=True, text=True, check=True).stdout.splitlines()
-
-    task = {"kind": "causal_lm", "train": "t.jsonl"}
-    config = RunConfig.model_validate({"model": "m", "task": task, "max_steps": 1, "output_dir": name})
-    (override,) = words(train_command(config, "$ZORAY_START"))[2:]
-    assert yaml.safe_load(override.removeprefix("output_dir=")) == f"/my start/{name}"
 
     sent = list[str]()
     monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
