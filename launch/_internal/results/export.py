@@ -125,7 +125,7 @@ def _export(
     if warning:
         plain_console(stderr=True).print(f"warning: {warning}")
     if has_base:
-        _report(comparison, merged=exporter.merges_adapter)
+        _report(comparison)
     else:
         plain_console().print("the replay gives the run's recorded digest, and peft loads every tensor of the adapter")
         weights = "" if is_base_checked else "the base model's weights, which cannot be read here, and "
@@ -189,7 +189,7 @@ def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
         raise RunError(what, where="--to", advice="add --adapter, and serve both")
 
 
-def _report(comparison: Comparison | None, merged: bool) -> None:
+def _report(comparison: Comparison | None) -> None:
     """Print how close the export is to the trained model."""
     if comparison is None:
         plain_console().print("the export has the trained weights; only the run's engine can run them")
@@ -198,9 +198,6 @@ def _report(comparison: Comparison | None, merged: bool) -> None:
     plain_console().print(
         f"the export's logits differ from the trained model's by {error:.2g}; training moved them by {effect:.2g}"
     )
-    if merged and 0 < effect < 2 * error:
-        warning = "warning: rounding in the merge changes about as much as training did; --adapter is exact"
-        plain_console(stderr=True).print(warning)
 
 
 def _with_own_mask(prompt: str, config: RunConfig, tokenizer: Any) -> str:

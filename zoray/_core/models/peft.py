@@ -20,6 +20,12 @@ from zoray._core.models.quiet import quiet
 FUSED_EXPERTS = {"gate_up_proj": ("gate_proj", "up_proj", "w1", "w3"), "down_proj": ("w2",)}
 """The tensors in which transformers holds all experts of a block, and the names that checkpoints have for them."""
 
+_LEAST_KEPT = 0.95
+"""Share of an adapter's update that a merge in 16 bits must keep. Otherwise the model is widened to float32."""
+
+_SAMPLED_WEIGHTS = 1 << 18
+"""Number of a layer's weights from which that share is estimated."""
+
 
 def misread_names(model: Any) -> set[str]:
     """Return the last parts of module names that `peft` takes for the routed experts of this model."""
@@ -93,13 +99,54 @@ def merge_adapter(model: Any, settings: Any, weights: Mapping[str, torch.Tensor]
 
 def _merge(wrapped: Any) -> Any:
     _untie_if_adapted(wrapped.get_base_model())
+    if _kept_share(wrapped.cpu()) < _LEAST_KEPT:
+        _widen(wrapped)
     with quiet():
-        model = wrapped.cpu().merge_and_unload()
+        model = wrapped.merge_and_unload()
     # With `Trait.LIBRARY_READING`, transformers may have loaded an adapter too, and would now save only that.
     if getattr(model, "_hf_peft_config_loaded", False):
         model._hf_peft_config_loaded = False
         model._weight_conversions = None  # they are the adapter's
     return model
+
+
+@torch.no_grad()
+def _kept_share(model: nn.Module) -> float:
+    """Return the projection of the merged change onto the adapter's update, as a share of that update.
+
+    A weight stays as it is if its change is below half a unit of its last place: in bfloat16, 0.2 to 0.4 % of it.
+    """
+    from peft.tuners.lora import LoraLayer
+
+    kept = 0.0
+    whole = 0.0
+    layers: list[Any] = [layer for layer in model.modules() if isinstance(layer, LoraLayer)]
+    for layer in layers:
+        weight = layer.get_param() if hasattr(layer, "get_param") else getattr(layer.get_base_layer(), "weight", None)
+        if weight is None or not _has_16_bits(weight):
+            continue
+        stride = weight.numel() // _SAMPLED_WEIGHTS | 1  # odd, so that it meets all columns
+        before = weight.flatten()[::stride].float()
+        update = layer.get_delta_weight("default").flatten()[::stride].float()
+        kept += float(((before + update).to(weight.dtype).float() - before) @ update)
+        whole += float(update @ update)
+    return kept / whole if whole else 1.0
+
+
+def _widen(model: nn.Module) -> None:
+    """Convert the 16-bit weights to float32 tensor by tensor, so that `weights_in_files` sees each."""
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False)):
+            if _has_16_bits(parameter):
+                parameter.data = parameter.data.float()
+                module.register_parameter(name, parameter)
+        for name, buffer in list(module.named_buffers(recurse=False)):
+            if _has_16_bits(buffer):
+                setattr(module, name, buffer.float())
+
+
+def _has_16_bits(tensor: torch.Tensor) -> bool:
+    return tensor.dtype in (torch.bfloat16, torch.float16)
 
 
 def _untie_if_adapted(model: Any) -> None:

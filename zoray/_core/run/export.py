@@ -136,6 +136,11 @@ class Export:
             else:
                 unpack_parameters(model)
                 model = self._merged(model)
+                if self.merges_adapter and model.dtype == torch.float32 and self._dtype != "float32":
+                    self.notes.append(
+                        f"the model is written in float32, because {self._dtype} would round "
+                        "away part of what was learned: load it in float32 too, or export with --adapter"
+                    )
                 drop_format(model)
                 _restore_settings(model, self._keys)
                 self._weights = _digests(_weights_of(model))
