@@ -24,7 +24,7 @@ from zoray._core.schema import RunConfig
 STEPS = sized(30, 3)
 BATCH_SIZE = 4
 RATE = 0.0003
-"""A tenth of the default, which is too high for embeddings: with it the loss rises on both sides."""
+"""The default for embeddings: a tenth of that for linear layers, with which the loss rises on both sides."""
 
 
 def configure(folder: Path, rate: float) -> RunConfig:
@@ -72,7 +72,7 @@ def train(folder: Path, rate: float) -> tuple[float, list[LocalRun]]:
 
 
 def main() -> None:
-    """Train at `RATE` and at the default rate. The tokens' weights start at 0."""
+    """Train at `RATE` and at the rate of linear layers. The tokens' weights start at 0."""
     with TemporaryDirectory() as folder:
         before, runs = train(Path(folder), RATE)
         losses = [run.evaluate().loss for run in runs]

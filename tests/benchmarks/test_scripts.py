@@ -40,6 +40,7 @@ ARGUMENTS = {
     "elasticity.simulated_hour": ["TRACE"],
     "elasticity.simulated_trace": ["TRACE"],
     "elasticity.startup": [""],
+    "learning.continued": ["DATA"],
     "learning.episodes": [""],
     "learning.evolution": ["one-word", "people --lengths"],
     "learning.first_results": ["DATA --cases decoder/banking8-32 encoder/trec-32"],

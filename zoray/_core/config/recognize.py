@@ -395,6 +395,9 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
             pair = {}
             if head is not None and head.is_new:
                 pair = config.recipe_rules.defaults_after_probe(RunConfig.model_validate(data))
+            from zoray._core.config.adapter_rate import defaults_for_adapter
+
+            pair |= defaults_for_adapter(RunConfig.model_validate(data | pair))
             data |= pair
             # Whoever writes that rate down must write the warmup too.
             warmup = f" with warmup_steps {pair['warmup_steps']}" if "warmup_steps" in pair else ""

@@ -185,9 +185,8 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     @classmethod
     def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
         """Return a higher rate with a warmup, unless the rate is constant, or the run has a warmup of its own."""
-        has_warmup = not config.model_fields_set.isdisjoint(("warmup_steps", "warmup_ratio"))
-        warmup = min(_LONGEST_WARMUP, int(_WARMUP_SHARE * config.max_steps))
-        if config.lr_scheduler_type.startswith("constant") or has_warmup or not warmup:
+        warmup = default_warmup(config)
+        if not warmup:
             return {}
         rate = config.peak_rate * _AFTER_A_PROBE / _WITH_A_HEAD
         return {"learning_rate": float(f"{rate:.2g}"), "warmup_steps": warmup}
@@ -292,6 +291,14 @@ class AdamW(SlopeOptimizer):
     def repeated_share(self, steps: int) -> float:
         """Return beta1 + beta1^2 + ..., with a term for each step."""
         return total([exact.power(self.beta1, exponent) for exponent in range(1, steps + 1)])
+
+
+def default_warmup(config: RunConfig) -> int:
+    """Return the warmup of a run that starts from trained weights: 0 if its rate is constant, or it names its own."""
+    has_warmup = not config.model_fields_set.isdisjoint(("warmup_steps", "warmup_ratio"))
+    if has_warmup or config.lr_scheduler_type.startswith("constant"):
+        return 0
+    return min(_LONGEST_WARMUP, int(_WARMUP_SHARE * config.max_steps))
 
 
 def check_commit_size(weights: int, bits: int) -> None:
