@@ -153,12 +153,12 @@ def check_port(port: int, where: str = "metrics_port") -> None:
 
 
 def _check_disk(config: RunConfig, shapes: Shapes) -> None:
-    """Warn if the whole run is larger than the free space of its disk."""
+    """Refuse a run whose ledger and snapshots outgrow the free space of its disk. It would end midway."""
     storage = Storage.of(config, shapes)
     free = stores.free_bytes(stores.expanded(config.output_dir))
     if sum(storage) > free:
-        text = "The run stores up to %.1f GiB, and its disk has %.1f GiB free: %s"
-        logging.getLogger(__name__).warning(text, sum(storage) / 2**30, free / 2**30, storage.advice(config))
+        what = f"The run stores up to {sum(storage) / 2**30:.1f} GiB, and its disk has {free / 2**30:.1f} GiB free."
+        raise ResourceError(what, where="output_dir", advice=f"name a larger disk, or {storage.advice(config)}")
 
 
 def _check_memory(config: RunConfig, shapes: Shapes) -> None:

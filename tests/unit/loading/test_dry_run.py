@@ -24,7 +24,7 @@ from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.load import load_model
 from zoray._core.loading.memory_plan import commit_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ModelError
+from zoray.errors import ConfigError, ModelError, ResourceError
 
 pytestmark = pytest.mark.slow
 
@@ -182,15 +182,15 @@ def test_all_object_stores_and_the_head_follow_the_bytes_of_a_step(write: Write,
     assert cluster.local_store_bytes(load(write(LLAMA))) == LEAST_STORE
 
 
-def test_a_run_that_would_fill_its_volume_is_told_to_compact(write: Write, monkeypatch: Any, caplog: Any) -> None:
+def test_a_run_that_would_fill_its_volume_is_told_to_compact(write: Write, monkeypatch: Any) -> None:
     claim = yaml.safe_load((ROOT / "k8s/base/cluster/storage.yaml").read_text())
     assert claim["spec"]["resources"]["requests"]["storage"] == f"{SUPPLIED_VOLUME >> 30}Gi"
     path = write(LLAMA, **RANK, max_steps=100_000)
     assert "compact=true" in zoray("render", path).stderr
     assert "GiB" not in zoray("render", path, "compact=true").stderr
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=100 * GIB))
-    check_inputs(load(path))
-    assert "compact=true" in caplog.text
+    with pytest.raises(ResourceError, match="compact=true"):
+        check_inputs(load(path))
 
     shapes = dry_run(load(path))
     every, few = (Storage.of(load(path, ["save_steps=100", *more]), shapes) for more in ([], ["save_total_limit=3"]))
