@@ -73,6 +73,7 @@ from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.run.glances import glance_steps
 from zoray._core.run.identity import check_header
 from zoray._core.run.skipped_steps import take_back_skipped
+from zoray._core.run.verdict import STEPS_WITHOUT_SIGNAL, fault_of, lack_of_signal
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
@@ -218,6 +219,7 @@ class Coordinator:
                 for _ in range(_TURNS_TO_SEND):
                     await asyncio.sleep(0)
                 await self.report(record)
+                await self._require_signal(record)
             case messages.Rewind(step):
                 await self._rewind(step)
             case messages.Release():
@@ -226,8 +228,23 @@ class Coordinator:
                 self.fleet.avoid(action)
             case messages.Warn(text):
                 self.journal.warn(text)
+            case Finish("done"):
+                self.finish = await self._judged(action)
             case Finish():
                 self.finish = replace(action, text=self.fleet.failed_passes.explained(action.text))
+
+    async def _require_signal(self, record: messages.StepRecord) -> None:
+        """End a run that has had no signal, once this coordinator has made `STEPS_WITHOUT_SIGNAL` steps of it."""
+        assert self.state is not None
+        is_due = record.step + 1 == self.state.started + STEPS_WITHOUT_SIGNAL and not self.state.is_complete
+        if is_due and (fault := await self._in_store(lack_of_signal, self.folder)):
+            self.finish = Finish("numerics", record.step + 1, *fault)
+
+    async def _judged(self, finish: Finish) -> Finish:
+        """Return the end of a complete run, as a failure if its weights are not good to use."""
+        takes_best = self.config.load_best_model_at_end
+        fault = await self._in_store(fault_of, self.folder, self.config.task.metric, finish.step, takes_best)
+        return replace(finish, reason="numerics", text=fault.what, advice=fault.advice) if fault else finish
 
     async def _compact(self, floor: int, now: float) -> None:
         """Delete the commits before the snapshot of step `floor`, unless a rewind or a replica may still need them."""

@@ -193,7 +193,7 @@ class Run:
         """Evaluate the weights on all held-out data, as `zoray eval` does.
 
         Args:
-            step: Number of commits to apply. Default: all, or the best step with `load_best_model_at_end`.
+            step: Number of commits to apply. Default: the best evaluated step, or all without held-out data.
             keys: Where things are, such as `model=FOLDER`, or other held-out data: `task={"eval": rows}`.
 
         Returns:

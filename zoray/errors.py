@@ -124,7 +124,7 @@ class EngineEnded(ResourceError):
 
 
 class NumericsError(ZorayError):
-    """Losses that are not finite, or replicas that disagree (exit status 8)."""
+    """Losses that are not finite, replicas that disagree, or a run that has not learned (exit status 8)."""
 
     exit_code = 8
 

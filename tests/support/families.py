@@ -142,7 +142,7 @@ def logits(model: Any) -> torch.Tensor:
 
 def exported(run: BuiltRun, adapter: bool = False) -> Path:
     folder = Path(run.output_dir).parent / ("adapter" if adapter else "merged")
-    export(run.name, str(folder), None, adapter, run.output_dir)
+    export(run.name, str(folder), run.replica.step, adapter, run.output_dir)
     return folder
 
 

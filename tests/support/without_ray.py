@@ -18,6 +18,7 @@ from actors._internal.supervision.in_process import run_here
 from actors.coordinator import Coordinator
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.transport.base import Link, Transport
+from zoray.errors import NumericsError
 
 
 class InProcess(Transport):
@@ -122,6 +123,8 @@ def without_ray(stop_after=None):
     def run(folder, config, lock, resume=False, host=None):
         lock.release()
         status = run_here(config, folder, None, resume=resume)
+        if status.state == "numerics":
+            raise NumericsError(status.text)
         assert status.state in ("done", "stopped"), status.text
 
     ray = Mock(util=Mock(get_node_ip_address=lambda: "127.0.0.1"), get_runtime_context=lambda: Mock(get_node_id=str))

@@ -63,7 +63,6 @@ class Journal:
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
         also_trained: Number of the evaluated examples that are trained on too, or None while it is not known.
         classes: What adds a classification's scores by class to the rows of evaluations.
-        glances: Whether the evaluations between the first and the last are glances (`zoray._core.run.glances`).
         probe_rows: Number of rows to which a new head was fitted before step 0.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
@@ -103,7 +102,6 @@ class Journal:
         self._log = file_logger(folder, private=private)
         self.ledger: Ledger | None = None
         self.classes = ClassReporter()
-        self.glances = False
         self.probe_rows = 0
         self.reward_failure = ""
         self.also_trained: int | None = None
@@ -267,7 +265,6 @@ class Journal:
             row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
             row |= self.classes.report(evaluation.class_counts)
             row |= {"also_trained": self.also_trained} if self.also_trained else {}
-            row |= {"glance": True} if self.glances and record.step and record.update else {}
             row |= {"probe_rows": self.probe_rows} if self.probe_rows and not record.step else {}
             self.folder.append("evaluations", row | self._sites_evaluated(record))
             self._evaluated(replace(evaluation, class_counts=None), record.step)  # a status has no classes

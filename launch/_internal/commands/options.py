@@ -42,7 +42,7 @@ Trust = Annotated[
     ),
 ]
 Step = Annotated[
-    int | None, typer.Option(help="Step of the weights; by default the last, or with load_best_model_at_end the best.")
+    int | None, typer.Option(help="Step of the weights; by default the best evaluated one, or else the last.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="JSON instead of text.")]
 Address = Annotated[

@@ -146,7 +146,7 @@ def serve(
     output_dir: Runs = "runs",
     overrides: Places = None,
 ) -> None:
-    """Serve a run's newest weights through OpenAI's API, also while it trains. Ctrl-C ends only the server."""
+    """Serve a run through OpenAI's API: its best step, or its newest while it trains. Ctrl-C ends only the server."""
     from launch._internal.serving import serve
 
     serve.serve(run, host, port, output_dir, overrides or [])

@@ -19,7 +19,7 @@ from launch._internal.results.predictor import forms_of
 from launch._internal.results.stored import base_replica, open_for_held_out, open_task, place_of, restore
 from launch._internal.terminal.class_lines import class_details, class_summary
 from launch._internal.terminal.console import plain_console
-from launch._internal.terminal.outcome import step_to_load
+from launch._internal.terminal.outcome import step_to_evaluate
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.tasks.reward import rows_of
 from zoray._core.evaluation import Evaluation, Metric
@@ -67,7 +67,7 @@ def evaluation_by_class(
 ) -> tuple[int, Metric, Evaluation, dict[str, Any]]:
     """Return what `evaluation` does, and the fields of `ClassReporter.report`."""
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
-    step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
+    step = step_to_evaluate(folder, config, ledger.next_step, step, ledger.floor)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config.model_keys), folder.address)
@@ -101,7 +101,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
         ConfigError: The run has a task of its own without rewards, or lacks the held-out data that it needs.
     """
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
-    step = step_to_load(folder, config, ledger.next_step, None, ledger.floor)
+    step = step_to_evaluate(folder, config, ledger.next_step, None, ledger.floor)
     task = config.task
     if isinstance(task, RewardTask) and task.held_out is not None:
         _show_rewards(folder, config, ledger, step, count)

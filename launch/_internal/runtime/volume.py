@@ -69,7 +69,7 @@ def volume_notes(config: RunConfig, shapes: Shapes, models: int = 0) -> list[str
 def _snapshots(config: RunConfig) -> int:
     """Return the most snapshots at a time: those that are kept, one that is being written, and the best."""
     written = config.max_steps // (config.save_steps or 1)
-    return min(written, kept_by_replica(config) or written) + 1 + bool(config.eval_steps)
+    return min(written, kept_by_replica(config) or written) + 1 + (config.task.held_out is not None)
 
 
 def _token_bytes(config: RunConfig) -> int:

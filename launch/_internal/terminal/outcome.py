@@ -22,9 +22,10 @@ from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.ledger.floor import Floor
 from zoray._core.run.folder import RunFolder, table_name
 from zoray._core.run.retention import best_of, best_step, eval_losses, left_out_steps
+from zoray._core.run.verdict import fault_of, probe_is_best
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import CONFIG
-from zoray.errors import shorten
+from zoray.errors import NumericsError, shorten
 
 
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
@@ -56,13 +57,13 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     lines += class_summary(rows[-1], comparable_rows(rows)[0])
     for site, row in rows[-1].get("sites", {}).items():
         lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
-    best = best_of({number: evaluation.loss for number, evaluation in evaluations.items() if 0 < number <= step})
-    if best not in (None, max(evaluations)) and not _weights_classes(rows[-1]):
-        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best or 0].loss)}")
-    elif len(evaluations) > 2 and last.loss <= first.loss and not _weights_classes(rows[-1]):
+    best = better_than_last(folder, step)
+    if best is not None:
+        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
+    elif len(evaluations) > 2 and last.loss <= first.loss:
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     lines += _setback(folder, metric, comparable_rows(rows)[0], rows[-1])
-    if class_warnings(rows[-1]) and not rows[-1].get("glance"):
+    if class_warnings(rows[-1]):
         lines += _train_longer(folder)
     if others := {row["step"] for row in rows if row["step"] not in evaluations} | set(left_out_steps(folder, step)):
         lines.append(_left_out(folder, sorted(others)))
@@ -121,8 +122,6 @@ def _setback(folder: RunFolder, metric: Metric, first_row: dict[str, Any], last_
         is_worse = math.isfinite(first.loss) and not last.loss <= first.loss  # also if it is NaN
         verdict = f"{metric.name}, the run ends {'no better' if _may_be_chance(first, last) else 'worse'}"
     remedy = _remedy(folder, metric) if is_worse else ""
-    if first_row.get("probe_rows"):
-        remedy += ". With `--step 0`, `zoray export` and `zoray predict` take the probe"
     return [f"by its held-out {verdict} than {began}. {remedy}"] if is_worse else []
 
 
@@ -155,7 +154,7 @@ def _remedy(folder: RunFolder, metric: Metric) -> str:
     if trend is not None and trend.last < trend.first - 2 * trend.error:
         return (
             f"The training {metric.name} improved, so it overfits, or the held-out data are of another kind: try fewer "
-            "steps or more data, and eval_steps to find the best step"
+            "steps or more data"
         )
     peak = max((row.get("learning_rate", 0.0) for row in folder.sample("steps")), default=0.0)
     advice = "Try a new run with a lower learning_rate" + (f" (its peak was {peak:.3g})" if peak else "")
@@ -199,27 +198,60 @@ def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
     return lines
 
 
+def best_of_run(folder: RunFolder, end: int) -> int | None:
+    """Return the best evaluated step up to `end` by the table alone, or None if no trained step was evaluated."""
+    best = best_of(eval_losses(folder, end))
+    return 0 if best and probe_is_best(folder, end, best) else best
+
+
 def better_than_last(folder: RunFolder, end: int) -> int | None:
-    """Return the step up to `end` with the lowest held-out loss, unless that is the last evaluated one."""
-    if _weights_classes(folder.last("evaluations") or {}):
-        return None
-    losses = eval_losses(folder, end)
-    best = best_of(losses)
-    return None if best is None or best == max(losses) else best
+    """Return the best evaluated step up to `end`, unless that is the last evaluated one."""
+    best = best_of_run(folder, end)
+    return None if best is None or best == max(eval_losses(folder, end)) else best
 
 
 def step_to_load(
     folder: RunFolder, config: RunConfig, end: int, asked: int | None = None, floor: Floor | None = None
 ) -> int | None:
-    """Return the step that a command takes: the one asked for, or the best if the run says so. None is the last one."""
+    """Return `step_to_evaluate`, for a command that puts the weights to use.
+
+    Raises:
+        NumericsError: No step is asked for, and the run has diverged, has had no signal, or is worse than it began.
+    """
+    if asked is None and (why := failure_of(folder, config.task.metric, end, config.load_best_model_at_end)):
+        best = best_of_run(folder, end)
+        advice = "to take its weights all the same, name a step with `zoray export --step` or `zoray predict --step`"
+        advice += f"; the best evaluated one is {best}" if best is not None else f"; the last one is {end}"
+        raise NumericsError(f"The run is not good to use: {why}.", where=folder.reference, advice=advice)
+    return step_to_evaluate(folder, config, end, asked, floor)
+
+
+def failure_of(folder: RunFolder, metric: Metric, end: int, takes_best: bool) -> str:
+    """Return why a run's weights are not good to use, or nothing. The run need not have ended."""
+    state = folder.read_state()
+    if state.get("state") == "numerics":
+        return str(state.get("text") or "it has diverged").rstrip(".")
+    fault = fault_of(folder, metric, end, takes_best)
+    return fault.what if fault else ""
+
+
+def step_to_evaluate(
+    folder: RunFolder, config: RunConfig, end: int, asked: int | None = None, floor: Floor | None = None
+) -> int | None:
+    """Return the step that a command takes: the one asked for, or else the best. None is the last one."""
     if asked is not None or not config.load_best_model_at_end:
         return asked
+    say = plain_console(stderr=True).print
     best, fault = best_step(folder, end, floor)
-    if fault:
+    # Only a run that is done is sure to have evaluated a trained step.
+    if fault and (config.eval_steps or (folder.read_state().get("state") == "done" and folder.config().task.held_out)):
         taken = f"the last step, {end}," if best is None else "the best step that is known"
-        plain_console(stderr=True).print(f"warning: {table_name('evaluations')} {fault}: {taken} is taken")
+        say(f"warning: {table_name('evaluations')} {fault}: {taken} is taken")
     if others := left_out_steps(folder, end):
-        plain_console(stderr=True).print(f"warning: {_left_out(folder, others)}")
-    if best is not None:
-        plain_console(stderr=True).print(f"load_best_model_at_end: step {best} of {end} has the best evaluation")
+        say(f"warning: {_left_out(folder, others)}")
+    if best and probe_is_best(folder, end, best):
+        say(f"step 0 of {end}, the linear probe, has the best evaluation")
+        return 0
+    if best not in (None, end):
+        say(f"step {best} of {end} has the best evaluation")
     return best

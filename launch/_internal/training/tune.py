@@ -238,7 +238,7 @@ class Search:
         """Return the learning rate whose steps are as long as those of `curvature`, which needs no tuning."""
         self._console.print(f"{_GUESS_STEPS} steps with method curvature for a first guess")
         folder = self._train("first-guess", _GUESS_STEPS, {"method": "curvature", "learning_rate": None})
-        if folder.read_state().get("state") == "numerics":
+        if _has_diverged(folder):
             raise RunError(folder.read_state()["text"], where=str(folder.path), advice="see the run's log")
         slopes = {row["step"]: row["gradient_rms"] for row in folder.rows("steps")}
         with Ledger.open(folder.ledger, repair=False) as ledger:
@@ -267,8 +267,7 @@ class Search:
         if resume:
             folder.store.require_proof()
             self._require_same_run(folder.config(), config)
-            diverged = folder.read_state().get("state") == "numerics"
-            if diverged or any(row["step"] == steps for row in folder.rows("evaluations")):
+            if _has_diverged(folder) or any(row["step"] == steps for row in folder.rows("evaluations")):
                 return folder
             if any(row["step"] >= steps for row in folder.rows("steps")):
                 resume = False  # an earlier search took it further, and did not evaluate it here
@@ -298,6 +297,14 @@ class Search:
             what = differences[0][0] if differences else "The model or the data"
             advice = "delete that folder, or give another run_name"
             raise RunError(f"{what} was another one when this search began.", where=str(self._study), advice=advice)
+
+
+def _has_diverged(folder: RunFolder) -> bool:
+    """Return whether a trial has failed before its evaluation. One that is only worse than it began may recover."""
+    state = folder.read_state()
+    last = folder.last("evaluations") or {}
+    is_evaluated = last.get("step") == state.get("step") and math.isfinite(last.get("loss", math.nan))
+    return state.get("state") == "numerics" and not (is_evaluated and last["step"])
 
 
 def _name(trial: Trial) -> str:

@@ -15,7 +15,7 @@ from actors._internal.reporting.machine_time import time_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
 from actors._internal.reporting.waiting import waiting_advice
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
-from launch._internal.stored.code import Outline, outline
+from launch._internal.stored.code import Outline, outline, stored_keys
 from launch._internal.stored.summary import (
     as_listed,
     explaining_absence,
@@ -27,7 +27,7 @@ from launch._internal.stored.summary import (
 )
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.display import Display
-from launch._internal.terminal.outcome import better_than_last, outcome
+from launch._internal.terminal.outcome import better_than_last, failure_of, outcome
 from launch._internal.terminal.view import show_starting, show_status
 from launch._internal.watching.client import RunClient
 from launch._internal.watching.comparison import differences, flat_keys
@@ -159,13 +159,17 @@ def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None =
         return []
     commands = []
     job = job_of(folder)
-    if status.state != "done":
+    progress = status.progress
+    # A resume only repeats the verdict on a complete run, but it computes skipped steps again.
+    is_complete = progress.completed >= progress.max_steps and math.isfinite(progress.loss or 0.0)
+    if status.state != "done" and not (status.state == "numerics" and is_complete):
         if job:
             commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
         else:
             commands.append(f"zoray resume {shlex.quote(folder.reference)}")
-    if status.progress.step:
-        best = better_than_last(folder, status.progress.step)
+    takes_best = stored_keys(folder).get("load_best_model_at_end", True)
+    if progress.step and not failure_of(folder, progress.metric, progress.step, takes_best):
+        best = None if takes_best else better_than_last(folder, progress.step)
         step = "" if best is None or _is_out_of_reach(folder, best) else f" --step {best}"
         adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
         export = f"zoray export {shlex.quote(folder.reference)}{step} --to DIR{adapter}"

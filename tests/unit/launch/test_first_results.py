@@ -14,7 +14,7 @@ from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.glances import glance_steps
-from zoray._core.run.retention import eval_losses, snapshot_steps
+from zoray._core.run.retention import best_of, eval_losses, snapshot_steps
 
 ADAMW = {"optimizer": "adamw", "batch_size": 4}
 
@@ -36,15 +36,16 @@ def test_glances_stay_within_a_tenth_of_the_tokens(tmp_path):
 
 
 @pytest.mark.slow
-def test_evaluations_along_the_way_change_nothing_that_is_kept(zoray, tmp_path):
+def test_evaluations_along_the_way_compete_and_change_no_commit(zoray, tmp_path):
     keys = ADAMW | {"max_steps": 20, "held_out": 2}
     glancing = train(zoray, tmp_path / "a", **keys)
     plain = train(zoray, tmp_path / "b", eval_steps=20, **keys)
     steps = [row["step"] for row in glancing.rows("evaluations")]
     assert len(steps) > 3 and steps[0] == 0 and steps[-1] == 20
     assert (glancing.ledger / "commits.bin").read_bytes() == (plain.ledger / "commits.bin").read_bytes()
-    assert snapshot_steps(glancing.snapshots_of(glancing.config())) == [20]
-    assert eval_losses(glancing, 20) == eval_losses(plain, 20)
+    losses = eval_losses(glancing, 20)
+    assert list(losses) == steps[1:] and losses[20] == eval_losses(plain, 20)[20]
+    assert {best_of(losses), 20} <= set(snapshot_steps(glancing.snapshots_of(glancing.config())))
     shown = zoray("list", glancing.address, plain.address).out
     assert re.search(r"eval_steps +- +20", shown) and "held-out accuracy" in shown and "batch_size" not in shown
     listed = json.loads(zoray("list", glancing.address, plain.address, "--json").out)

@@ -27,7 +27,7 @@ from zoray._core.protocol import checks, digests, membership
 from zoray._core.protocol.messages import Kind
 from zoray._core.records import NOT_FINITE
 from zoray._core.run.folder import RunFolder
-from zoray.errors import EngineEnded, LedgerError
+from zoray.errors import EngineEnded, LedgerError, NumericsError
 
 pytestmark = pytest.mark.slow
 release = partial(pytest.param, marks=pytest.mark.release)
@@ -93,7 +93,7 @@ def faulty(fault, step=FAULTY_STEP):
 
 @contextmanager
 def ends_with(text):
-    with pytest.raises(AssertionError, match=text):  # of `without_ray`, with the run's last words
+    with pytest.raises((NumericsError, AssertionError), match=text):  # of `without_ray`, with the run's last words
         yield
 
 

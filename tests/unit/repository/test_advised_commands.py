@@ -126,6 +126,8 @@ def test_the_commands_that_a_conversion_or_a_refusal_advises_work_for_the_run(ki
     write_rows(tmp_path)
     monkeypatch.chdir(tmp_path)
     keys = {"model": "model", "max_steps": 1, "run_name": "r", "replicas": 1, **KINDS[kind]}
+    if kind == "rewards":  # the tiny model earns no exact match, and a run without a signal fails
+        keys["task"] = keys["task"] | {"reward": "tests.support.reward_functions:variety"}
     (tmp_path / "run.yaml").write_text(json.dumps(keys))
     with without_ray():
         assert zoray("train", "run.yaml").exit_code == 0

@@ -48,7 +48,7 @@ def test_the_weights_are_the_replicas(tmp_path: Path, model: str, kind: str, dty
 
     run = build_run(tmp_path, model, kind, dtype=dtype, max_steps=2, learning_rate=1.0)
     assert run.digests[2] != run.digests[0]
-    export("tiny", str(tmp_path / "out"), None, False, run.output_dir)
+    export("tiny", str(tmp_path / "out"), 2, False, run.output_dir)
     classifies = kind == "classification"
     auto: Any = transformers.AutoModelForSequenceClassification if classifies else transformers.AutoModelForCausalLM
     loaded = auto.from_pretrained(tmp_path / "out")

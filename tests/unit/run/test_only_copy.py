@@ -379,7 +379,7 @@ def run(world, place):
     return run
 
 
-def exported(run, tmp_path, step=None, adapter=True):
+def exported(run, tmp_path, step=8, adapter=True):
     """Return the digest that `zoray export` prints, and the weights that it writes."""
     to = mkdtemp(dir=tmp_path)
     with redirect_stdout(io.StringIO()) as said:

@@ -218,8 +218,6 @@ def _without_effect_there(data: dict[str, Any], path: Path) -> Iterator[tuple[st
     """Yield the keys that other trainers ignore beside the file's other keys, where Zoray would refuse or warn."""
     if "eval_steps" in data and not has_held_out(GivenKeys(data, path)):
         yield "eval_steps", Advice({}, "There are no held-out data in task.eval.", "differs")
-    if data.get("load_best_model_at_end") and "eval_steps" not in data:
-        yield "load_best_model_at_end", Advice({}, "It needs task.eval and eval_steps.", "differs")
     for name in ("warmup_steps", "warmup_ratio"):
         if name in data and data.get("lr_scheduler_type") == "constant":
             yield name, Advice(note="The schedule constant has no warmup.")

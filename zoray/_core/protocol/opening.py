@@ -140,7 +140,8 @@ def awaits_snapshot(state: State, now: float) -> bool:
     snapshot.
     """
     settings = state.settings
-    intervals = (settings.save_steps, settings.eval_steps if settings.saves_results else None)
+    eval_steps = settings.eval_steps or settings.glance_steps
+    intervals = (settings.save_steps, eval_steps if settings.saves_results else None)
     if not any(interval and interval - state.progress % interval <= settings.delay for interval in intervals):
         return False
     writers = (member for member in state.present.values() if member.owes(Kind.SNAPSHOT))
@@ -158,7 +159,8 @@ def keeps_snapshot(state: State) -> bool:
 def _snapshot_is_due(state: State, now: float) -> bool:
     members = [member for member in awaited(state.present).values() if member.status is not Status.STUCK]
     writers = sum(member.owes(Kind.SNAPSHOT) for member in members)
-    if keeps_snapshot(state):  # a single writer that is still busy does not keep two others from the next one
+    may_be_best = state.settings.saves_results and state.step and state.settings.glances(state.step, state.pace)
+    if may_be_best or keeps_snapshot(state):  # a single writer that is still busy does not keep two others from it
         return state.is_complete or (not state.expected and writers <= (len(members) > 2))
     if state.settings.save_steps is not None or state.replay_seconds < _LEAST_REPLAY:
         return False

@@ -72,7 +72,7 @@ class Settings:
         delay: Number of steps after the one in progress whose passes may run already.
         trusted_check_share: What replaces `check_share` while no guest takes part, if anything does.
         is_repeatable: Whether a pass gives the same bits on like machines, and repeating it costs only time.
-        glance_steps: Steps between further evaluations, which get no snapshot (`zoray._core.run.glances`).
+        glance_steps: Steps between the evaluations of a run without `eval_steps` (`zoray._core.run.glances`).
     """
 
     max_steps: int

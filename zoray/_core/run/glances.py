@@ -1,8 +1,4 @@
-"""The evaluations along the way of a run without `eval_steps`, which only show whether it learns.
-
-Unlike those of `eval_steps`, such a *glance* gets no snapshot and is never the best step. So it changes nothing that
-the run keeps.
-"""
+"""The evaluations along the way of a run without `eval_steps`, called *glances*. Any of them may be the best step."""
 
 from __future__ import annotations
 

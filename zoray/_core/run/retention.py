@@ -169,6 +169,7 @@ def _has_loss(row: dict[str, Any]) -> bool:
 
 
 def _may_be_best(row: dict[str, Any]) -> bool:
+    """Leave out the evaluations that release 0.9.0 has marked as not kept: compaction may have passed them."""
     return _has_loss(row) and not row.get("glance")
 
 
@@ -187,7 +188,13 @@ def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
 def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
     rows = [row for row in comparable_rows(filter(_may_be_best, evaluations)) if 0 < row["step"] <= end]
     comparable = [row for row in rows if rows[-1].get("data") or row["count"] == rows[-1]["count"]]
-    return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
+    return {int(row["step"]): _ranked_loss(row) for row in comparable}
+
+
+def _ranked_loss(row: dict[str, Any]) -> float:
+    """Return what the best step has least of. Class weights raise the unweighted loss on purpose, for macro F1."""
+    loss: float = row["loss_sum"] / row["count"] if row["count"] else math.nan
+    return 1 - row["macro_f1"] if row.get("class_weight") == "set" and math.isfinite(loss) else loss
 
 
 def is_complete(folder: str, step: int) -> bool:

@@ -354,16 +354,16 @@ class TopLevelKeys(Section):
     eval_steps: int | None = key(
         None,
         "Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: at the start, "
-        "at the end, and [up to nine times between](monitoring.md#evaluations) without a snapshot.",
+        "at the end, and [up to nine times between](monitoring.md#evaluations).",
         ge=1,
     )
     max_eval_samples: int | None = key(
         200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
     )
     load_best_model_at_end: bool = key(
-        False,
-        "`zoray export` and `eval`, and `serve` of a finished run, take the evaluated step with the best held-out "
-        "loss or reward, and not the last one. Needs `eval_steps`.",
+        True,
+        "`zoray export`, `predict` and `eval`, and `serve` of a finished run, take [the best evaluated step]"
+        "(results.md#which-step-is-taken); `false`: the last one.",
     )
     save_steps: int | None = key(
         None,
@@ -386,7 +386,7 @@ class TopLevelKeys(Section):
         "runs", "Folder or [bucket](buckets.md) (`s3://...`, `gs://...`) for the run's folder.", min_length=1
     )
     run_name: str | None = key(None, "Default: the file's name and four random digits.")
-    metrics_port: int = key(0, "Port of `/metrics` and `/status`; 0: any free one.", ge=0, le=65535)
+    metrics_port: int = key(0, "Port of the run's page, `/metrics` and `/status`; 0: any free one.", ge=0, le=65535)
     report_to: Annotated[
         Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
         Discriminator(lambda value: "list" if isinstance(value, list) else "name"),

@@ -40,9 +40,6 @@ from zoray._core.schema.traits import Trait
 from zoray._core.user_code.functions import models_of
 from zoray.errors import ConfigError
 
-MAX_DEFAULT_STEPS = 1000
-"""Limit of the default of `max_steps`, which is otherwise one epoch."""
-
 _LENGTH_TOLERANCE = 0.02
 """Share by which a run may be longer or shorter than was asked, without a warning."""
 
@@ -394,9 +391,6 @@ class RunConfig(TopLevelKeys):
         if self.eval_steps is not None and self.task.held_out is None and self.site is None:
             what = "eval_steps is given, but task.eval is not."
             raise invalid("eval_steps", what, "Name held-out data in task.eval, or set task.eval_share.")
-        if self.load_best_model_at_end and self.eval_steps is None:
-            what = "load_best_model_at_end chooses among the evaluated steps, and eval_steps is not given."
-            raise invalid("load_best_model_at_end", what, "Set eval_steps, and name held-out data in task.eval.")
         if self.warmup and self.lr_scheduler_type == "constant":
             what = "lr_scheduler_type constant has no warmup."
             raise invalid("lr_scheduler_type", what, "Set it to constant_with_warmup.")
