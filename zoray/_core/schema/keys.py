@@ -181,7 +181,7 @@ class TopLevelKeys(Section):
     )
     lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
     warmup_steps: float = key(
-        0,
+        0.0,
         "For `backprop`: steps in which the learning rate rises from 0, counted as in `max_steps`; below 1, a share of "
         "`max_steps`.",
         fixed=True,
