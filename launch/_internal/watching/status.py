@@ -185,7 +185,8 @@ def _is_out_of_reach(folder: RunFolder, step: int) -> bool:
     if not secured or step in secured:
         return False
     with open_salvaged(folder.store) as ledger:
-        return step < ledger.floor_step and not is_complete(folder.snapshots_of(folder.config()), step)
+        snapshots = folder.snapshots_in(stored_keys(folder).get("snapshot_dir"))
+        return step < ledger.floor_step and not is_complete(snapshots, step)
 
 
 def watch(run: str, output_dir: str) -> None:
