@@ -29,6 +29,13 @@ def run_file(tmp_path, output_dir, request):
     return tmp_path / "run.yaml"
 
 
+def begun_run(config, output_dir, release=__version__):
+    """Return the folder of a run that this release of Zoray has begun."""
+    folder = RunFolder.create(config.model_copy(update={"output_dir": str(output_dir), "run_name": release}), "")
+    folder.store.create_ledger({"run_seed": 0, "identity": {"version": release}}).close()
+    return folder
+
+
 @pytest.fixture
 def stopped(run_file):
     """A run that was stopped at step 0."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
+from tests.support.configs import with_traits
 from tests.support.local_run import run_steps
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
@@ -18,13 +20,16 @@ from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import LoadCheckKeys
+from zoray._core.schema.traits import Trait
 from zoray._core.step import Committer, Worker
 
 
-def quantized_config(folder: Path, base: Path, bits: int = 4, optimizer: str = "adamw", **keys: Any) -> RunConfig:
-    keys |= {"optimizer": "adamw"} if optimizer == "adamw" else {}
+def quantized_config(
+    folder: Path, base: Path, bits: int = 4, optimizer: str = "adamw", traits: Sequence[Trait] = (), **keys: Any
+) -> RunConfig:
+    keys = {"quantization": {"bits": bits}} | keys | ({"optimizer": "adamw"} if optimizer == "adamw" else {})
     lora = {"lora": {"r": 2, "target_modules": "all-linear"}}
-    return load(write_config(folder, base=str(base), trainable=lora, quantization={"bits": bits}, max_steps=2, **keys))
+    return with_traits(load(write_config(folder, base=str(base), trainable=lora, max_steps=2, **keys)), *traits)
 
 
 def trained(config: RunConfig, model: nn.Module, memory: MakeMemory, reference: Reference | None = None) -> list[Any]:

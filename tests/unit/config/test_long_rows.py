@@ -1,13 +1,11 @@
 """On GPUs, a default pass of long examples has fewer of them. Nothing else of the run changes."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
-from launch._internal.training.repeat import _as_begun
 from launch.cli import app
 from tests.support.paths import MODEL
 from tests.support.tiny_models import make_model
@@ -16,7 +14,6 @@ from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema.fixed import changed
 from zoray.config import load
-from zoray.errors import RunError
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +55,6 @@ def write(tmp_path):
         ([3000], "completions", ["max_steps=5", "task.kind=causal_lm"], 2),
         ([3000], "completions", ["per_pass_batch_size=8"], 8),
         ([3000], "completions", ["gpus_per_replica=0"], 4),
-        ([3000], "completions", ["data_rules=6"], 8),
         ([100], "documents", [], 2),
         ([700], "pairs", [], 2),
         ([700], "labels", [], 4),
@@ -100,20 +96,3 @@ def test_a_stored_run_keeps_its_size_when_its_data_change(write, tmp_path):
     (tmp_path / "config.yaml").write_text(dump(load(write([3000]))))
     write([20])
     assert load(tmp_path / "config.yaml", stored=True).per_pass_batch_size == 2
-
-
-@pytest.mark.parametrize("is_rendered", [False, True])
-def test_or_resume_keeps_the_size_of_an_earlier_release(write, monkeypatch, is_rendered):
-    path = write([3000])
-    begun = load(path, ["data_rules=6"])
-    folder = SimpleNamespace(config=lambda: begun, reference="run", scan=lambda table: iter(()))
-    if is_rendered:
-        path.write_text(dump(load(path)))
-
-    def resumed(*overrides):
-        return _as_begun(folder, load(path, overrides), str(path), list(overrides), True)
-
-    assert resumed().per_pass_batch_size == 8
-    monkeypatch.setattr("launch._internal.training.repeat.how_to_continue", lambda folder: "")
-    with pytest.raises(RunError, match="would become 3"):
-        resumed("per_pass_batch_size=3")

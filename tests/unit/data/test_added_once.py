@@ -1,4 +1,4 @@
-"""What the data have already is not added again. Runs with `data_rules: 3` keep the tokens that they had."""
+"""What the data have already is not added again."""
 
 import json
 from functools import cache
@@ -11,11 +11,13 @@ from transformers import AutoTokenizer, GPT2Config, T5Config
 from launch._internal.serving.generation import Prompts
 from launch._internal.serving.request import Request
 from tests.support.chat_templates import TEMPLATES
+from tests.support.configs import inheriting
 from tests.support.paths import ROOT
 from zoray._core.data.chat.messages import prompt_chat
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.load import load_task
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import DataError
 
 MODEL = str(ROOT / "tests" / "model")
@@ -51,14 +53,14 @@ def make_tokenizer(frame="$A", template=CHATML):
     return tokenizer
 
 
-def make_config(task, rules=4, model=MODEL):
-    keys = {"model": model, "max_steps": 1, "task": {"train": "t", "max_length": 200, **task}, "data_rules": rules}
-    return RunConfig.model_validate(keys)
+def make_config(task, traits=(), model=MODEL):
+    keys = {"model": model, "max_steps": 1, "task": {"train": "t", "max_length": 200, **task}}
+    return RunConfig.model_validate(keys | inheriting(*traits))
 
 
-def opened(folder, row, task, rules=4, frame="$A", model=MODEL):
+def opened(folder, row, task, traits=(), frame="$A", model=MODEL):
     (folder / "rows.jsonl").write_text(json.dumps(row))
-    return load_task(make_config({**task, "train": str(folder / "rows.jsonl")}, rules, model), make_tokenizer(frame))
+    return load_task(make_config({**task, "train": str(folder / "rows.jsonl")}, traits, model), make_tokenizer(frame))
 
 
 def read(*arguments, **keywords):
@@ -76,67 +78,44 @@ BEGUN = asked("Day?") + "It is:"
 BRIEF = "<|im_start|>system\nBe brief.<|im_end|>\n"
 
 CASES = {
-    "a space before a completion": (COMPLETION, {"prompt": "a.", "completion": "b"}, "$A", "a. b</s>", "a.b</s>"),
-    "a space before a preference": (
-        PAIRS,
-        {"prompt": "a.", "chosen": "b", "rejected": "c"},
-        "$A",
-        "a. b</s>",
-        "a.b</s>",
-    ),
+    "a space before a completion": (COMPLETION, {"prompt": "a.", "completion": "b"}, "$A", "a.b</s>"),
+    "a space before a preference": (PAIRS, {"prompt": "a.", "chosen": "b", "rejected": "c"}, "$A", "a.b</s>"),
     "a space after a formatted cell": (
         {**COMPLETION, "prompt": "{q}"},
         {"q": BEGUN, "completion": "b"},
         "$A",
-        f"{BEGUN} b</s>",
         f"{BEGUN}b</s>",
     ),
-    "the template, for a reward": (REWARD, {"prompt": BEGUN}, "$A", asked(BEGUN), BEGUN),
-    "the template and BOS, for a reward": (
-        REWARD,
-        {"prompt": f"<s>{BEGUN}"},
-        "<s> $A",
-        asked(f"<s>{BEGUN}"),
-        f"<s>{BEGUN}",
-    ),
-    "the template, within a message": (REWARD, {"prompt": [user(BEGUN)]}, "$A", asked(BEGUN), BEGUN),
-    "the template, for a completion": (
-        CHAT,
-        {"prompt": BEGUN, "completion": "b"},
-        "$A",
-        asked(BEGUN) + "b<|im_end|>\n",
-        f"{BEGUN}b</s>",
-    ),
+    "the template, for a reward": (REWARD, {"prompt": BEGUN}, "$A", BEGUN),
+    "the template and BOS, for a reward": (REWARD, {"prompt": f"<s>{BEGUN}"}, "<s> $A", f"<s>{BEGUN}"),
+    "the template, within a message": (REWARD, {"prompt": [user(BEGUN)]}, "$A", BEGUN),
+    "the template, for a completion": (CHAT, {"prompt": BEGUN, "completion": "b"}, "$A", f"{BEGUN}b</s>"),
     "the template, for a preference": (
         {**PAIRS, "chat": True},
         {"prompt": BEGUN, "chosen": "b", "rejected": "c"},
         "$A",
-        asked(BEGUN) + "b<|im_end|>",
         f"{BEGUN}b</s>",
     ),
     "the system prompt of a formatted text": (
         REWARD,
         {"prompt": BRIEF + BEGUN, "system": "Be brief."},
         "$A",
-        asked(BRIEF + BEGUN, BRIEF),
         BRIEF + BEGUN,
     ),
     "the system prompt of a plain text": (
         REWARD,
         {"prompt": "Be brief.\n\nDay?", "system": "Be brief."},
         "$A",
-        asked("Be brief.\n\nDay?", BRIEF),
         asked("Be brief.\n\nDay?"),
     ),
-    "EOS after a document": ({"kind": "causal_lm"}, {"text": "a b</s>\n"}, "$A", "a b</s>\n</s>", "a b</s>\n"),
-    "the tokenizer's EOS": ({"kind": "causal_lm"}, {"text": "a b</s>\n"}, "$A </s>", "a b</s>\n</s>", "a b</s>\n"),
-    "a stop after EOS": (GENERATION, {"prompt": "a", "answer": "b</s>"}, "$A", "a b</s>\n", "a b\n"),
-    "a classifier's frame": (HEAD, {"text": "<s>a</s>", "label": "a"}, "<s> $A </s>", "<s><s>a</s></s>", "<s>a</s>"),
+    "EOS after a document": ({"kind": "causal_lm"}, {"text": "a b</s>\n"}, "$A", "a b</s>\n"),
+    "the tokenizer's EOS": ({"kind": "causal_lm"}, {"text": "a b</s>\n"}, "$A </s>", "a b</s>\n"),
+    "a stop after EOS": (GENERATION, {"prompt": "a", "answer": "b</s>"}, "$A", "a b\n"),
+    "a classifier's frame": (HEAD, {"text": "<s>a</s>", "label": "a"}, "<s> $A </s>", "<s>a</s>"),
     "that of a pair": (
         {**HEAD, "text_pair_column": "second"},
         {"text": "<s>a</s>", "second": "b</s>", "label": "a"},
         "<s> $A </s>",
-        "<s><s>a</s></s>b</s></s>",
         "<s>a</s>b</s>",
     ),
 }
@@ -144,9 +123,19 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-def test_it_is_added_only_under_the_old_rules(tmp_path, name):
-    task, row, frame, old, new = CASES[name]
-    assert [read(tmp_path, row, task, rules, frame) for rules in (3, 4)] == [old, new]
+def test_it_is_not_added_again(tmp_path, name):
+    task, row, frame, expected = CASES[name]
+    assert read(tmp_path, row, task, frame=frame) == expected
+
+
+def test_a_stored_run_keeps_the_space_before_its_answers(tmp_path):
+    assert read(tmp_path, {"prompt": "a.", "completion": "b"}, COMPLETION, [Trait.SPACED_ANSWERS]) == "a. b</s>"
+
+
+def test_a_stored_run_keeps_its_second_bos(tmp_path):
+    row = {"prompt": "<s>a.", "completion": "b"}
+    new, stored = (read(tmp_path, row, COMPLETION, traits, "<s> $A") for traits in ([], [Trait.DOUBLE_BOS]))
+    assert (new.count("<s>"), stored.count("<s>")) == (1, 2)
 
 
 @pytest.mark.slow
@@ -183,14 +172,13 @@ def test_a_system_prompt_that_a_formatted_text_lacks_is_not_lost(tmp_path):
     assert read(tmp_path, row, {**CHAT, "chat": False}) == f"{BEGUN}b</s>"
 
 
-@pytest.mark.parametrize(("rules", "source", "target"), [(3, "a</s></s>", "b</s></s>"), (4, "a</s>", "b</s>")])
-def test_an_encoder_decoder_is_trained_and_served_alike(tmp_path, rules, source, target):
+def test_an_encoder_decoder_is_trained_and_served_alike(tmp_path):
     model = str(tmp_path / "t5")
     T5Config(architectures=["T5ForConditionalGeneration"]).save_pretrained(model)
-    task = opened(tmp_path, {"prompt": "a</s>", "completion": "b</s>"}, COMPLETION, rules, "$A </s>", model)
+    task = opened(tmp_path, {"prompt": "a</s>", "completion": "b</s>"}, COMPLETION, (), "$A </s>", model)
     batch = task.batch([0])
-    assert task.tokenizer.batch_decode([batch["input_ids"][0], batch["labels"][0]]) == [source, target]
-    assert served(make_config(COMPLETION, rules, model), "$A </s>", T5Config(), prompt="a</s>") == source
+    assert task.tokenizer.batch_decode([batch["input_ids"][0], batch["labels"][0]]) == ["a</s>", "b</s>"]
+    assert served(make_config(COMPLETION, model=model), "$A </s>", T5Config(), prompt="a</s>") == "a</s>"
 
 
 def served(config, frame, settings, **request):

@@ -11,6 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.chats import ASK, EOS, PLAIN, SHAREGPT, TOKENIZER, TWO_TURNS, assistant, opened, user
+from tests.support.configs import inheriting
+from zoray._core.schema.traits import Trait
 from zoray.errors import DataError, ModelError
 
 TOOLS = (
@@ -41,22 +43,15 @@ def marked(batch: Any) -> list[str]:
     return rows
 
 
-def learned(folder: Path, rows: Any, template: str | None = PLAIN, rules: int = 3, **task: Any) -> list[str]:
-    loaded = opened(folder, rows, template, {"kind": "causal_lm", "text_column": "messages", **task}, data_rules=rules)
+def learned(folder: Path, rows: Any, template: str | None = PLAIN, **task: Any) -> list[str]:
+    loaded = opened(folder, rows, template, {"kind": "causal_lm", "text_column": "messages", **task})
     return marked(loaded.batch(range(loaded.train_size)))
 
 
-def test_all_turns_of_the_assistant_are_trained_and_stored_runs_keep_the_last(tmp_path: Path) -> None:
+def test_all_turns_of_the_assistant_are_trained(tmp_path: Path) -> None:
     path = tmp_path / "chats.jsonl"
     path.write_text(json.dumps({"messages": TWO_TURNS}))
     assert learned(tmp_path, path) == [BOTH]
-    assert learned(tmp_path, path, rules=1) == [LAST]
-
-
-def test_a_chat_of_one_turn_has_the_same_digest_under_both_rules(tmp_path: Path) -> None:
-    rows = [{"messages": TWO_TURNS[:2]}, {"messages": [user("the name " * 200), assistant("of the list " * 200)]}]
-    task = {"kind": "causal_lm", "text_column": "messages"}
-    assert len({opened(tmp_path, rows, PLAIN, task, data_rules=rules).digest for rules in (1, 2)}) == 1
 
 
 PARTS = [{"type": "text", "text": "Mon"}, {"type": "text", "text": "day."}]
@@ -141,34 +136,6 @@ def test_the_nulls_of_arrow_do_not_reach_the_model(tmp_path: Path) -> None:
     assert learned(tmp_path, tmp_path / "a.parquet", TOOLS)[0] == CALLED
 
 
-@pytest.mark.parametrize(
-    ("template", "text"),
-    [
-        (THINKS, BOTH.replace("⟦ Noon", "⟦ <think></think>Noon")),
-        (  # as gpt-oss: the last turn has another end token
-            PLAIN.replace("<|end|>", "{{ '<|stop|>' if loop.last and m.role == 'assistant' else '<|end|>' }}"),
-            BOTH.replace("Noon.<|end|>", "Noon.<|stop|>"),
-        ),
-        (  # as Phi-3: the end of the text follows the last turn
-            PLAIN.replace("{% endif %}", "{% else %}{{ eos_token }}{% endif %}"),
-            BOTH.replace("Noon.<|end|>", f"Noon.<|end|>{EOS}"),
-        ),
-        (  # as GLM: the next role ends a turn
-            "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{% endfor %}"
-            "{% if add_generation_prompt %}<|assistant|>{% endif %}",
-            f"<|user|>Day?<|assistant|>⟦Monday.<|user|>⟧Time?<|assistant|>⟦Noon.{EOS}⟧",
-        ),
-        (  # as Mistral: something is moved to the user's last message
-            PLAIN.replace("{{ m.c", "{% if loop.revindex < 3 and m.role == 'user' %}Hm. {% endif %}{{ m.c"),
-            BOTH.replace("Time?", "Hm. Time?"),
-        ),
-    ],
-)
-def test_stored_runs_train_rewritten_turns_in_place(tmp_path: Path, template: str, text: str) -> None:
-    with_key = [{**message, "id": 1} for message in TWO_TURNS]  # which keeps it off the path for plain chats
-    assert learned(tmp_path, [{"messages": TWO_TURNS}, {"messages": with_key}], template, rules=2) == [text] * 2
-
-
 def test_reasoning_that_later_turns_hide_is_trained_in_an_example_of_its_own(tmp_path: Path) -> None:
     chat = [user("Day?"), assistant("Monday.", thinking="a"), user("Time?"), assistant("Noon.", reasoning_content="b")]
     assert learned(tmp_path, [{"messages": chat}], THINKS) == [
@@ -240,7 +207,6 @@ def test_no_repr_reaches_the_model(tmp_path: Path, prompt: str) -> None:
     rows = [{"chat": TWO_TURNS[:1], "text": repr(TWO_TURNS[:1]), "names": ["a", "b"], "messages": "Monday."}]
     with pytest.raises(DataError, match=r"Python's notation|has a list of messages"):
         learned(tmp_path, rows, prompt=prompt)
-    assert "['" in learned(tmp_path, rows, rules=1, prompt=prompt)[0].replace("{", ""), "stored runs keep their tokens"
 
 
 GOOD, BAD = assistant("Noon."), assistant("Never.")
@@ -277,9 +243,9 @@ def test_preferences_as_texts_share_their_prompt(tmp_path: Path) -> None:
 PREFERENCES = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
 
 
-def both_choices(folder: Path, row: Any, template: str = PLAIN, rules: int = 3, **task: Any) -> list[str]:
+def both_choices(folder: Path, row: Any, template: str = PLAIN, traits: Any = (), **task: Any) -> list[str]:
     task = {**PREFERENCES, "prompt": "{prompt}" if "prompt" in row else None, **task}
-    keys = {"objective": "accuracy", "method": "mezo", "learning_rate": 1.0, "data_rules": rules}
+    keys = {"objective": "accuracy", "method": "mezo", "learning_rate": 1.0, **inheriting(*traits)}
     return marked(opened(folder, [row], template, task, **keys).batch([0]))
 
 
@@ -295,7 +261,9 @@ def test_both_answers_follow_one_prompt_and_stop(tmp_path: Path, conversational:
     stop = "<|end|>" if conversational else EOS
     assert chosen[0] == rejected[0] and "Day?" in chosen[0]
     assert (chosen[1], rejected[1]) == (f" It is on Monday, at noon.{stop}⟧", f" No.{stop}⟧")
-    assert len({text.split("⟦")[0] for text in both_choices(tmp_path, row, rules=2, max_length=64)}) == 2
+    if explicit and not conversational:
+        stored = both_choices(tmp_path, row, traits=[Trait.SEPARATE_CHOICES], max_length=64)
+        assert len({text.split("⟦")[0] for text in stored}) == 2
 
 
 def test_answers_to_different_questions_are_no_preference(tmp_path: Path) -> None:

@@ -81,8 +81,9 @@ def test_labels_are_recognized_by_their_values(configure, table, column):
 def test_documents_stay_documents(configure, caplog):
     assert configure({"a.csv": f"text,source\n{TICKETS}"}, "max_steps=1").task.kind == "causal_lm"
     assert "task.label_column" in caplog.text
-    for key in ("task.kind=causal_lm", "data_rules=2"):
-        assert configure({"a.csv": f"text,category\n{TICKETS}"}, "max_steps=1", key).task.kind == "causal_lm"
+    assert (
+        configure({"a.csv": f"text,category\n{TICKETS}"}, "max_steps=1", "task.kind=causal_lm").task.kind == "causal_lm"
+    )
 
 
 @pytest.mark.parametrize("top", ["Text\n\n", "Tickets, March\n,\n", "Exported by,Anna\n", "# label,text\n"])
@@ -106,10 +107,9 @@ def test_values_of_other_types(configure):
     assert learned(configure({"b.jsonl": [{"q": "Sum?", "a": 7}]}, "task.prompt={q}", "task.answer=a")) == ["7"]
 
 
-@pytest.mark.parametrize(("rules", "is_read"), [(2, True), (3, False)])
-def test_nan_is_an_empty_cell(configure, rules, is_read):
-    config = configure({"a.jsonl": [{**ALPACA, "input": math.nan}]}, f"data_rules={rules}")
-    assert ("nan" in learned(config, "input_ids")[0]) == is_read
+def test_nan_is_an_empty_cell(configure):
+    config = configure({"a.jsonl": [{**ALPACA, "input": math.nan}]})
+    assert "nan" not in learned(config, "input_ids")[0]
 
 
 def test_epochs_of_packed_text_are_counted_in_tokens(configure, monkeypatch):

@@ -46,10 +46,9 @@ def test_rows_are_read_as_they_are_meant(configure, data, keys):
     assert {name: getattr(task, name, None) for name in keys} == keys
 
 
-def test_a_question_has_its_passage_under_the_new_rules_alone(configure):
+def test_a_question_has_its_passage(configure):
     files = {"a.jsonl": rows(1, question="Day?", passage="Notes", answer=True)}
     assert "Notes" in learned(configure(files), "input_ids")[0]
-    assert "Notes" not in learned(configure(files, "data_rules=4"), "input_ids")[0]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +117,6 @@ def test_tokens_never_become_classes(configure, keys):
         (rows(text="a #", **TOKENS, labels=[-100, -100, *IDS[2:]]), "task.kind=causal_lm"),
         (rows(text="a #", label="class #"), "task.label_column=label"),
         (rows(prompt="a #", ground_truth=odd), "task.label_column=ground_truth"),
-        (rows(text="a #", label="class #"), "data_rules=4"),
     ],
 )
 def test_the_user_s_key_settles_a_doubt(configure, data, key):
@@ -243,9 +241,8 @@ def test_empty_prompts_are_rows_if_an_environment_makes_up_the_task(configure, t
     keys = [f"task.train={path}", "optimizer=adamw"]
     config = configure(files, *keys, GAME)
     assert config.expected_examples == 3 and not warnings_of(config)
-    for others in ([GAME, "data_rules=4"], ["task.reward=evidence_code:wide"]):
-        with pytest.raises(DataError, match="empty"):
-            configure(files, *keys, *others)
+    with pytest.raises(DataError, match="empty"):
+        configure(files, *keys, "task.reward=evidence_code:wide")
 
 
 def test_an_environment_without_rows_is_told_which_to_give(tmp_path):

@@ -29,11 +29,7 @@ def test_values_are_no_texts(tmp_path, form):
     path = str(tmp_path / form)
     data.save_to_disk(path) if form == "saved" else data.to_parquet(path)
 
-    def read(rules):
-        return [cells for cells, _ in read_rows(find_files(path), {"messages": "value"}, others=True, rules=rules)]
-
-    assert read(5) == list(data)
-    assert read(4)[1]["answer"] == "12.5"
+    assert [cells for cells, _ in read_rows(find_files(path), {"messages": "value"}, others=True)] == list(data)
 
 
 def classes_of(folder, name, labels, *overrides):
@@ -53,10 +49,3 @@ def classes_of(folder, name, labels, *overrides):
 )
 def test_several_labels_are_recognized_as_in_jsonl(tmp_path, name, labels, classes):
     assert classes_of(tmp_path, name, labels) == list(classes)
-
-
-@pytest.mark.parametrize(
-    ("key", "classes"), [("task.multi_label=true", ["0,1,1", "1,0,0"]), ("task.label_separator=','", ["0", "1"])]
-)
-def test_runs_of_release_0_5_keep_their_classes(tmp_path, key, classes):
-    assert classes_of(tmp_path, "rows.parquet", ["1,0,0", "0,1,1"], "data_rules=5", key) == classes

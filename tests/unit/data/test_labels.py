@@ -20,13 +20,15 @@ INFERENCE = ["CONTRADICTION", "NEUTRAL", "ENTAILMENT"]
 def configure(tmp_path):
     """The configuration for some labels, and a model with the classes `trained`, or without a head."""
 
-    def configure(labels, suffix=".jsonl", trained=None, declared=None, held_out=None, rules=3):
+    def configure(labels, suffix=".jsonl", trained=None, declared=None, held_out=None, classes=None):
         head = {"architectures": ["BertForSequenceClassification"], "id2label": dict(enumerate(trained or ()))}
         (tmp_path / "config.json").write_text(json.dumps(head if trained else {"architectures": ["BertModel"]}))
         task = {"kind": "classification", "train": write_labels(tmp_path / f"train{suffix}", labels, declared)}
+        if classes:
+            task["labels"] = classes
         if held_out:
             task["eval"] = write_labels(tmp_path / "eval.jsonl", held_out)
-        return RunConfig.model_validate({"model": str(tmp_path), "max_steps": 1, "task": task, "data_rules": rules})
+        return RunConfig.model_validate({"model": str(tmp_path), "max_steps": 1, "task": task})
 
     return configure
 
@@ -130,7 +132,7 @@ def test_the_names_of_a_class_label_are_used_and_matched_with_those_of_the_model
     ],
 )
 def test_a_stored_run_keeps_the_classes_that_it_began_with(configure, labels, names, numbers):
-    check(configure(labels, trained=SENTIMENT, rules=1), labels, names, numbers, None)
+    check(configure(labels, trained=SENTIMENT, classes=names), labels, names, numbers, None)
 
 
 def test_batches_and_warnings_of_the_task(configure, tiny_tokenizer):
@@ -154,19 +156,14 @@ def test_label_words_are_found_by_the_same_rules():
     task = RunConfig.model_validate({"model": "m", "max_steps": 1, "task": section}).task
     labels = ["1.00", 1.0, DECOMPOSED.upper(), "x", "X", "none"]
     assert [number_of_label(task, {"label": label}, "here") for label in labels] == [0, 0, 1, 2, 3, 4]
-    for label, rules, message in (
-        (None, 2, "no label"),
-        ("NA", 2, "no label"),
-        (2, 2, "no word"),
-        ("1.00", 1, "no word"),
-    ):
+    for label, message in ((None, "no label"), ("NA", "no label"), (2, "no word")):
         with pytest.raises(DataError, match=message):
-            number_of_label(task, {"label": label}, "here", rules=rules)
+            number_of_label(task, {"label": label}, "here")
 
 
 @pytest.mark.parametrize("variant", [COMPOSED, DECOMPOSED, "\uff3aebra", "zebra"])
 def test_classes_have_one_order_however_a_row_spells_its_label(configure, variant):
     labels = ["Zebra", "Zebra", COMPOSED, "apple", variant]
-    assert read_classes(configure(labels, rules=7)).names == ["apple", COMPOSED, "Zebra"]
-    stored = ["Zebra", "apple", COMPOSED] if variant == COMPOSED else ["apple", COMPOSED, "Zebra"]
-    assert read_classes(configure(labels, rules=6)).names == stored
+    assert read_classes(configure(labels)).names == ["apple", COMPOSED, "Zebra"]
+    stored = ["Zebra", "apple", COMPOSED]
+    assert read_classes(configure(labels, classes=stored)).names == stored

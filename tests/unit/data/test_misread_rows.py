@@ -49,8 +49,7 @@ def test_eos_replaces_an_end_marker_that_is_no_token(shown, row, template):
     assert "<|im_end|>" in example["warnings"]
 
 
-def test_older_runs_keep_the_marker_and_all_keep_a_closing_tag(shown):
-    assert shown({"messages": CHAT}, {"chat_template": CHATML}, data_rules=5)["trained_text"].endswith(f"end|>{EOS}")
+def test_a_closing_tag_is_kept(shown):
     assert shown({"messages": CHAT}, {"chat_template": TAGGED})["trained_text"] == f"<a>Monday.</a>{EOS}"
 
 

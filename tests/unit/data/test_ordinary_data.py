@@ -30,7 +30,6 @@ def test_the_source_of_preferences_is_not_their_prompt(configure, pairs, count):
     files = {"a.jsonl": rows(count, source="helpful-base", **pairs)}
     config = configure(files, "max_steps=1")
     assert config.task.prompt is None and "not used: source" in warnings_of(config)
-    assert configure(files, "max_steps=1", "data_rules=4").task.prompt == "{source}"
 
 
 @pytest.mark.parametrize("source", ["Ein Hund #", "Hund#", "Ein Hund"])

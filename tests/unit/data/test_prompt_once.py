@@ -26,11 +26,11 @@ def chat(*turns):
     return [{"role": ROLES[turn[0]], "content": turn[2:]} for turn in turns]
 
 
-def read(folder, rows, rules=5, **task):
+def read(folder, rows, **task):
     """Return the first sequence as text, with | before its trained part and $ for EOS, and the warnings."""
     (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     task = {"train": "rows.jsonl", "chat_template": TEMPLATE, "max_length": 200, **task}
-    keys = {"model": MODEL, "task": task, "optimizer": "adamw", "max_steps": 1, "data_rules": rules}
+    keys = {"model": MODEL, "task": task, "optimizer": "adamw", "max_steps": 1}
     (folder / "run.yaml").write_text(json.dumps(keys))
     config = load(folder / "run.yaml")
     encoder = make_encoder(config, TOKENIZER)
@@ -89,7 +89,6 @@ def test_whole_chats_have_their_own_prompt(tmp_path, prompt, shared, expected):
 def test_answers_that_begin_with_the_prompt_get_no_second_one(tmp_path, row, expected):
     text, warnings = read(tmp_path, [row])
     assert text == expected and len(warnings) == 1
-    assert read(tmp_path, [row], rules=4)[0] != expected
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,7 @@ def test_a_long_row_neither_makes_nor_keeps_all_pairs() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("memory", ["resident", "streamed"])
-def test_a_replica_gets_the_gradient_of_an_older_run_which_stays_eager(memory: str, tmp_path: Path) -> None:
+def test_a_replica_gets_the_gradient_of_eager_attention(memory: str, tmp_path: Path) -> None:
     keys = {"optimizer": "muon", "trainable": "sinks|_proj.weight", "memory": {"kind": memory}}
     path = write_config(tmp_path, base=make_family("gpt-oss", tmp_path), **keys)
     batch = padded(43)
@@ -104,10 +104,11 @@ def test_a_replica_gets_the_gradient_of_an_older_run_which_stays_eager(memory: s
         batch["attention_mask"].cumsum(1) * batch["attention_mask"] < 2, -100
     )
     gradients = []
-    for rules, attention in ((3, "eager"), (4, IN_BLOCKS)):
-        config = load(path, [f"model_rules={rules}"])
+    config = load(path)
+    for attention in ("eager", IN_BLOCKS):
         model, store = load_placed(config)
-        assert model.config._attn_implementation == attention
+        assert model.config._attn_implementation == IN_BLOCKS
+        model.config._attn_implementation = attention
         replica = make_replica(config, model, b"", memory=store)
         ranks = [(spec.rows, spec.cols) for spec in replica.layout.specs]
         gradients.append(replica.backward_runner(batch).backward(0, batch, ranks)[1].sketches)

@@ -23,7 +23,7 @@ WITH_KL = {"temperature": 0.5, "beta": 0.5, "scale_rewards": True, "mask_truncat
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("keys", [{}, WITH_KL, {**WITH_KL, "data_rules": 3}])
+@pytest.mark.parametrize("keys", [{}, WITH_KL])
 def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path):
     run = start_with_rewards(tmp_path, {"stop": ["."]}, **keys)
     next(run.steps())
@@ -52,8 +52,7 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
         assert own.tolist() == pytest.approx(completion.logprobs, abs=1e-3)
         if not (keys and completion.is_cut):
             divergence = (reference - own).exp() - (reference - own) - 1
-            if run.config.data_rules > 3:
-                divergence = divergence * (own - own.detach()).exp()
+            divergence = divergence * (own - own.detach()).exp()
             total += (keys.get("beta", 0) * divergence - advantage * own).sum()
     loss, ours = gradient(run, rollouts)
     assert distance(ours, plain_gradient(run, run.model, total)) < 1e-4
@@ -61,13 +60,12 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "options"), [(4, {}), (3, {"use_bias_correction_kl": False})])
-def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
+def test_the_gradient_with_beta_is_trls(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
     from datasets import Dataset
     from trl import GRPOConfig, GRPOTrainer
 
-    run = start_with_rewards(tmp_path, {"stop": ["."]}, beta=0.5, learning_rate=0.01, data_rules=rules)
+    run = start_with_rewards(tmp_path, {"stop": ["."]}, beta=0.5, learning_rate=0.01)
     next(run.steps())
     prompts = run.task.batch([0, 3])
     rollouts = samples_of(run, 1, prompts)
@@ -89,7 +87,7 @@ def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
     inputs["ref_per_token_logps"] = logits.log_softmax(2).gather(2, inputs["completion_ids"][..., None])[..., 0]
 
     plain = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False, "report_to": "none"}
-    settings = GRPOConfig(str(tmp_path), beta=0.5, loss_type="dr_grpo", max_completion_length=6, **plain, **options)
+    settings = GRPOConfig(str(tmp_path), beta=0.5, loss_type="dr_grpo", max_completion_length=6, **plain)
     data = Dataset.from_list(ROWS)
     model = copy.deepcopy(run.model)
     trainer = GRPOTrainer(model, lambda **_: [], settings, data, processing_class=copy.deepcopy(TOKENIZER))

@@ -22,6 +22,7 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.models import bnb_cpu
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.bnb_layers import count_weights
+from zoray._core.schema.traits import Trait
 
 SIZES = {"hidden_size": 64, "intermediate_size": 192, "num_attention_heads": 2, "head_dim": 32}
 STREAMED = {"kind": "streamed"}
@@ -42,8 +43,8 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("llama", True, {"dtype": "bfloat16"}),
         ("llama", False, {"optimizer": "spsa"}),
-        ("llama", False, {"model_rules": 3}),
-        ("gpt2", True, {"optimizer": "spsa", "model_rules": 1}),
+        ("llama", False, {"traits": [Trait.STORED_FORMAT], "quantization": {"bits": 4, "type": "fp4"}}),
+        ("gpt2", True, {"optimizer": "spsa", "traits": [Trait.LIBRARY_INITIALIZATION, Trait.QUANTIZED_HEAD]}),
         ("mixtral", True, {}),
         ("gpt2", False, {"bits": 8}),
         ("llama", True, {"bits": 8, "optimizer": "spsa", "dtype": "bfloat16"}),
@@ -141,12 +142,10 @@ def test_quantizing_in_pieces_gives_the_bits_of_the_library(kind: str, dtype: to
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
-@pytest.mark.parametrize(("rules", "dtype", "error"), [(4, "float32", 1e-5), (4, "bfloat16", 0.01), (3, "bfloat16", 0)])
-def test_products_in_pieces_are_the_librarys_but_for_rounding(
-    tmp_path: Path, rules: int, dtype: str, error: float
-) -> None:
+@pytest.mark.parametrize(("dtype", "error"), [("float32", 1e-5), ("bfloat16", 0.01)])
+def test_products_in_pieces_are_the_librarys_but_for_rounding(tmp_path: Path, dtype: str, error: float) -> None:
     base = make_model("llama", tmp_path, **SIZES, mlp_bias=True)
-    model = load_model(quantized_config(tmp_path, base, model_rules=rules, dtype=dtype))
+    model = load_model(quantized_config(tmp_path, base, dtype=dtype))
     for layer in quantized_layers(model).values():
         if layer.bias is not None:
             layer.bias.data.normal_(std=0.1)

@@ -8,10 +8,11 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers.integrations import hub_kernels
 
-from tests.support.configs import model_config
+from tests.support.configs import inheriting, model_config
 from tests.support.tiny_models import make_model
 from zoray._core.engines.dequantizing import load_quantized
 from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 
@@ -78,7 +79,8 @@ def test_an_fp8_checkpoint_has_plain_layers_where_a_gpu_could_run_it(tmp_path, m
     monkeypatch.setattr(f"{quantizer}.validate_environment", lambda *_, **__: None)
     layer = load_checkpoint(model_config(folder).model_keys).model.model.layers[0].mlp.up_proj
     assert type(layer) is torch.nn.Linear and torch.equal(layer.weight, 2 * tensors[name].float())
-    of_a_stored_run = load_checkpoint(model_config(folder, model_rules=3).model_keys).model.model.layers[0].mlp.up_proj
+    stored = model_config(folder, **inheriting(Trait.STORED_FORMAT, Trait.LIBRARY_READING, Trait.MISREAD_CHECKPOINT))
+    of_a_stored_run = load_checkpoint(stored.model_keys).model.model.layers[0].mlp.up_proj
     assert of_a_stored_run.weight.dtype == torch.float8_e4m3fn
 
 

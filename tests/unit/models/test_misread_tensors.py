@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from tests.support.configs import inheriting, with_traits
 from tests.support.four_bits import in_fp8, model_keys
 from tests.support.integer_checkpoints import SCHEMES, set_keys, write_integers
 from tests.support.paths import MODEL
@@ -22,6 +23,7 @@ from zoray._core.loading.load import load_placed
 from zoray._core.models.checkpoint import load_checkpoint
 from zoray._core.models.integer_formats import StoredMatrix
 from zoray._core.models.schemes import stored_scheme
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 pytestmark = pytest.mark.slow
@@ -35,8 +37,8 @@ def configured(model: Path, **keys: Any) -> Any:
     return load(write_config(model.parent, base=str(model), trainable="lora", dtype="float32", **keys))
 
 
-def loaded(model: Path, **keys: Any) -> Any:
-    return load_checkpoint(configured(model, **keys).model_keys).model
+def loaded(model: Path, *traits: Trait, **keys: Any) -> Any:
+    return load_checkpoint(with_traits(configured(model, **keys), *traits).model_keys).model
 
 
 def tensors_of(model: Path) -> dict[str, torch.Tensor]:
@@ -99,7 +101,7 @@ def test_layers_that_are_cut_and_scales_of_activations_do_not_matter(tmp_path: P
 
 def test_a_stored_run_keeps_unscaled_weights(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     model = with_layer(tmp_path, torch.float8_e4m3fn, "weight_scale")
-    weight = loaded(model, model_rules=5).get_submodule(LAYER).weight
+    weight = loaded(model, Trait.MISREAD_CHECKPOINT).get_submodule(LAYER).weight
     assert torch.equal(weight, tensors_of(model)[f"{LAYER}.weight"].float()) and LAYER in caplog.text
 
 
@@ -114,7 +116,7 @@ def test_the_last_block_of_fp8_may_be_smaller(
     if (family, width) == ("llama", 960):
         stored = tensors_of(tmp_path / "fp8")
         misread = stored[f"{LAYER}.weight"].float() * stored[f"{LAYER}.weight_scale_inv"].repeat_interleave(120, 0)
-        assert torch.equal(loaded(tmp_path / "fp8", model_rules=5).get_submodule(LAYER).weight, misread)
+        assert torch.equal(loaded(tmp_path / "fp8", Trait.MISREAD_CHECKPOINT).get_submodule(LAYER).weight, misread)
         assert "misread" in caplog.text
 
 
@@ -152,8 +154,8 @@ def test_zero_points_are_read_as_their_library_wrote_them(bits: int, quantizer: 
 
 
 def test_only_a_new_run_has_the_zero_points_of_gptqmodel(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    def weight(**keys: Any) -> torch.Tensor:
-        layer = loaded(model, **keys).get_submodule(LAYER)
+    def weight(*traits: Trait) -> torch.Tensor:
+        layer = loaded(model, *traits).get_submodule(LAYER)
         return formats_of(layer)["weight"].unpack(layer.weight)
 
     model = tmp_path / "gptq"
@@ -165,7 +167,7 @@ def test_only_a_new_run_has_the_zero_points_of_gptqmodel(tmp_path: Path, caplog:
     by_field = weight()
     set_keys(model, quantization_config=SCHEMES["gptq"] | {"meta": {"quantizer": ["gptqmodel:5.0.0"]}})
     assert torch.equal(weight(), meant) and not torch.equal(by_field, meant)
-    assert torch.equal(weight(model_rules=5), by_field) and "misread" in caplog.text
+    assert torch.equal(weight(Trait.MISREAD_CHECKPOINT), by_field) and "misread" in caplog.text
 
 
 def test_symmetric_gptq_under_the_wrong_format_is_refused(tmp_path: Path) -> None:
@@ -197,7 +199,7 @@ def test_an_unscaled_teacher_or_reward_model_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="misread") as of_reward:
         started(tmp_path, {"reward": str(tmp_path / "scorer")})
     assert (of_teacher.value.where, of_reward.value.where) == ("teacher", "task.reward")
-    started(tmp_path, {"reward": str(tmp_path / "scorer")}, model_rules=5)
+    started(tmp_path, {"reward": str(tmp_path / "scorer")}, **inheriting(Trait.MISREAD_CHECKPOINT))
 
 
 @pytest.mark.parametrize("form", ["fp8", "fp8 blocks", "gptq"])

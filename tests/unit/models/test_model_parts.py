@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from tests.support.configs import with_traits
 from tests.support.families import TOKEN_IDS, check_exports, exported, make_family
 from tests.support.run_builder import build_run, write_config
 from zoray._core.config.load import load
@@ -18,6 +19,7 @@ from zoray._core.directions import trainable_parameters
 from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import read_checkpoint
 from zoray._core.models.seq2seq import generate
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError, ModelError
 
 USUAL = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
@@ -28,8 +30,9 @@ def lora(targets: str | list[str] | None) -> dict[str, Any]:
     return {"lora": {"r": 2, "target_modules": targets}}
 
 
-def trained(family: str, folder: Path, **keys: Any) -> dict[str, torch.nn.Parameter]:
-    return trainable_parameters(load_model(load(write_config(folder, base=make_family(family, folder), **keys))))
+def trained(family: str, folder: Path, *traits: Trait, **keys: Any) -> dict[str, torch.nn.Parameter]:
+    config = load(write_config(folder, base=make_family(family, folder), **keys))
+    return trainable_parameters(load_model(with_traits(config, *traits)))
 
 
 def store(base: str, tensors: dict[str, torch.Tensor]) -> None:
@@ -60,8 +63,8 @@ def test_targets_without_any_layer_are_refused(targets: Any, tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("targets", [None, "all-linear"])
-def test_llama_starts_as_under_earlier_rules(targets: Any, tmp_path: Path) -> None:
-    old, new = (trained("Llama 3", tmp_path, trainable=lora(targets), model_rules=rules) for rules in (2, 3))
+def test_llama_starts_as_with_pefts_targets(targets: Any, tmp_path: Path) -> None:
+    old, new = (trained("Llama 3", tmp_path, *traits, trainable=lora(targets)) for traits in ([Trait.PEFT_TARGETS], []))
     torch.testing.assert_close(old, new, rtol=0, atol=0)
 
 
@@ -73,12 +76,14 @@ def test_the_top_blocks_are_blocks(keys: dict[str, str], tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_earlier_rules_train_what_they_did(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for trainable in (lora("all-linear"), "q_proj"):
-        assert "vision_tower" in "".join(trained("Gemma 3", tmp_path, trainable=trainable, model_rules=2))
-    names = trained("Gemma 3n", tmp_path, estimator="backprop", backprop_blocks=2, model_rules=2)
+def test_stored_runs_train_what_they_did(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for trainable, trait in ((lora("all-linear"), Trait.PEFT_TARGETS), ("q_proj", Trait.TOWERS_BY_NAME)):
+        assert "vision_tower" in "".join(trained("Gemma 3", tmp_path, trait, trainable=trainable))
+    names = trained(
+        "Gemma 3n", tmp_path, Trait.LISTED_BLOCKS, Trait.TOWERS_BY_NAME, estimator="backprop", backprop_blocks=2
+    )
     assert list(names) == [f"model.altup_unembed_projections.{number}.weight" for number in (1, 2)]
-    run = build_run(tmp_path, base=make_family("Qwen3.5", tmp_path), model_rules=2, **SHORT)
+    run = build_run(tmp_path, base=make_family("Qwen3.5", tmp_path), traits=(Trait.CAUSAL_CLASS,), **SHORT)
     assert type(run.model).__name__ == "Qwen3_5ForCausalLM"
     exported(run)
     assert "model.visual" in capsys.readouterr().err

@@ -12,7 +12,7 @@ import torch
 import transformers
 from torch import nn
 
-from tests.support.configs import model_config
+from tests.support.configs import inheriting, model_config
 from zoray._core.data.load import check_tokens, load_task
 from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import align, meta_model
@@ -20,6 +20,7 @@ from zoray._core.models.checks import check_lengths, max_positions
 from zoray._core.models.source import load_tokenizer, needs_download
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables.weights import select
 from zoray.errors import ConfigError, ModelError, ZorayError
 
@@ -210,7 +211,7 @@ def test_models_of_another_kind(tmp_path: Path, tiny_model: Any) -> None:
     assert "type vit" in refused(model_config(tiny_model("vit", tmp_path)))
     assert "bidirectional" in refused(model_config(tiny_model("bert", tmp_path)))
     folder = tiny_model("bert", tmp_path, head="classification", num_labels=4)
-    message = refused(model_config(folder, "classification", model_rules=1), num_labels=3)
+    message = refused(model_config(folder, "classification", **inheriting(Trait.LIBRARY_INITIALIZATION)), num_labels=3)
     assert "shapes" in message and "classes" in message
     with pytest.raises(ModelError, match=r"tokenizer.*vit"):
         load_tokenizer(model_config(tiny_model("vit", tmp_path)))

@@ -12,13 +12,16 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from launch._internal.results.export import export
+from tests.support.configs import with_traits
 from tests.support.four_bits import model_keys
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import make_model
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import load_checkpoint
+from zoray._core.schema.traits import Trait
 
+AS_STORED = (Trait.STORED_FORMAT, Trait.LIBRARY_READING)
 ADAMW = {"optimizer": "adamw", "learning_rate": 5e-2}
 TOKENS = torch.arange(4, 20).view(2, 8)
 
@@ -29,9 +32,9 @@ TOKENS = torch.arange(4, 20).view(2, 8)
     ("form", "keys"),
     [
         ("groups", {"trainable": "lora", **ADAMW}),
-        pytest.param("groups", {"trainable": "lora", "model_rules": 3, **ADAMW}, marks=pytest.mark.release),
+        pytest.param("groups", {"trainable": "lora", "traits": AS_STORED, **ADAMW}, marks=pytest.mark.release),
         ("double", {"trainable": "lora", "kind": "classification", **ADAMW}),
-        ("double", {"trainable": "lora", "model_rules": 3, **ADAMW}),
+        ("double", {"trainable": "lora", "traits": AS_STORED, **ADAMW}),
         pytest.param("nf4", {"trainable": "calibrated"}, marks=pytest.mark.release),
         pytest.param("rows with zeros", {"trainable": "calibrated"}, marks=pytest.mark.release),
     ],
@@ -47,13 +50,13 @@ def test_an_adapter_is_exported_and_merged(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rules", [3, 4])
-def test_compressed_tensors_become_the_weights_of_the_librarys_first_forward(tmp_path: Path, rules: int) -> None:
-    config = load(write_config(tmp_path, trainable="full", model_rules=rules, **model_keys("groups", tmp_path)))
+@pytest.mark.parametrize("traits", [AS_STORED, ()])
+def test_compressed_tensors_become_the_weights_of_the_librarys_first_forward(tmp_path: Path, traits: Any) -> None:
+    config = with_traits(load(write_config(tmp_path, trainable="full", **model_keys("groups", tmp_path))), *traits)
     expected = transformers.AutoModelForCausalLM.from_pretrained(config.model, dtype=torch.float32)
     logits = expected(TOKENS).logits
     model = load_model(config)
-    if rules == 3:
+    if traits:
         assert model.state_dict().keys() == expected.state_dict().keys()  # its ledger has their digest
     else:
         assert all(parameter.requires_grad for parameter in model.parameters())

@@ -15,6 +15,7 @@ from safetensors.torch import load_file, save_file
 from torch.autograd.graph import saved_tensors_hooks
 
 from tests.support import library_layers
+from tests.support.configs import with_traits
 from tests.support.families import TOKEN_IDS, exported, load_plain, logits, make_family
 from tests.support.four_bits import model_keys
 from tests.support.integer_checkpoints import SCHEMES, set_keys, write_integers
@@ -29,6 +30,7 @@ from zoray._core.models.checkpoint import Checkpoint, align, load_checkpoint
 from zoray._core.models.integer_formats import IntegerFormat, StoredMatrix
 from zoray._core.models.schemes import loaded_format
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 OF_LIBRARIES = safe_open(library_layers.FILE, "pt").metadata()
@@ -36,13 +38,13 @@ ADAMW = {"trainable": "lora", "optimizer": "adamw", "learning_rate": 5e-2}
 WEIGHTS = "model.safetensors"
 
 
-def configured(model: str | Path, **keys: Any) -> RunConfig:
+def configured(model: str | Path, *traits: Trait, **keys: Any) -> RunConfig:
     keys = {"trainable": "lora", "dtype": "float32"} | keys
-    return load(write_config(Path(model).parent, base=str(model), **keys))
+    return with_traits(load(write_config(Path(model).parent, base=str(model), **keys)), *traits)
 
 
-def loaded(model: str | Path, **keys: Any) -> Checkpoint:
-    checkpoint = load_checkpoint(configured(model, **keys).model_keys)
+def loaded(model: str | Path, *traits: Trait, **keys: Any) -> Checkpoint:
+    checkpoint = load_checkpoint(configured(model, *traits, **keys).model_keys)
     align(checkpoint.model)
     return checkpoint
 
@@ -167,7 +169,7 @@ def test_layers_that_are_skipped_under_their_old_names_stay_plain(tmp_path: Path
     skipped = ["lm_head", "model.vision_tower", "model.language_model.layers.1.mlp"]
     settings = transformers.AutoConfig.from_pretrained(base)
     set_keys(base, quantization_config=settings.quantization_config | {"llm_int8_skip_modules": skipped})
-    assert torch.equal(logits(model), logits(loaded(base, model_rules=4).model))
+    assert torch.equal(logits(model), logits(loaded(base, Trait.LIBRARY_READING).model))
 
 
 @pytest.mark.slow
@@ -216,4 +218,4 @@ def test_the_rest_is_refused_without_weights(tmp_path: Path, settings: Any, keys
 def test_a_stored_run_leaves_gptq_to_transformers(tmp_path: Path) -> None:
     base = make_model("llama", tmp_path)
     set_keys(base, quantization_config=SCHEMES["gptq"])
-    assert loaded_format(configured(base, model_rules=4).model_keys) == "gptq"
+    assert loaded_format(configured(base, Trait.LIBRARY_READING).model_keys) == "gptq"

@@ -9,13 +9,14 @@ import pytest
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
+from tests.support.configs import with_traits
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import QUANTIZABLE_SIZES, make_model
 from zoray._core.config.load import dump
 from zoray._core.loading.load import load_model
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.replica import base_digest
-from zoray._core.schema.fixed import as_settled, changed, fixed_keys
+from zoray._core.schema.traits import Trait
 from zoray.config import load
 from zoray.errors import ConfigError, LedgerError
 
@@ -57,8 +58,6 @@ def types_of(model: Any) -> set[str]:
     [
         ([], "nf4"),
         (["quantization.type=fp4"], "fp4"),
-        (["model_rules=1"], "fp4"),
-        (["model_rules=3", "quantization.type=nf4"], "nf4"),
     ],
 )
 def test_the_type_of_4_bits(tmp_path: Path, keys: list[str], expected: str) -> None:
@@ -73,17 +72,25 @@ def test_8_bits_have_no_type(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_older_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run = build_run(tmp_path, trainable="lora", quantization={"bits": 4}, model_rules=3, max_steps=1)
-    assert types_of(run.model) == {"fp4"} and "quantization.type" not in fixed_keys(run.config)
-    same_file_today = load(tmp_path / "tiny.yaml", ["model_rules=4"])
-    assert not changed(run.config, as_settled(run.config, same_file_today))
+def test_a_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = build_run(tmp_path, trainable="lora", quantization={"bits": 4, "type": "fp4"}, max_steps=1)
+    assert types_of(run.model) == {"fp4"}
     export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
     assert '"fp4"' in "".join(capsys.readouterr())
     stored = run.folder.path / "config.yaml"
-    stored.write_text(stored.read_text().replace("  bits: 4\n", "  bits: 4\n  type: nf4\n"))
-    with pytest.raises(LedgerError, match="base model"):
+    stored.write_text(stored.read_text().replace("type: fp4", "type: nf4"))
+    with pytest.raises(LedgerError, match=r"base model|quantization\.type"):
         export("tiny", str(tmp_path / "other"), None, True, run.output_dir, check_base=True)
+
+
+def test_a_stored_run_keeps_the_quantized_layers_of_its_head(tmp_path: Path) -> None:
+    base = str(make_model("roberta", tmp_path, head="classification"))
+    config = load(write_config(tmp_path, kind="classification", base=base, trainable="lora", quantization={"bits": 4}))
+    new, stored = (
+        set(quantized_layers(load_model(each, num_labels=2)))
+        for each in (config, with_traits(config, Trait.QUANTIZED_HEAD))
+    )
+    assert new < stored and all("classifier" in name for name in stored - new)
 
 
 @pytest.mark.slow

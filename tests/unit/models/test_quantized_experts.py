@@ -13,6 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from launch._internal.results.verify import verify
+from tests.support.configs import with_traits
 from tests.support.families import TOKEN_IDS, exported, load_plain, logits, make_family
 from tests.support.run_builder import build_run, write_config
 from zoray._core.batches import Batches
@@ -27,6 +28,7 @@ from zoray._core.models.checkpoint import load_checkpoint, meta_model
 from zoray._core.models.experts import experts_to_quantize
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import base_digest
+from zoray._core.schema.traits import Trait
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 BATCH = {"input_ids": TOKEN_IDS, "attention_mask": torch.ones_like(TOKEN_IDS), "labels": TOKEN_IDS}
@@ -115,7 +117,7 @@ def test_the_load_check_passes_and_the_digest_does_not_depend_on_the_rounding(tm
 
 @pytest.mark.slow
 def test_older_runs_and_adapted_experts_stay_unquantized(tmp_path: Path) -> None:
-    older = configured(tmp_path, model_rules=3)
+    older = with_traits(configured(tmp_path), Trait.PLAIN_EXPERTS)
     assert not packed_parameters(load_model(older)) and not experts_to_quantize(older, meta_model(older))
     adapted = configured(tmp_path, trainable={"lora": {"target_modules": ["q_proj", "up_proj"]}})
     assert any("not quantized" in note for note in load_checkpoint(adapted).notes)

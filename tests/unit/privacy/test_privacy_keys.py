@@ -1,4 +1,4 @@
-"""A key has one budget, one site and one data set, whatever a run file says. Keys of release 0.3.0 go on."""
+"""A key has one budget, one site and one data set, whatever a run file says. Unbound accounts keep their charges."""
 
 import json
 import shutil
@@ -12,12 +12,14 @@ from actors._internal.worker.redaction import redaction_for
 from launch._internal.runtime.preflight import check_inputs
 from launch.cli import app
 from tests.support.private_runs import configure, curator_of, notes, write_rows
+from zoray._core import FORMAT
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.accounting import BudgetTerms, spent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.run.identity import Identity
+from zoray._core.schema import RunConfig
 from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ConfigError
@@ -64,12 +66,12 @@ def allow_another_run(folder, site):
 
 
 def old_account(folder, site, charges, file="rows"):
-    """Add to a key what release 0.3.0 left of a run. Return its terms, and the name of its data."""
+    """Add to a key what release 0.3.0 left of a run. Return its terms."""
     key = folder / "key"
     place = key / (site or "")
     (place / "charges").mkdir(parents=True)
     (key / "key.json").write_text(json.dumps({"key": OLD_KEY.hex(), "address": str(key)}))
-    config = at_site(folder, site, {site: file}, data_rules=3)
+    config = at_site(folder, site, {site: file})
     task = load_task(config, load_tokenizer(config), for_training=False)
     secret = Secret(OLD_KEY).derive(site, task.digest)
     rows = task.train_size + int(secret.derive("count", 10.0).gaussian(1, 10.0)[0])
@@ -77,7 +79,7 @@ def old_account(folder, site, charges, file="rows"):
     (place / "terms.json").write_text(json.dumps(terms))
     for number in range(charges):
         (place / "charges" / str(number)).write_text(f"old {number}")
-    return BudgetTerms(**terms), secret.name()
+    return BudgetTerms(**terms)
 
 
 def sums_left(budget):
@@ -224,56 +226,52 @@ def test_a_key_below_the_runs_of_a_bucket_is_refused(folder, name, s3):
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [None, "north"])
 def test_an_old_key_goes_on_with_what_it_has_spent(folder, site):
-    terms, name = old_account(folder, site, charges=3)
+    terms = old_account(folder, site, charges=3)
     keys = {"privacy": {"epsilon": 5}}
     write_rows(folder / "many.jsonl", notes(range(1000)))
     with pytest.raises(ConfigError, match="other training data"):
         budget(folder, site, {site: "many"}, task={} if site else {"train": str(folder / "many.jsonl")}, **keys)
     allow_another_run(folder, site)
-    stored = curator_of(at_site(folder, site, {site: "rows"}, data_rules=3, **keys))
-    assert stored.data_name == name and stored.budget.terms == terms and not stored.warnings
+    stored = curator_of(at_site(folder, site, {site: "rows"}, **keys))
+    assert stored.budget.terms == terms and not stored.warnings
     stored.budget.charge("old 1")
-
-    allow_another_run(folder, site)
-    new = curator_of(at_site(folder, site, {site: "rows"}, **keys))
-    assert new.data_name != name and sums_left(new.budget) == 1
-    for rules in (3, 4):
-        with pytest.raises(ConfigError, match="The key belongs to"):
-            budget(folder, "north-1", data_rules=rules, **keys)
+    assert sums_left(stored.budget) == 1
+    with pytest.raises(ConfigError, match="The key belongs to"):
+        budget(folder, "north-1", **keys)
     write_rows(folder / "rows.jsonl", notes(range(1, 300)))
     with pytest.raises(ConfigError, match="other training data"):
         budget(folder, site, **keys)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rules", [3, 4])
-def test_the_sites_of_an_old_run_keep_their_own_budgets(folder, rules):
+def test_the_sites_of_an_old_run_keep_their_own_budgets(folder):
     files = {"north": "rows", "south": "others"}
     for site, file in files.items():
         old_account(folder, site, charges=1, file=file)
-    budgets = [budget(folder, site, files, privacy={"epsilon": 5}, data_rules=rules) for site in files]
+    budgets = [budget(folder, site, files, privacy={"epsilon": 5}) for site in files]
     assert [sums_left(one) for one in budgets] == [3, 3]
 
 
-def test_old_runs_of_different_sites_and_rows_keep_their_own_budgets(folder):
+@pytest.mark.slow
+def test_what_an_old_key_has_spent_outside_the_run_counts_whatever_its_rows_were(folder):
     old_account(folder, "north", charges=4)
     old_account(folder, "south", charges=1, file="others")
-    assert sums_left(budget(folder, "south", {"south": "others"}, privacy={"epsilon": 5}, data_rules=3)) == 3
+    assert sums_left(budget(folder, "south", {"south": "others"}, privacy={"epsilon": 5})) < 3
 
 
 @pytest.mark.every(3)
 @pytest.mark.slow
-@pytest.mark.parametrize(("sites", "rules"), [(["north-1"], 3), (["north-1"], 4), (["north", "north-1"], 3)])
-def test_what_an_old_key_has_spent_on_the_same_rows_under_other_names_counts(folder, sites, rules):
-    north, _ = old_account(folder, "north", charges=2)
-    own, _ = old_account(folder, "north-1", charges=1)
+@pytest.mark.parametrize("sites", [["north-1"], ["north", "north-1"]])
+def test_what_an_old_key_has_spent_on_the_same_rows_under_other_names_counts(folder, sites):
+    north = old_account(folder, "north", charges=2)
+    own = old_account(folder, "north-1", charges=1)
     epsilon = (spent(own, 3, (north, 2)) + spent(own, 4, (north, 2))) / 2
     assert spent(own, 4) < epsilon and epsilon > 4  # from 4 on, the count's noise is the same
     for site in ("north", "north-1"):
         path = folder / "key" / site / "terms.json"
         path.write_text(json.dumps(json.loads(path.read_text()) | {"epsilon": epsilon}))
     files = dict.fromkeys(sites, "rows")
-    *_, last = (budget(folder, site, files, privacy={"epsilon": epsilon}, data_rules=rules) for site in sites)
+    *_, last = (budget(folder, site, files, privacy={"epsilon": epsilon}) for site in sites)
     assert sums_left(last) == 2 and last.epsilon == spent(own, 3, (north, 2))
     assert len(list((folder / "key" / "north-1" / "charges").iterdir())) == 3
 
@@ -293,26 +291,31 @@ def test_keys_in_a_bucket_are_bound_alike(folder, s3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [None, "north"])
-def test_newer_data_rules_get_only_what_is_left_of_a_key(folder, site):
+def test_another_format_gets_only_what_is_left_of_a_key(folder, site, monkeypatch):
     keygen(folder)
-    old, new = (at_site(folder, site, {site: "rows"}, data_rules=rules) for rules in (4, 5))
-    first = curator_of(old)
+    config = at_site(folder, site, {site: "rows"})
+    first = curator_of(config)
     first.budget.charge("of the old run")
+    name = first.data_name
+    monkeypatch.setattr("zoray._core.data.load.FORMAT", FORMAT + 1)
     if site:
         before = contents(folder)
-        with pytest.raises(ConfigError, match="data_rules"):
-            curator_of(new)
+        with pytest.raises(ConfigError, match="format"):
+            curator_of(config)
         assert contents(folder) == before
         allow_another_run(folder, site)
-    second = curator_of(new)
-    assert second.budget.terms == first.budget.terms and second.data_name != first.data_name
-    replica = SimpleNamespace(step=0, digest=lambda: 0)
-    assert second.draw(replica, 0).secret.name() != first.draw(replica, 0).secret.name()
+    second = curator_of(config)
+    assert second.budget.terms == first.budget.terms and second.data_name != name
     assert sums_left(second.budget) == 3
 
 
 @pytest.mark.slow
-def test_a_key_that_release_0_5_has_bound_takes_a_new_run(folder):
+def test_a_stored_run_keeps_the_names_of_its_sums(folder):
+    def name(text=None, **keys):
+        config = configure(folder, **keys).model_dump() | ({"inherited": {"noise_keys": text}} if text else {})
+        replica = SimpleNamespace(step=0, digest=lambda: 0)
+        return curator_of(RunConfig.model_validate(config)).draw(replica, 0).secret.name()
+
     keygen(folder)
-    old, new = (curator_of(at_site(folder, "north", {"north": "rows"}, data_rules=rules)) for rules in (5, 6))
-    assert old.data_name == new.data_name
+    assert name() != name(seed=5)
+    assert name("as it began") == name("as it began", seed=5) not in (name(), name("another run"))

@@ -20,12 +20,12 @@ from tests.support.private_classes import private_keys
 from tests.support.private_runs import alone, vectors
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import make_model
-from zoray._core.config.load import dump
 from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
 from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed, fixed_keys
+from zoray._core.schema.fixed import fixed_keys
+from zoray._core.schema.traits import Trait
 from zoray.config import load
 from zoray.errors import ConfigError
 
@@ -82,7 +82,6 @@ def test_the_noise_is_drawn_while_the_gradients_are_computed() -> None:
         ({"memory": {"kind": "streamed"}}, "lora", 1024),
         ({"backprop_blocks": 1}, "lora", 1024),
         ({"trainable_tokens": ["the"]}, "lora", 1024),
-        ({"data_rules": 3}, "lora", 128),
         ({"privacy": None}, "lora", 16),
     ],
 )
@@ -105,17 +104,6 @@ def test_the_defaults_of_a_private_run(keys: dict[str, Any], trainable: str, bat
 def test_what_a_private_probe_cannot_do_is_refused(keys: dict[str, Any], named: str) -> None:
     with pytest.raises(ValueError, match=named):
         configure(trainable="head", **keys)
-
-
-def test_the_file_of_a_run_with_earlier_rules_still_means_that_run(tmp_path: Path) -> None:
-    keys = private_keys(tmp_path, batch_size=None, per_pass_batch_size=None)
-    path = write_config(tmp_path, "bert", **keys)
-    lora = "trainable={lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}"
-    (tmp_path / "config.yaml").write_text(dump(load(path, ["data_rules=3", "batch_size=128", lora])))
-    begun = load(tmp_path / "config.yaml", stored=True)
-    assert load(path).trainable == "head"
-    assert changed(begun, load(path, ["data_rules=3"])) == []
-    assert not any("freeze_a" in key for key in fixed_keys(begun))
 
 
 @pytest.mark.every(3)
@@ -180,11 +168,11 @@ def test_a_row_adds_its_own_gradient_to_a_probes_sum_and_is_read_once(multi_labe
 
 @pytest.mark.every(2)
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "hidden"), [(3, True), (4, False)])
-def test_private_lora_leaves_the_heads_hidden_layer_frozen(rules: int, hidden: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("traits", "hidden"), [((Trait.WHOLE_PRIVATE_HEAD,), True), ((), False)])
+def test_private_lora_leaves_the_heads_hidden_layer_frozen(traits: Any, hidden: bool, tmp_path: Path) -> None:
     base = str(make_model("roberta", tmp_path, head="masked_lm"))
-    keys = private_keys(tmp_path, trainable="lora", data_rules=rules, max_steps=2)
-    run = build_run(tmp_path, base=base, **keys)
+    keys = private_keys(tmp_path, trainable="lora", max_steps=2)
+    run = build_run(tmp_path, base=base, traits=traits, **keys)
     of_head = {spec.name.split(".")[-2] for spec in run.replica.layout.specs if ".classifier." in spec.name}
     assert of_head == ({"dense", "out_proj"} if hidden else {"out_proj"})
     exported(run, adapter=True)  # which loads it again, and compares

@@ -61,11 +61,11 @@ def test_rows_that_are_read_twice_are_refused_before_the_key_is_bound(folder, tr
     assert [path.name for path in (folder / "key").iterdir()] == ["key.json"]
 
 
-def test_a_run_of_the_last_release_goes_on_with_a_warning(folder):
+def test_an_unbound_account_gets_no_exception(folder):
     terms = {"epsilon": 3.0, "delta": 1e-5, "batch_size": 8, "steps": 4, "rows": 700, "multiplier": 1.0}
     (folder / "key" / "terms.json").write_text(json.dumps(terms))
-    warnings = curator_of(configure(folder, task={"train": "copies"}, data_rules=3)).warnings
-    assert "read several times" in warnings[0]
+    with pytest.raises(DataError, match="read several times"):
+        _ = curator_of(configure(folder, task={"train": "copies"})).budget
 
 
 def test_files_of_one_name_with_different_rows_are_a_warning(folder):

@@ -4,8 +4,6 @@ import json
 import shutil
 from dataclasses import replace
 
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 from safetensors.torch import load_file, save_file
 
@@ -16,7 +14,6 @@ from zoray._core.data.load import load_task
 from zoray._core.lookup.registry import TASKS
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
-from zoray._core.privacy.randomness import Secret
 from zoray.errors import ConfigError, DataError
 
 SITE = "north"
@@ -95,43 +92,12 @@ def test_a_first_run_that_fails_has_had_its_question(folder, monkeypatch):
         {"task": {"chat_template_kwargs": {"guess": "a"}}},
         {"task": {"other_forms": [{"prompt": "{label}"}]}},
         {"privacy": {"unit": "patient"}},
-        {"data_rules": 3},
     ],
     ids=str,
 )
 def test_the_keys_that_make_tokens_are_bound(folder, keys, monkeypatch):
     curator_of(asking(folder))
     refusal(asking(folder, **keys), monkeypatch)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("task", [{"multi_label": True}, {"other_forms": [{"text_column": "body"}]}], ids=str)
-def test_a_key_of_release_0_5_takes_its_run_file_again_and_no_other(folder, task, monkeypatch):
-    curator_of(configure(folder, task=task, data_rules=5, **at(folder, SITE)))
-    bound = (folder / "key" / SITE / "bound" / "encoding.json").read_bytes()
-    assert curator_of(configure(folder, task=task, **at(folder, SITE))).budget
-    assert (folder / "key" / SITE / "bound" / "encoding.json").read_bytes() == bound
-    assert "task.max_length" in refusal(
-        configure(folder, task=task | {"max_length": 17}, **at(folder, SITE)), monkeypatch
-    )
-
-
-@pytest.mark.slow
-def test_newer_rules_ask_a_key_of_release_0_5_no_second_question(folder, monkeypatch):
-    labels = pa.array(['"1,0,0"', '"0,1,1"'] * 20, pa.json_())  # the two rules read these differently
-    pq.write_table(
-        pa.table({"text": [f"note {number}" for number in range(40)], "label": labels}), folder / "a.parquet"
-    )
-    task = {"multi_label": True, "label_separator": ",", "labels": ["0", "1", "2"]}
-    sites = {SITE: {"train": str(folder / "a.parquet")}}
-    old, new = (configure(folder, task=task, sites=sites, site=SITE, data_rules=rules) for rules in (5, 6))
-    tokenizer = load_tokenizer(old)
-    first = load_task(old, tokenizer)
-    second = load_task(new, tokenizer)
-    assert second.digest == first.digest and "data_rules: 5" in second.warnings[-1]
-    shutil.rmtree(folder / "key" / SITE / "bound")
-    assert load_task(new, tokenizer).digest != first.digest
-    assert "data_rules" in refusal(old, monkeypatch)
 
 
 def test_all_keys_of_a_task_are_fixed_and_so_bound_unless_they_only_name_something():
@@ -206,24 +172,21 @@ def test_the_header_does_not_tell_whether_two_prompts_give_the_same_tokens(folde
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [None, SITE])
-def test_a_key_of_release_0_4_keeps_its_names_and_its_charges(folder, site, monkeypatch):
-    config = asking(folder, marks("zzzz"), site, data_rules=4)
+def test_a_key_with_terms_in_an_older_form_keeps_its_charges(folder, site, monkeypatch):
+    config = asking(folder, marks("zzzz"), site)
     budget = curator_of(config).budget
     budget.charge("first")
     budget.release("first", b"sum")
     place = folder / "key" / (site or "")
     terms = json.loads((place / "terms.json").read_text())
-    del terms["old_names"], terms["later_sizes"]
-    (place / "terms.json").write_text(json.dumps(terms))
+    del terms["later_sizes"]
+    (place / "terms.json").write_text(json.dumps(terms | {"old_names": False}))
     shutil.rmtree(place / "bound", ignore_errors=True)
 
     resumed = curator_of(config)
-    key = Secret(bytes.fromhex(json.loads((folder / "key" / "key.json").read_text())["key"]))
-    tokens = load_task(config, load_tokenizer(config)).digest
-    assert resumed.data_name == key.derive(site, tokens).derive("data", 16, 4).name()
     resumed.budget.charge("first")
     assert resumed.budget.released("first") == b"sum" and len(list((place / "charges").iterdir())) == 1
     if site:
-        refusal(asking(folder, marks("17 is"), data_rules=4), monkeypatch)
+        refusal(asking(folder, marks("17 is")), monkeypatch)
     else:
         assert curator_of(asking(folder, marks("17 is"), site)).budget.terms == budget.terms

@@ -9,6 +9,7 @@ import torch
 import yaml
 
 from actors._internal.cluster.autoscaler import request_machines
+from tests.support.configs import inheriting
 from tests.support.directions import commit_of
 from tests.support.local_run import LocalRun
 from tests.support.render import render
@@ -28,6 +29,7 @@ from zoray._core.protocol.membership import (
     rebalance,
 )
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError
 
 
@@ -50,7 +52,7 @@ def test_steps_equal_those_on_all_rows_in_one_place(size, keys, tmp_path, monkey
         path.write_text("".join(json.dumps(row) + "\n" for row in rows[site]))
     model = make_model("bert", tmp_path, num_hidden_layers=1, head="base")
     keys = {**keys, "model": str(model), "max_steps": 2, "learning_rate": 1e-4}
-    keys["model_rules"] = 6  # a random head on both sides: only pooled rows give a probe
+    keys |= inheriting(Trait.SEEDED_HEAD)  # a random head on both sides: only pooled rows give a probe
     task = {"kind": "classification", "labels": [0, 1], "max_length": 16}
     sites = {site: {"train": str(path)} for site, path in paths.items()}
 

@@ -67,17 +67,16 @@ def play(task, engine, rows, size=1):
 
 @pytest.mark.every(3)
 @pytest.mark.parametrize(
-    ("task", "rules", "event", "left"),
+    ("task", "event", "left"),
     [
-        ({"environment": NOTING}, 5, "step", 7),
-        ({"reward": f"{FUNCTIONS}:of_one"}, 5, "call", 7),
-        ({"reward": f"{FUNCTIONS}:together"}, 4, "call", 7),
-        ({"judge": f"{FUNCTIONS}:longer"}, 5, "call", 3),
-        ({"judge": f"{FUNCTIONS}:ranking"}, 5, "call", 3),
+        ({"environment": NOTING}, "step", 7),
+        ({"reward": f"{FUNCTIONS}:of_one"}, "call", 7),
+        ({"judge": f"{FUNCTIONS}:longer"}, "call", 3),
+        ({"judge": f"{FUNCTIONS}:ranking"}, "call", 3),
     ],
 )
-def test_the_model_samples_on_while_the_users_code_runs(tmp_path, monkeypatch, task, rules, event, left):
-    run = start(tmp_path, task, data_rules=rules)
+def test_the_model_samples_on_while_the_users_code_runs(tmp_path, monkeypatch, task, event, left):
+    run = start(tmp_path, task)
     with monkeypatch.context() as patched:
         patched.setattr(Scoring, "early", lambda *_: None)
         run.worker.run_pass(0, 0)  # the first call shows that a function takes one completion

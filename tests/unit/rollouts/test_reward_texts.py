@@ -3,12 +3,14 @@
 import pytest
 from pydantic import ValidationError
 
+from tests.support.configs import inheriting
 from tests.support.prompts import opened
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from zoray import rewards
 from zoray._core.evaluation import REWARD
 from zoray._core.loading.load import load_model
 from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
+from zoray._core.schema.traits import Trait
 from zoray._core.user_code.functions import import_function
 
 DIFFERENT = """
@@ -62,9 +64,9 @@ def test_a_missing_answer_is_not_the_word_none_and_nan_is_not_json():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "has_white_space"), [(3, True), (2, False)])
-def test_a_function_gets_the_text_as_generated_unless_the_run_began_otherwise(tmp_path, rules, has_white_space):
-    config, task = opened(tmp_path, ROWS, {**TASK, "reward": f"{FUNCTIONS}:edges"}, data_rules=rules)
+@pytest.mark.parametrize(("traits", "has_white_space"), [([], True), ([Trait.STRIPPED_COMPLETIONS], False)])
+def test_a_function_gets_the_text_as_generated_unless_the_run_began_otherwise(tmp_path, traits, has_white_space):
+    config, task = opened(tmp_path, ROWS, {**TASK, "reward": f"{FUNCTIONS}:edges"}, **inheriting(*traits))
     losses = task.objective.evaluate(load_model(config), task.batch([0, 1]), None)
     assert (losses.sums < 0).tolist() == [has_white_space] * 2
 

@@ -16,10 +16,10 @@ RUNS = {
 }
 
 
-def seeds_of_a_step(folder, name, prompts, rules=4, **more):
+def seeds_of_a_step(folder, name, prompts, **more):
     """Return (example, seed) for each completion of step 1. Both torch and vLLM sample with these seeds."""
     task, keys = RUNS[name]
-    config, task = opened(folder, ROWS[:prompts], task, **keys, **more, data_rules=rules)
+    config, task = opened(folder, ROWS[:prompts], task, **keys, **more)
     batches = Batches(config, task)
 
     def seeds(batch):
@@ -32,23 +32,19 @@ def seeds_of_a_step(folder, name, prompts, rules=4, **more):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-def test_only_the_repeats_of_a_prompt_get_new_seeds_however_a_pass_is_split(name, tmp_path):
-    stored = seeds_of_a_step(tmp_path, name, 3, rules=3)
-    new = seeds_of_a_step(tmp_path, name, 3)
-    assert len(stored) == 16 and len(set(stored)) == 3 * 2
-    assert len({seed for _, seed in new}) == 16 and set(stored) < set(new)
-    assert [example for example, _ in new] == [example for example, _ in stored]
-    assert seeds_of_a_step(tmp_path, name, 3, memory={"max_tokens": 1}) == new
+def test_the_repeats_of_a_prompt_get_new_seeds_however_a_pass_is_split(name, tmp_path):
+    seeds = seeds_of_a_step(tmp_path, name, 3)
+    assert len(seeds) == len({seed for _, seed in seeds}) == 16 and len({example for example, _ in seeds}) == 3
+    assert seeds_of_a_step(tmp_path, name, 3, memory={"max_tokens": 1}) == seeds
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "groups"), [(3, 1), (4, 2)])
-def test_a_pass_samples_different_groups_for_its_one_prompt(rules, groups, tmp_path):
-    keys = {"optimizer": "adamw", "method": None, "batch_size": 2, "per_pass_batch_size": 2, "data_rules": rules}
+def test_a_pass_samples_different_groups_for_its_one_prompt(tmp_path):
+    keys = {"optimizer": "adamw", "method": None, "batch_size": 2, "per_pass_batch_size": 2}
     run = LocalRun(*opened(tmp_path, ROWS[:1], TASK, **keys))
     next(run.steps())
     texts = run.task.objective.completions
-    assert len({tuple(texts[:8]), tuple(texts[8:])}) == groups
+    assert texts[:8] != texts[8:]
 
 
 @pytest.mark.slow

@@ -49,10 +49,10 @@ def real(name):
     return tokenizer
 
 
-def recording(folder, tokenizer=CHAT_TOKENIZER, rules=5, prompt=QUESTION, **keys):
+def recording(folder, tokenizer=CHAT_TOKENIZER, prompt=QUESTION, **keys):
     task = {"kind": "reward", "reward": f"{FUNCTIONS}:record", "max_length": 2048, **keys}
     rows = [{"prompt": prompt, "path": str(folder / "record.json")}]
-    return opened(folder, rows, task, tokenizer, optimizer="adamw", method=None, data_rules=rules)[1]
+    return opened(folder, rows, task, tokenizer, optimizer="adamw", method=None)[1]
 
 
 def recorded(task, *scripts, end="<|end|>"):
@@ -120,12 +120,10 @@ def test_thinking_is_as_the_template_has_it_in_training_and_in_serving(name, tmp
     assert any("task.max_new_tokens" in text for text in task.warnings) == ("</think>" not in expected)
 
 
-@pytest.mark.parametrize("keys", [{"rules": 4}, {"chat_template_kwargs": {"enable_thinking": False}}])
-def test_thinking_is_off_in_older_runs_and_on_request(keys, tmp_path):
-    task = recording(tmp_path, real("qwen3"), **keys)
+def test_thinking_is_off_on_request(tmp_path):
+    task = recording(tmp_path, real("qwen3"), chat_template_kwargs={"enable_thinking": False})
     assert "</think>" in task.generator.tokenizer.decode(task.batch([0])["prompt_ids"][0]) and not task.warnings
-    answer = "<think>a</think>b" if "rules" in keys else "b"
-    assert recorded(task, ["<think>a</think>b"], end="<|im_end|>")["answers"] == [answer]
+    assert recorded(task, ["<think>a</think>b"], end="<|im_end|>")["answers"] == ["b"]
 
 
 @pytest.mark.parametrize(("judge", "expected"), [("right_answer", [0, 0]), ("shorter_thought", [-1, 1])])

@@ -24,6 +24,7 @@ from tests.support.tiny_models import make_model, make_tokenizer
 from zoray._core.models import experts, mapped
 from zoray._core.models.checkpoint import read_checkpoint
 from zoray._core.run.export import Export
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError, NumericsError, ResourceError, RunError
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
@@ -115,13 +116,13 @@ def test_peft_must_load_exactly_the_written_tensors(
 
 @pytest.mark.every(2)
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["no digest", "old rules", "token rows", "trained head"])
+@pytest.mark.parametrize("case", ["no digest", "drawn adapters", "token rows", "trained head"])
 def test_the_base_model_is_loaded_if_the_adapter_needs_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], case: str
 ) -> None:
     keys: dict[str, Any] = {
         "no digest": {"digest": False},
-        "old rules": {"model_rules": 1},
+        "drawn adapters": {"traits": (Trait.LIBRARY_INITIALIZATION,)},
         "trained head": {"kind": "classification"},
     }.get(case, {})
     if case == "token rows":

@@ -29,6 +29,7 @@ from zoray._core.lookup.registry import TRAINABLES
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify
 from zoray._core.run.kept_inputs import keep_inputs
+from zoray._core.schema.traits import Trait
 from zoray.errors import LedgerError, ModelError, ZorayError
 
 pytestmark = pytest.mark.slow
@@ -268,14 +269,14 @@ def test_an_adapter_needs_no_readable_base_weights(fault, base, tmp_path, monkey
 
 
 @pytest.mark.every(2)
-@pytest.mark.parametrize("rules", [{"model_rules": 4}, {}], ids=["0.5.0", "today"])
-def test_a_merged_folder_may_still_have_its_adapter(rules, base, adapter, tmp_path, caplog, monkeypatch):
+@pytest.mark.parametrize("traits", [(Trait.LIBRARY_READING,), ()], ids=["stored", "new"])
+def test_a_merged_folder_may_still_have_its_adapter(traits, base, adapter, tmp_path, caplog, monkeypatch):
     merged = with_adapter(base, adapter).merge_and_unload()
     merged.save_pretrained(adapter)
-    run = build(tmp_path, adapter, trainable={"lora": {"target_modules": ["v_proj"]}}, **rules)
+    run = build(tmp_path, adapter, trainable={"lora": {"target_modules": ["v_proj"]}}, traits=traits)
     trained = logits(run.model)
     torch.testing.assert_close(logits(AutoModelForCausalLM.from_pretrained(exported(run))), trained)
-    if not rules:
+    if not traits:
         assert f"from_adapter={adapter}" in caplog.text
         torch.testing.assert_close(logits(load_model(run.config)), logits(merged))
         monkeypatch.chdir(exported(run, adapter=True))

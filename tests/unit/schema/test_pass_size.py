@@ -1,7 +1,6 @@
 """On GPUs a replica samples its share of a step as one pass. A run keeps that size, and splits it if it must."""
 
 import gc
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,13 +8,14 @@ import yaml
 
 from actors._internal.storage.scaling import idle_warning, with_growth
 from launch._internal.training.repeat import _as_begun
+from tests.support.continuing import begun_run
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.policy_gradient import start_with_rewards
 from tests.support.prompts import opened
 from tests.support.reward_tasks import ROWS, TASK
 from tests.support.tensor_sizes import SHAPES
-from zoray._core.config.load import dump
+from zoray._core.config.load import RunFile, dump
 from zoray._core.loading.activations import pass_bytes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.schema import RunConfig
@@ -42,7 +42,6 @@ GENERATION = {"kind": "generation", "train": "t", "prompt": "{question}", "answe
         (GRPO | {"per_pass_batch_size": None}, 8),
         (GRPO | {"per_pass_batch_size": 2}, 2),
         (GRPO | {"gpus_per_replica": 0}, 2),
-        (GRPO | {"data_rules": 4}, 2),
         (GRPO | {"aggregation": "median"}, 2),
         (GRPO | {"memory": {"kind": "zero3", "shards": 2}}, 2),
         (GRPO | {"replicas": 1, "task": {"kind": "causal_lm", "train": "t"}}, 8),
@@ -71,24 +70,23 @@ def test_a_stored_run_keeps_it_with_other_replicas_and_grows_by_whole_passes(tmp
     assert grown.per_pass_batch_size == 8 and Pacing.of(grown).stride(1, None, 8).extent.size == 64
 
 
-@pytest.mark.parametrize(("begun_with", "size"), [([], 8), (["data_rules=4"], 2)])
 @pytest.mark.parametrize("is_rendered", [False, True])
-def test_or_resume_keeps_it(tmp_path, capsys, begun_with, size, is_rendered):
+def test_or_resume_keeps_it(tmp_path, capsys, is_rendered):
     (tmp_path / "rows.jsonl").write_text('{"prompt": "the"}\n')
     path = tmp_path / "run.yaml"
     keys = {"model": str(MODEL), "task": TASK | {"train": "rows.jsonl"}, "learning_rate": 1e-4}
     path.write_text(yaml.safe_dump(GRPO | keys))
-    begun = load(path, begun_with)
-    folder = SimpleNamespace(config=lambda: begun, reference="run", scan=lambda table: iter(()))
+    begun = load(path)
+    folder = begun_run(begun, tmp_path)
     if is_rendered:
         path.write_text(dump(load(path, ["replicas=4"])))
 
     def resumed(*overrides):
-        return _as_begun(folder, load(path, overrides), str(path), list(overrides), True)
+        return _as_begun(folder, load(path, overrides), str(path), RunFile(path, overrides))
 
     config = resumed("replicas=4")
-    assert (config.replicas, config.per_pass_batch_size) == (4, size)
-    assert f"per_pass_batch_size of {size}" in capsys.readouterr().err
+    assert (config.replicas, config.per_pass_batch_size) == (4, 8)
+    assert "per_pass_batch_size of 8" in capsys.readouterr().err
     with pytest.MonkeyPatch.context() as patched, pytest.raises(RunError, match="would become 3"):
         patched.setattr("launch._internal.training.repeat.how_to_continue", lambda folder: "")
         resumed("per_pass_batch_size=3")

@@ -1,4 +1,4 @@
-"""What a run file gets that chooses little: the method, the learning rate, and the gain of more directions."""
+"""What a run file of SPSA gets that chooses little: the learning rate, and the gain of more directions."""
 
 from __future__ import annotations
 
@@ -6,28 +6,27 @@ import math
 
 import pytest
 
-from launch._internal.training.repeat import _as_begun
+from tests.support.configs import by_spsa
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_config
 from zoray._core.config.load import dump
-from zoray._core.ledger.log import Ledger
 from zoray._core.methods.base import Slopes
 from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
-from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
 from zoray._core.schema.spsa import CRITICAL_DIRECTIONS
 from zoray.config import load
-from zoray.errors import RunError
 
 NOTHING = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size", "directions_per_pass"])
 WORDS = {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}, "max_length": 32}
 
 
 def configured(**keys):
-    return RunConfig.model_validate({"model": "m", "task": {"template": "trec", "train": "t"}, "max_steps": 30, **keys})
+    return RunConfig.model_validate(
+        {"model": "m", "task": {"template": "trec", "train": "t"}, "max_steps": 30, **by_spsa(keys)}
+    )
 
 
 def warnings(**keys):
@@ -35,38 +34,23 @@ def warnings(**keys):
     return " ".join(config.recipe_rules.warnings(config))
 
 
-@pytest.mark.parametrize("keys", [{}, {"estimator": "spsa"}, {"trainable": "full"}, {"find_rate": True, "epsilon": 1}])
-def test_a_file_that_chooses_nothing_finds_its_rate_on_all_weights(keys, tmp_path):
-    config = configured(**keys)
+@pytest.mark.parametrize("keys", [{}, {"estimator": "spsa"}, {"trainable": "full"}, {"epsilon": 1}])
+def test_find_rate_alone_trains_all_weights_with_grouped(keys, tmp_path):
+    config = configured(find_rate=True, **keys)
     assert (config.trainable, config.method, config.find_rate) == ("full", "grouped", True)
-    assert not warnings(**keys)
+    assert not warnings(find_rate=True, **keys)
     (tmp_path / "config.yaml").write_text(dump(config))
     assert not changed(config, load(tmp_path / "config.yaml", stored=True))
 
 
-@pytest.mark.parametrize(
-    "keys",
-    [{"learning_rate": 0.1}, {"epsilon": 0.01}, {"directions": 16}, {"trainable": "lora"}, {"data_rules": 5}],
-)
-def test_other_files_keep_their_meaning(keys):
-    config = configured(**keys)
-    assert (config.method, config.peak_rate, config.directions) == ("curvature", 0.1, 16)
-    assert "find_rate" not in config.model_dump()
-
-
-@pytest.mark.parametrize("trainable", ["full", "calibrated"])
-@pytest.mark.parametrize("is_rendered", [False, True])
-def test_the_same_command_continues_a_run_with_the_former_defaults(trainable, is_rendered, tmp_path):
-    path = write_config(tmp_path, kind="classification", task=WORDS, trainable=trainable, **NOTHING | {"max_steps": 30})
-    begun = load(path, ["data_rules=5"])
-    if is_rendered:
-        path.write_text(dump(load(path)))
-    assert changed(begun.model_copy(update={"data_rules": 7}), load(path))
-    assert not changed(begun, _as_begun(RunFolder.create(begun, "old"), load(path), str(path), [], is_rendered))
+@pytest.mark.parametrize("keys", [{}, {"epsilon": 0.01}, {"trainable": "lora"}])
+def test_the_defaults_of_curvature(keys):
+    config = configured(method="curvature", **keys)
+    assert (config.peak_rate, config.directions, config.find_rate) == (0.1, 16, False)
 
 
 def test_steps_are_shorter_in_a_steeper_model_and_do_not_grow_as_it_learns():
-    method = configured().method_rule
+    method = configured(find_rate=True).method_rule
 
     def lengths(sizes):
         state = ()
@@ -81,8 +65,9 @@ def test_steps_are_shorter_in_a_steeper_model_and_do_not_grow_as_it_learns():
 
 
 @pytest.mark.release
-def test_the_default_learns(tmp_path):
-    run = LocalRun(load(write_config(tmp_path, base=str(ROOT / "tests" / "model"), **NOTHING | {"max_steps": 12})))
+def test_find_rate_learns(tmp_path):
+    keys = NOTHING | {"find_rate": True, "max_steps": 12}
+    run = LocalRun(load(write_config(tmp_path, base=str(ROOT / "tests" / "model"), **keys)))
     before = run.evaluate().loss
     factors = [update.rate_factor for update in run.updates()]
     assert run.evaluate().loss < before - 0.1
@@ -96,12 +81,12 @@ def test_a_rate_of_another_method_is_warned_of():
     assert "find_rate" in warnings(directions_per_pass=2)
     assert "find_rate" in warnings(method="evolution", find_rate=True)
     assert not warnings(learning_rate=1e-6, method="mezo") + warnings(learning_rate=1e-5, method="fzoo")
-    assert not any(warnings(trainable=name, max_steps=20_000) for name in ("full", "calibrated", "head", "subspace"))
+    assert not any(warnings(trainable=name, max_steps=20_000) for name in ("calibrated", "head", "subspace"))
+    assert not warnings(find_rate=True, max_steps=20_000)
 
 
 def test_calibrated_takes_more_directions_for_more_classes():
     assert configured(trainable="calibrated").directions == 96
-    assert configured(trainable="calibrated", data_rules=5).directions == 32
     assert configured(trainable="calibrated", task={"template": "sst2", "train": "t"}).directions == 32
 
 
@@ -123,39 +108,6 @@ def test_a_limit_below_the_default_step_of_calibrated_is_no_error():
     assert (config.directions, config.peak_rate) == (32, 0.014)
 
 
-SIX_WORDS = WORDS | {"label_words": dict(zip(["bad", "good", *"abcd"], [" dull", " warm", *"abcd"], strict=True))}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("keys", "former"),
-    [
-        ({"trainable": "calibrated", "max_batch_size": 4096}, ["directions=32"]),
-        ({"trainable": "calibrated", "directions": 96}, ["learning_rate=0.014"]),
-        ({"trainable": "head", "directions": 512}, ["directions_per_pass=32"]),
-        ({"trainable": "head", "directions_per_pass": 64}, ["directions=256"]),
-        ({"trainable": "scales", "gpus_per_replica": 1, "dtype": "auto"}, ["dtype=bfloat16", "epsilon=0.01"]),
-    ],
-)
-@pytest.mark.parametrize("is_rendered", [False, True])
-def test_the_same_command_continues_a_run_whose_default_was_corrected(keys, former, is_rendered, tmp_path):
-    path = write_config(tmp_path, kind="classification", task=SIX_WORDS, **NOTHING | {"max_steps": None} | keys)
-    begun = load(path, ["model_rules=5", *former])
-    if is_rendered:
-        path.write_text(dump(load(path).model_copy(update={"learning_rate": None})))
-
-    def continued(release):
-        folder = RunFolder.create(begun.model_copy(update={"run_name": release}), release)
-        Ledger.create(folder.ledger, {"run_seed": 0, "identity": {"version": release}}).close()
-        return _as_begun(folder, load(path), str(path), [], False)
-
-    assert changed(begun, load(path, ["model_rules=5"]).with_dtype(begun.dtype))
-    assert not changed(begun, continued("0.6.0"))
-    if "learning_rate" not in former[0]:  # any run keeps its default rate
-        with pytest.raises(RunError, match="would become"):
-            continued("0.7.0")
-
-
 def test_the_default_rate_of_calibrated_falls_with_the_root_of_the_epochs(tmp_path):
     path = write_config(tmp_path, kind="classification", task=WORDS, trainable="calibrated", **NOTHING)
     assert load(path, ["max_steps=3"]).peak_rate == 2 * load(path, ["max_steps=12"]).peak_rate
@@ -171,15 +123,14 @@ def paces(config):
     return result[1:]
 
 
-def test_more_directions_gain_no_more_than_was_measured_except_in_older_runs():
+def test_more_directions_gain_no_more_than_was_measured():
     keys = {"directions": {0: 32, 1: 1024}, "max_steps": 100}
     config = configured(**keys)
     gain = (1 + CRITICAL_DIRECTIONS / 32) / (1 + CRITICAL_DIRECTIONS / 1024)
     assert paces(config)[-1].gain == pytest.approx(gain)
     assert len(paces(config)) == sum(span.steps for span in config.spans()) == 1 + math.ceil(99 / gain)
-    assert paces(configured(**keys, data_rules=5))[-1].gain == 32
 
 
 def test_growth_by_noise_ends_at_the_critical_size():
-    largest = max(pace.size for pace in paces(configured(grow="noise", max_steps=2000)))
+    largest = max(pace.size for pace in paces(configured(find_rate=True, grow="noise", max_steps=2000)))
     assert CRITICAL_DIRECTIONS / 2 < largest <= CRITICAL_DIRECTIONS

@@ -46,7 +46,6 @@ def test_adamw_implies_backprop_lora_and_a_rate_for_the_model(configure, tmp_pat
         ("", 4.2e-4),
         ("max_steps=4800", 2.1e-4),
         ('task={"kind":"classification","train":"rows.csv"}', 2.2e-4),
-        ('task={"kind":"classification","train":"rows.csv"} model_rules=6', 1.3e-4),
     ],
 )
 def test_long_runs_and_classifiers_get_a_lower_rate(keys, rate, configure):

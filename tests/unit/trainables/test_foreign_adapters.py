@@ -11,6 +11,7 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoModelForSequenceCl
 
 from launch._internal.runtime.preflight import check_inputs
 from tests.support.adapters import assert_same, edit, save_adapter, with_adapter
+from tests.support.configs import with_traits
 from tests.support.families import exported, load_plain, logits, make_family
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import build_run, write_config
@@ -18,6 +19,7 @@ from tests.support.tiny_models import VOCABULARY, make_model
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model, load_placed
 from zoray._core.rollouts.source import as_reference
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError
 
 pytestmark = pytest.mark.slow
@@ -104,7 +106,8 @@ def test_resized_embeddings_in_other_stores(store, tmp_path):
 def test_a_stored_run_is_not_resized_for_its_tokenizer(tmp_path):
     base = make_model("llama", tmp_path)
     adapter = save_adapter(base, tmp_path / "sft", added_tokens=3, with_embeddings=False)
-    assert_same(load_model(load(write_config(tmp_path, base=adapter, model_rules=5))), with_adapter(base, adapter))
+    stored = with_traits(load(write_config(tmp_path, base=adapter)), Trait.UNRESIZED_EMBEDDINGS)
+    assert_same(load_model(stored), with_adapter(base, adapter))
 
 
 @pytest.mark.release

@@ -1,14 +1,18 @@
 """A new classification head starts from the linear probe, or at zero if the data are hidden."""
 
 import math
+import shutil
 
 import pytest
 import torch
+from transformers import AutoModelForSequenceClassification
 from typer.testing import CliRunner
 
 from actors.replica import ReplicaActor
 from launch.cli import app
+from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
+from tests.support.paths import MODEL
 from tests.support.tables import labeled_rows, table_run, write_csv
 from tests.support.tiny_models import make_model
 from tests.support.without_ray import end_shards, without_ray
@@ -16,14 +20,15 @@ from zoray._core.config.load import load
 from zoray._core.loading.load import load_model
 from zoray._core.models.new_head import new_head
 from zoray._core.run.folder import RunFolder
+from zoray._core.schema.traits import Trait
 from zoray._core.trainables import head_start
 
 ADAMW = {"optimizer": "adamw"}
 CALIBRATED = {"trainable": "calibrated"}
 
 
-def started(folder, **keys):
-    return LocalRun(load(table_run(folder, **keys)))
+def started(folder, *traits, **keys):
+    return LocalRun(with_traits(load(table_run(folder, **keys)), *traits))
 
 
 def zoray(*words):
@@ -48,7 +53,7 @@ def test_step_0_is_what_the_recipe_head_converges_to(task, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
-    [CALIBRATED, {"estimator": "backprop"}, {"method": "grouped"}, ADAMW | {"quantization": {"bits": 4}}],
+    [CALIBRATED, {"optimizer": "muon"}, {"method": "grouped"}, ADAMW | {"quantization": {"bits": 4}}],
     ids=str,
 )
 def test_every_trainable_starts_from_it(keys, tmp_path):
@@ -56,8 +61,8 @@ def test_every_trainable_starts_from_it(keys, tmp_path):
     assert evaluation.accuracy == 1 and evaluation.loss < 0.5 * math.log(3)
 
 
-def test_the_former_rules_keep_the_seeded_head(tmp_path):
-    run = started(tmp_path, model_rules=6, **ADAMW)
+def test_a_stored_run_keeps_the_seeded_head(tmp_path):
+    run = started(tmp_path, Trait.SEEDED_HEAD, **ADAMW)
     seeded = new_head(load_model(run.config, num_labels=3, id2label=run.task.id2label)).weight
     assert not run.trainable_file and seeded.any() and torch.equal(new_head(run.model).weight, seeded)
 
@@ -66,8 +71,8 @@ def test_the_former_rules_keep_the_seeded_head(tmp_path):
 def test_a_checkpoints_own_head_and_its_defaults_are_left_alone(tmp_path):
     base = str(make_model("bert", tmp_path, head="classification", num_labels=3))
     for keys in (ADAMW, CALIBRATED):
-        new, old = (started(tmp_path, rows=160, model=base, model_rules=rules, **keys) for rules in (7, 6))
-        assert new.config.model_copy(update={"model_rules": 6}).model_dump() == old.config.model_dump()
+        new, old = (started(tmp_path, *traits, rows=160, model=base, **keys) for traits in ([], [Trait.SEEDED_HEAD]))
+        assert not new.config.warmup
         assert new.trainable_file == old.trainable_file and new.replica.base_digest() == old.replica.base_digest()
 
 
@@ -75,11 +80,15 @@ def test_defaults_follow_the_start_and_written_keys_stay(tmp_path, caplog):
     def config(**keys):
         return load(table_run(tmp_path, rows=160, **keys))
 
-    assert config(**ADAMW).warmup == 2 and config(**ADAMW).peak_rate > config(model_rules=6, **ADAMW).peak_rate
+    own_head = tmp_path / "own head"
+    shutil.copytree(MODEL, own_head)
+    AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=3).save_pretrained(own_head)
+
+    assert config(**ADAMW).warmup == 2 and config(**ADAMW).peak_rate > config(model=str(own_head), **ADAMW).peak_rate
     assert "warmup_steps 2" in caplog.text
     assert not config(warmup_steps=0, **ADAMW).warmup and not config(learning_rate=1e-3, **ADAMW).warmup
     assert config(**CALIBRATED).directions == 48 and config(directions=16, **CALIBRATED).directions == 16
-    assert config(**CALIBRATED).peak_rate < config(model_rules=6, **CALIBRATED).peak_rate / 3
+    assert config(**CALIBRATED).peak_rate < config(model=str(own_head), **CALIBRATED).peak_rate / 3
 
 
 def test_the_probe_reads_a_bounded_sample(tmp_path, monkeypatch):

@@ -17,13 +17,15 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from launch._internal.results.evaluate import show_answers
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
+from tests.support.configs import inheriting
 from tests.support.run_builder import BuiltRun, build_run
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.load import load_task
 from zoray._core.ledger.log import Ledger
-from zoray._core.loading.load import load_model, make_batches, make_trainable_file
+from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
@@ -41,26 +43,6 @@ def probe_run(folder: Path, kind: str = "llama", **keys: Any) -> BuiltRun:
     return build_run(
         folder, kind, "classification", task=task, **{**steps, "trainable": "head", "learning_rate": 1.0, **keys}
     )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-def test_with_earlier_rules_each_pass_reads_its_examples_once(kind: str, tmp_path: Path) -> None:
-    run = probe_run(tmp_path, kind, data_rules=5)
-    losses = [row["loss"] for row in run.folder.rows("steps")]
-    assert losses[-1] < losses[0] / 2
-    assert run.replica.layout.numel == 2 * run.model.core.in_features  # type: ignore[union-attr,operator]
-    config = run.config
-    task = load_task(config, load_tokenizer(config))
-    batches, calls = make_batches(config, task, run.model), list[int]()
-    run.model.model.register_forward_pre_hook(lambda *_: calls.append(1))  # type: ignore[union-attr,operator]
-    first = [batches.of_pass(0, number)[0] for number in range(4)]
-    assert calls
-    calls.clear()
-    for step in (1, 2):
-        assert all(batches.of_pass(step, number)[0] is first[number] for number in range(4))
-    assert not calls
-    assert sum(len(batch["labels"]) for batch in first) == 4 * config.per_direction_batch_size
 
 
 @pytest.mark.slow
@@ -252,7 +234,9 @@ def test_what_it_cannot_do_is_refused() -> None:
     keys = {"model": "m", "max_steps": 1, "trainable": "head"}
     words = {**WORDS, "train": "t"}
     with pytest.raises(ValidationError, match="streaming"):
-        RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}, "data_rules": 5})
+        RunConfig.model_validate(
+            {**keys, "task": words, "memory": {"kind": "streamed"}, **inheriting(Trait.UNWHITENED_PROBE)}
+        )
     with pytest.raises(ValidationError, match="label words"):
         RunConfig.model_validate({**keys, "trainable": "subspace", "task": {"kind": "classification", "train": "t"}})
     with pytest.raises(ValidationError, match="objective"):

@@ -105,10 +105,3 @@ def test_the_file_is_bounded_in_rows_and_axes(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr("zoray._core.trainables.probe_whitening._MAX_AXES", 5)
     run = noise_run(tmp_path, ["a", "b"], rows=100, per_direction_batch_size=3)
     assert load_tensors(run.trainable_file)["examples_hidden"].shape == (8 * 3, 5)
-
-
-def test_earlier_rules_keep_their_defaults_and_their_file(tmp_path: Path) -> None:
-    run = noise_run(tmp_path, ["a", "b"], rows=40, data_rules=5)
-    assert (run.config.directions, run.config.directions_per_pass, run.config.epsilon) == (256, 32, 1e-2)
-    assert load_tensors(run.trainable_file).keys() == {"words", "mean", "along", "across"}
-    assert len(run.batches.of_pass(0, 0)[0]["labels"]) == 40 // 8

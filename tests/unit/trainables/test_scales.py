@@ -21,6 +21,7 @@ from launch._internal.results.verify import verify
 from launch._internal.runtime.preflight import check_inputs
 from launch._internal.serving.in_program import export_to_load
 from launch._internal.serving.served import Served
+from tests.support.configs import with_traits
 from tests.support.delay import BY_SPSA, check_passes_at_each_step
 from tests.support.four_bits import model_keys
 from tests.support.local_run import LocalRun
@@ -40,6 +41,7 @@ from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.bnb_layers import count_weights
 from zoray._core.models.scale_formats import Bitsandbytes
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError, NumericsError, RunError
 
 ADAMW = {"optimizer": "adamw", "learning_rate": 5e-2}
@@ -250,9 +252,9 @@ def test_a_classifier_gets_a_head_that_is_not_quantized(tmp_path: Path, form: st
         assert torch.equal(loaded.score.weight, run.model.score.weight)
 
 
-@pytest.mark.parametrize(("rules", "dtype"), [(3, torch.bfloat16), (4, torch.float32)])
-def test_a_checkpoint_of_bitsandbytes_computes_in_the_runs_dtype(tmp_path: Path, rules: int, dtype: Any) -> None:
-    config = load(write_config(tmp_path, trainable="lora", model_rules=rules, **model_keys("double", tmp_path)))
+@pytest.mark.parametrize(("traits", "dtype"), [([Trait.STORED_FORMAT], torch.bfloat16), ([], torch.float32)])
+def test_a_checkpoint_of_bitsandbytes_computes_in_the_runs_dtype(tmp_path: Path, traits: Any, dtype: Any) -> None:
+    config = with_traits(load(write_config(tmp_path, trainable="lora", **model_keys("double", tmp_path))), *traits)
     assert {layer.compute_dtype for layer in quantized_layers(load_model(config)).values()} == {dtype}
 
 
@@ -341,8 +343,3 @@ def test_experts_are_refused_before_any_weight_is_read(tmp_path: Path) -> None:
 def test_keys_that_do_not_fit(keys: dict[str, Any], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         RunConfig.model_validate(RUN | keys)
-
-
-@pytest.mark.parametrize("rules", [1, 2, 3])
-def test_in_older_runs_the_word_is_a_pattern(rules: int) -> None:
-    assert RunConfig.model_validate(RUN | {"model_rules": rules}).trainable_name == "full"

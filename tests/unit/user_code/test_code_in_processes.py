@@ -49,7 +49,6 @@ def test_the_generators_of_a_module_follow_the_episode(written, tmp_path):
     toolbox = Toolbox((), f"{module}:Game", str(tmp_path))
     one, other, again = map(eval, reset(ToolProcesses(toolbox, 60.0), 1, 2, 1))
     assert one == again and len({*one, *other}) == 12
-    assert len(set(reset(ToolProcesses(toolbox, 60.0, rules=4), 1, 2))) == 1
 
 
 def test_a_tool_has_the_thread_and_the_connection_of_its_module(written, tmp_path):
@@ -180,10 +179,9 @@ def task_of(tmp_path, module, *functions, **keys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "ranks"), [(5, [2, 0, 1]), (4, [0, 0, 0])])
-def test_an_async_reward_gets_whole_groups(rules, ranks, written, tmp_path):
-    task = task_of(tmp_path, written(REWARDS), "rank", data_rules=rules)
-    assert rewards_of(task, "cab", task.batch([0] * 3), 3) == ranks
+def test_an_async_reward_gets_whole_groups(written, tmp_path):
+    task = task_of(tmp_path, written(REWARDS), "rank")
+    assert rewards_of(task, "cab", task.batch([0] * 3), 3) == [2, 0, 1]
 
 
 @pytest.mark.slow
