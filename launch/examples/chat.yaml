@@ -6,7 +6,6 @@ task:
   text_column: messages    # the assistant's turns are trained
   train: train.jsonl
   eval: eval.jsonl         # held out
-  max_length: 128
 optimizer: adamw           # the recipe: LoRA on all linear layers; `trainable: {lora: {r: 8}}` raises its rank
 batch_size: 8
 grow: replicas             # more replicas make a larger batch, and so a shorter run

@@ -7,7 +7,6 @@ task:
   label_column: label
   train: train.jsonl
   eval: eval.jsonl         # held out
-  max_length: 64
 optimizer: adamw           # the recipe: LoRA on all linear layers, and the head
 grow: replicas             # more replicas make a larger batch, and so a shorter run
 max_steps: 40

@@ -8,7 +8,6 @@ task:
   train: train.jsonl
   eval: eval.jsonl                 # held out
   max_new_tokens: 6
-  max_length: 128
 optimizer: adamw                   # the recipe: LoRA on all linear layers
 grow: replicas                     # more replicas make a larger batch, and so a shorter run
 max_steps: 12

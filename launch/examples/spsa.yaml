@@ -7,6 +7,5 @@ task:
   label_words: {account: account, billing: billing, shipping: shipping, technical: technical}
   train: train.jsonl
   eval: eval.jsonl         # held out
-  max_length: 64
 estimator: spsa            # zeroth-order: the memory of inference, also with `quantization: {bits: 4}`
 trainable: head            # the recipe: a linear probe, by the method bold_driver. For text or rewards: calibrated

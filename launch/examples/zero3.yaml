@@ -11,7 +11,6 @@ task:
   label_words: {account: account, billing: billing, shipping: shipping, technical: technical}
   train: train.jsonl               # 280 model-generated messages
   eval: eval.jsonl                 # 120 more, held out
-  max_length: 64
 estimator: spsa                    # zeroth-order: replicas exchange one byte for each direction
 trainable: calibrated              # the recipe: LoRA whose A comes from the first examples, by the method grouped
 memory: {kind: zero3, shards: 2}   # a replica is two processes, each with half of every weight

@@ -291,7 +291,7 @@ def test_an_episode_begins_with_the_tools_of_the_run(tmp_path):
     tools = {"tools": ["tests.support.episode_functions:add"], "reward": "tests.support.episode_functions:messages"}
     task = REWARD | tools | {"chat_template": TEMPLATE, "max_length": 500}
     run = trained(tmp_path, "llama", task, PROMPTS[:1], LORA | {"max_steps": 1})
-    export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
+    export("tiny", str(tmp_path / "out"), 1, True, run.output_dir)
     card = run_card(tmp_path / "out")
     (episode,) = run.replica.objective.scoring.latest
     assert card["prompt_tokens"](PROMPTS[0]) == episode.prompt

@@ -118,7 +118,7 @@ def test_other_kinds_of_runs(models: dict[str, Path], task: Any, tmp_path: Path,
     assert start_replica(tmp_path, **keys).trainable
     run = build_run(tmp_path, **keys)
     assert run.evaluations[1].count and run.evaluations[1].loss > 0
-    export("tiny", str(tmp_path / "out"), None, False, run.output_dir)
+    export("tiny", str(tmp_path / "out"), 1, False, run.output_dir)
     assert transformers.AutoConfig.from_pretrained(tmp_path / "out").is_encoder_decoder
 
 

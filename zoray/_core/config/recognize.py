@@ -1,4 +1,4 @@
-"""Infers the keys that a run file may leave out: the kind of task, the columns, the steps, the pass and the rate.
+"""Infers the keys that a run file may leave out: the kind of task, the columns, the lengths, the pass and the rate.
 
 `load` fills these keys in before it checks the file. A run's config.yaml has them, and so never needs the data.
 The readers are imported late, because a complete run file does not need pyarrow.
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from zoray._core.config.column_forms import PREFERENCES, TaskKeys
+from zoray._core.config.row_length import fill_in_length
 from zoray._core.config.yaml12 import Keys
 from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.defaults import rules_for
@@ -89,6 +90,7 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
     head = _head_of(data)
     if head is not None and head.is_new:
         data |= {key: value for key, value in head.step.items() if data.get(key) is None}
+    fill_in_length(data, where(("task", "max_length")))
     if data.get("max_steps") is None:
         _fill_in_steps(data, where)
     elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
@@ -130,9 +132,6 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task |= inferred | task
     task |= _from_chats(task)
     task |= _from_labels(data, was_read=bool(inferred))
-    may_read_model = "kind" not in given or exists(str(data.get("model")))  # a complete file needs no network
-    if may_read_model and "max_length" not in task and (length := _shorter_length(data)):
-        task["max_length"] = length
     if added := [f"task.{name}: {value!r}" for name, value in task.items() if name not in given]:
         _log.warning("recognized: %s", ", ".join(added))
     if "choices" in task and (loss := rules_for(data).loss_for_pairs(data)):
@@ -262,19 +261,6 @@ def _are_paths(value: Any) -> bool:
 
 def _is_local(paths: Paths) -> bool:
     return all(map(exists, listed(paths)))
-
-
-def _shorter_length(data: dict[str, Any]) -> int | None:
-    """Return the model's limit on tokens, if it is below the default of `task.max_length`."""
-    from zoray._core.models.source import read_config
-
-    with suppress(ValidationError, ModelError):  # the run reports it
-        config = RunConfig.model_validate({**data, "max_steps": 1})
-        described = read_config(config.model_keys)
-        limit = described.get("max_position_embeddings", described.get("n_positions"))
-        if isinstance(limit, int) and 2 <= limit < config.task.max_length:
-            return limit
-    return None
 
 
 class _Head(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from zoray._core.loading.shapes import (
@@ -25,6 +26,10 @@ _WIDEST_SLICE = 1 << 14
 
 _DRAWING_BYTES = 24
 """Bytes for each logit while a token is drawn: its copies in float32, and two in int64."""
+
+
+_NO_WIDTH = re.compile(r"experts\.|\b(wpe|position_embeddings|embed_positions)\.")
+"""Pattern of the matrices whose sides are not the width of a token's activations."""
 
 
 class _Widths(NamedTuple):
@@ -106,7 +111,7 @@ def head_slice_bytes(config: RunConfig, shapes: Shapes) -> int:
 def _widths(shapes: Shapes) -> _Widths:
     model = ModelShapes.of(shapes)
     experts = {name.rpartition(".")[2]: shape for name, shape in shapes.items() if is_experts(name, shape)}
-    matrices = [shape for name, shape in shapes.items() if len(shape) > 1 and "experts." not in name]
+    matrices = [shape for name, shape in shapes.items() if len(shape) > 1 and not _NO_WIDTH.search(name)]
     vocabulary = model.vocabulary or max(map(max, matrices))
     hidden = model.hidden or next(min(shape) for shape in matrices if max(shape) == vocabulary)
     widest = max((side for shape in matrices for side in shape if side != vocabulary), default=vocabulary)

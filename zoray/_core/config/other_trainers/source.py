@@ -62,15 +62,14 @@ class Trainer(NamedTuple):
     name: str
     rows_per_device: int
     epochs: int
-    max_length: int
     lr_scheduler_type: str
     lora_rank: int
     lora_alpha: int | None
 
 
-TRL = Trainer("TRL", 8, 3, 1024, "linear", 16, 32)
-AXOLOTL = Trainer("Axolotl", 1, 1, 512, "cosine", 8, 16)
-LLAMA_FACTORY = Trainer("LLaMA-Factory", 8, 3, 2048, "linear", 8, None)
+TRL = Trainer("TRL", 8, 3, "linear", 16, 32)
+AXOLOTL = Trainer("Axolotl", 1, 1, "cosine", 8, 16)
+LLAMA_FACTORY = Trainer("LLaMA-Factory", 8, 3, "linear", 8, None)
 
 
 class Method(NamedTuple):
