@@ -72,15 +72,18 @@ def ledger(
         bool, typer.Option("--schedule", help="Only the schedule of batch sizes that gives the same weights again.")
     ] = False,
     address: Address = None,
+    trust: Annotated[
+        bool, typer.Option("--trust", help="With --schedule: import the run's own optimizer, loss or task class.")
+    ] = False,
 ) -> None:
     """Show the steps in a run's ledger."""
-    words = as_words(json=as_json, last=last, schedule=schedule)
+    words = as_words(json=as_json, last=last, schedule=schedule, trust=trust)
     # A head of any release knows the command as `log`.
     if read_on_cluster(address, output_dir, "log", [run], words, ("--parquet", parquet) if parquet else None):
         return
     from launch._internal.watching import log
 
-    log.log(run, as_json, parquet, last, output_dir, schedule)
+    log.log(run, as_json, parquet, last, output_dir, schedule, trust)
 
 
 def plot(

@@ -1,19 +1,17 @@
-"""Lets commands read a run without loading the classes that `zoray.train` has stored.
-
-Checking its configuration would load them.
-"""
+"""Lets commands read a run without loading its classes, which checking its configuration would do."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zoray._core.evaluation import Metric
+from zoray._core.evaluation import LOSS, Metric
 from zoray._core.lookup.registry import ENGINES, LOSSES
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import CONFIG
 from zoray._core.system.files import StoreError, local_copy
+from zoray._core.user_code.functions import NeedsCode, without_code
 from zoray._core.user_code.pickles import STUB, Entry, read_stub, stub_path
 from zoray.errors import ConfigError
 
@@ -41,23 +39,41 @@ def stored_keys(folder: RunFolder) -> dict[str, Any]:
 
 
 def outline(folder: RunFolder) -> Outline:
-    """Return the outline of a run. Its configuration is checked too, unless that has a stored class.
+    """Return the outline of a run, and import none of its code. Its configuration is checked too, unless that would.
 
     Raises:
         ZorayError: config.yaml cannot be read, or is wrong.
     """
+    with suppress(NeedsCode), without_code():
+        return Outline.of(folder.config())
     keys = stored_keys(folder)
     task = keys["task"] if isinstance(keys.get("task"), dict) else {}
-    kind = _entry(task.get("kind"), task)
-    if not (kind or _entry(keys.get("optimizer"), task) or _entry(keys.get("loss"), task)):
-        return Outline.of(folder.config())
-    from zoray._core.schema.tasks import section_of
-
     try:
-        metric = Metric(*kind["metric"]) if kind else section_of(task).metric
-        return Outline(int(keys["max_steps"]), metric, ENGINES[task.get("engine", "transformers")].is_external)
+        adapter_only = ENGINES[task.get("engine", "transformers")].is_external
+        return Outline(int(keys["max_steps"]), _metric(folder, task), adapter_only)
     except (KeyError, TypeError, ValueError) as error:
         raise ConfigError(f"The configuration is damaged: {error}.", where=folder.store.locate(CONFIG)) from error
+
+
+def _metric(folder: RunFolder, task: dict[str, Any]) -> Metric:
+    """Return the metric of a task. For a class of the user's that has left no record, it is the minimized loss."""
+    from zoray._core.schema.tasks import section_of
+
+    with suppress(NeedsCode), without_code():
+        return section_of(task).metric
+    if entry := _entry(task.get("kind"), task):
+        return Metric(*entry["metric"])
+    return folder.stored_metric() or LOSS
+
+
+def config_to_show(folder: RunFolder, trust: bool) -> RunConfig:
+    """Return a run's configuration, or raise a `ConfigError` if that needs its code, and it is not trusted."""
+    try:
+        with nullcontext() if trust else without_code():
+            return folder.config()
+    except NeedsCode as needed:
+        what = f"This needs the run's {needed}. Loading that runs its code."
+        raise ConfigError(what, where=folder.store.locate(CONFIG), advice="if you trust the run, add --trust") from None
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from dataclasses import replace
 from actors._internal.reporting.growth import batch_unit, price_of_scaling
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
+from launch._internal.stored.code import config_to_show
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.load import with_memory
@@ -118,9 +119,9 @@ def size_columns(ledger: Ledger) -> dict[str, Callable[[Commit], float]]:
     }
 
 
-def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
+def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool, trust: bool) -> None:
     """Print the keys with which a new run takes the same steps as this one. Standard error says how to use them."""
-    config = folder.config()
+    config = config_to_show(folder, trust)
     keys: dict[str, object] = {}
     if size_key := config.plan.size_key:
         schedule = recorded_schedule(ledger, Pacing.of(config))

@@ -28,7 +28,13 @@ _TERMS_AT_ONCE = 1 << 24
 
 
 def log(
-    run: str, as_json: bool, parquet: Path | None, last: int | None, output_dir: str, schedule: bool = False
+    run: str,
+    as_json: bool,
+    parquet: Path | None,
+    last: int | None,
+    output_dir: str,
+    schedule: bool = False,
+    trust: bool = False,
 ) -> None:
     """Show the commits of a run, with the metrics of their steps if there are any.
 
@@ -36,6 +42,7 @@ def log(
 
     Args:
         schedule: Whether to show the schedule of the steps' sizes instead.
+        trust: Whether to import the run's own optimizer, loss and task, without which it has no schedule.
     """
     if schedule and (parquet is not None or last is not None):
         what = "--parquet and --last are for the table of steps, and a schedule covers the whole run."
@@ -44,7 +51,7 @@ def log(
     console = plain_console()
     ledger = open_ledger(folder)
     if schedule:
-        show_schedule(folder, ledger, as_json)
+        show_schedule(folder, ledger, as_json, trust)
         return
     start = max(0, ledger.next_step - last) if last else 0
     if start < ledger.first_step:

@@ -9,6 +9,7 @@ snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` p
 inputs/          the tokenizer, the adapter that the run continues, uploads, and the objects given to `zoray.train`
 data/            for a run of an earlier release: the digests of its data as today's code reads them
 log.txt          what happened, in words
+metric.json      with a task class of the user's: the name and the sign of its metric
 state.json       who runs it and where, or how it ended
 handover.json    while a job runs: what a coordinator leaves for its successor
 token            lets its owner scale and stop the run
@@ -25,12 +26,14 @@ import re
 import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from zoray._core.config.uploads import with_texts
+from zoray._core.evaluation import Metric
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.upgrade import todays_config, todays_header
 from zoray._core.store import open_store
@@ -49,6 +52,8 @@ if TYPE_CHECKING:
     from zoray._core.schema import RunConfig
 
 _log = logging.getLogger(__name__)
+
+_METRIC = "metric.json"
 
 TRAINABLE_FILE = "core.safetensors"
 SPARE_CONFIG = "config.spare.yaml"
@@ -289,6 +294,15 @@ class RunFolder:
         self.store.write(CONFIG, content)
         if self.store.has(SPARE_CONFIG):
             self.store.write(SPARE_CONFIG, content)
+        if ":" in config.task.kind:
+            self.store.write(_METRIC, json.dumps(asdict(config.task.metric)).encode())
+
+    def stored_metric(self) -> Metric | None:
+        """Return the metric of a task class of the user's, which commands that show the run do not import."""
+        with suppress(ValueError, TypeError, KeyError):
+            record = json.loads(self.store.read(_METRIC) or b"")
+            return Metric(str(record["name"]), int(record["sign"]))
+        return None
 
     def config(self, overrides: list[str] | None = None) -> RunConfig:
         """Return the run's configuration, with overrides of the form `key=value`."""

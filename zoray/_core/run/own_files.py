@@ -38,7 +38,7 @@ SNAPSHOTS: Layout = {
 
 RUN: Layout = {
     r"config(\.spare)?\.yaml|core\.safetensors|log\.txt|plot\.png|token|lock|\.flock|\.id": "file",
-    r"(state|self_checks|handover)\.json((\.\d+)?\.tmp)?": "file",
+    r"(state|self_checks|handover|metric)\.json((\.\d+)?\.tmp)?": "file",
     PROBE.pattern: "file",
     "ledger": {
         rf"commits\.bin|header|damaged-at-\d+\.bin|\.compacting-{_HEX}": "file",

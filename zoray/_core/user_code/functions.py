@@ -14,8 +14,9 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
@@ -41,6 +42,8 @@ _BUILT_IN = {"zoray.rewards": _REWARDS_DIGEST, "zoray._llm_judge": "llm_judge"}
 
 _PACKAGE = "_beside_run_file"
 """The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
+
+_may_import = ContextVar("may import the user's code", default=True)
 
 
 class _UserModuleFinder:
@@ -252,8 +255,24 @@ def class_of(named: str | type) -> Any:
     return resolve_name(named) if isinstance(named, str) else named
 
 
+class NeedsCode(BaseException):
+    """Ends a block of `without_code` that would import a name. No handler of a failed import catches it."""
+
+
+@contextmanager
+def without_code() -> Iterator[None]:
+    """Raise `NeedsCode` in place of each import of the user's code, and so before any pickle is loaded."""
+    token = _may_import.set(False)
+    try:
+        yield
+    finally:
+        _may_import.reset(token)
+
+
 def import_module_of(name: str, folder: str | None = None) -> ModuleType:
     """Import the module of a function, and raise whatever that raises."""
+    if not _may_import.get():
+        raise NeedsCode(name)
     module = name.partition(":")[0]
     folder = folder and local_copy(folder)
     if folder is None or not has_module(folder, name):
