@@ -170,7 +170,7 @@ def _init(address: str | None, **options: Any) -> None:
 
     with time_limit(_HANG_TIMEOUT, f"error: {_no_ray(address, Overdue())}"):
         # Without "local", Ray would join a cluster that `ray start` has left on this machine.
-        context = ray.init(address=address or "local", **options)
+        context: Any = ray.init(address=address or "local", **options)
     if address is None:  # Ray's logs have what workers print, and its object store spills there
         close_to_others(Path(context.address_info["session_dir"]))
 
