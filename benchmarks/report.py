@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 
 from benchmarks.speed import real_length, whole_command
-from benchmarks.support.commands import zoray
+from benchmarks.support.commands import train_on_rewards
 from benchmarks.support.common import MODEL, commit, machine
 from benchmarks.support.figures import Figure
 from benchmarks.support.long_work import WORK, passages, write_run
@@ -89,9 +89,7 @@ def sampling_twice(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
     """Run two steps of the completions twice. Sampling and trees have kernels of their own."""
     run_file = write_run("completions", folder, model, [*keys, "max_steps=2"])
     for name in ("first", "second"):
-        done = zoray("train", str(run_file), f"run_name={name}", folder=folder)
-        if done.returncode:
-            raise ChildProcessError(done.stderr)
+        train_on_rewards(str(run_file), f"run_name={name}", folder=folder)
     return [same_ledger("completions", [RunFolder(folder / "runs" / name) for name in ("first", "second")])]
 
 

@@ -32,8 +32,9 @@ from zoray._core.step import Committer
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 
-SPSA = ["trainable=full", "directions=100", "directions_per_pass=1", "per_direction_batch_size=1", "task.max_length=16"]
-BACKPROP = ["estimator=backprop", "batch_size=20", "per_pass_batch_size=1", "task.max_length=16"]
+SPSA = ["method=curvature", "trainable=full", "task.max_length=16"]
+SPSA += ["directions=100", "directions_per_pass=1", "per_direction_batch_size=1"]
+BACKPROP = ["optimizer=muon", "batch_size=20", "per_pass_batch_size=1", "task.max_length=16"]
 REAL = ["model=HuggingFaceTB/SmolLM2-135M-Instruct"]
 CASES = {
     "spsa": (SPSA, 88),

@@ -38,8 +38,8 @@ from launch.control import Run
 from zoray._core.ledger.log import Ledger
 
 # The default rate depends on max_steps, which the undisturbed run has less of.
-BACKPROP = ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]
-BACKPROP += [f"{key}=null" for key in ("directions", "directions_per_pass", "per_direction_batch_size")]
+BACKPROP = ["optimizer=muon", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]
+BACKPROP += [f"{key}=null" for key in ("method", "directions", "directions_per_pass", "per_direction_batch_size")]
 
 
 def settings(folder: Path) -> list[str]:
@@ -88,7 +88,7 @@ def pause(folder: Path) -> Iterator[Figure]:
 def picture(folder: Path) -> Iterator[Figure]:
     """Scale a run with `grow: replicas` up, kill a machine and the coordinator, and scale it down."""
     (folder / "slow.py").write_text(SLOW_LOSS)
-    keys = [*small_run(folder), "estimator=backprop", "optimizer=adamw", "trainable={lora: {r: 2}}"]
+    keys = [*small_run(folder), "optimizer=adamw", "trainable={lora: {r: 2}}"]
     keys += ["loss=slow:Slow", f"task.functions_dir={folder}", "max_steps=100000", "lr_scheduler_type=constant"]
     keys += ["batch_size=8", "per_pass_batch_size=4", "grow=replicas", "replicas=2"]
     happened: list[tuple[float, str]] = []

@@ -37,7 +37,7 @@ _SHORT = sized([], ["max_steps=8"])
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4", *_SHORT]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
 RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8", *_SHORT]
-SPSA = ["model=distilbert/distilgpt2", "trainable=full", "task.template=sst2", "max_eval_samples=300"]
+SPSA = ["model=distilbert/distilgpt2", "method=curvature", "task.template=sst2", "max_eval_samples=300"]
 SPSA_STEPS = sized(160, 16)
 PARTS = ["e2e", "rules", "reward", "spsa"]
 

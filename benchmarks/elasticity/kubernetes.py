@@ -60,7 +60,7 @@ def time_new_head(cluster: Cluster, run: str) -> float:
 
 def measure(cluster: Cluster) -> list[list[float]]:
     """For each of several runs, one after the other, the seconds of each figure."""
-    cluster.write_run(max_steps=100_000)
+    cluster.write_run(method="curvature", max_steps=100_000)
     cluster.run("zoray upload run.yaml")
     times = []
     for repeat in range(REPEATS):
@@ -75,7 +75,7 @@ def measure_with_bucket(cluster: Cluster) -> list[list[float]]:
     """For each of two runs, the seconds from the deletion of all its pods to the next commit."""
     times = []
     with bucket_beside(cluster) as bucket:
-        cluster.write_run(max_steps=100_000, output_dir=bucket.runs)
+        cluster.write_run(method="curvature", max_steps=100_000, output_dir=bucket.runs)
         cluster.run("zoray upload run.yaml")
         for run in ("timed-0", "timed-1"):
             bucket.commits.clear()

@@ -26,7 +26,8 @@ from tests.support.simulation.trace import healthy_and_sick
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 
-SPSA = ["trainable=lora", "directions=100", "directions_per_pass=1", "per_direction_batch_size=1", "dtype=bfloat16"]
+SPSA = ["method=curvature", "trainable=lora", "dtype=bfloat16"]
+SPSA += ["directions=100", "directions_per_pass=1", "per_direction_batch_size=1"]
 PLACES = [(step, part) for step in range(sized(100, 1)) for part in range(100)]
 
 

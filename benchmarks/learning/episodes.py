@@ -22,7 +22,7 @@ from unittest.mock import patch
 import torch
 from transformers import AutoTokenizer, TrainerCallback
 
-from benchmarks.support.commands import zoray
+from benchmarks.support.commands import train_on_rewards, zoray
 from benchmarks.support.common import FEW_STEPS, MODEL, seconds, sized
 from benchmarks.support.episode_tools import ORDERS, brevity, find_order
 from benchmarks.support.figures import Figure, paired, record
@@ -49,12 +49,9 @@ def train(seed: int) -> tuple[float, float, float]:
     with TemporaryDirectory() as name:
         folder = Path(name)
         zoray("init", "agent", folder=folder).check_returncode()
-        command = ("train", "run.yaml", "run_name=agent", f"seed={seed}", *FEW_STEPS)
         started = perf_counter()
-        done = zoray(*command, folder=folder)
+        train_on_rewards("run.yaml", "run_name=agent", f"seed={seed}", *FEW_STEPS, folder=folder)
         spent = perf_counter() - started
-        if done.returncode:
-            raise ChildProcessError(done.stderr)
         first, *_, last = open_run("agent", str(folder / "runs"))[0].rows("evaluations")
     return 0 - first["loss"], 0 - last["loss"], spent / 60
 

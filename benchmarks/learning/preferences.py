@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.support.commands import evaluate, load_adapter, trl_adapter
-from benchmarks.support.common import FEW_STEPS, MODEL, SUPPORT, sized
+from benchmarks.support.common import ALL_HELD_OUT, FEW_STEPS, MODEL, SUPPORT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -62,7 +62,7 @@ def configure(pairs: Path, rate: float | None) -> RunConfig:
     files = [f"task.train={pairs / 'train.jsonl'}", f"task.eval={pairs / 'validation.jsonl'}"]
     sizes = [f"max_steps={STEPS[pairs.name]}", f"batch_size={BATCH_SIZE}", f"max_eval_samples={HELD_OUT}"]
     keys = [f"model={MODEL}", "optimizer=adamw", "loss=dpo", *files, *sizes, f"learning_rate={json.dumps(rate)}"]
-    return load(SUPPORT / "learning.yaml", [*keys, *FEW_STEPS])
+    return load(SUPPORT / "learning.yaml", [*keys, ALL_HELD_OUT, *FEW_STEPS])
 
 
 def held_out(config: RunConfig, adapter: Path | None = None) -> tuple[float, float]:

@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from benchmarks.support.common import ROOT, sized
+from benchmarks.support.common import ALL_HELD_OUT, ROOT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -43,6 +43,7 @@ def configure(data: Path, folder: Path, overrides: Sequence[str]) -> RunConfig:
         f"task.eval={trec / 'validation.jsonl'}",
         "task.labels=[0, 1, 2, 3, 4, 5]",
         "max_eval_samples=null",
+        ALL_HELD_OUT,
         "privacy.epsilon=6",
         "privacy.public_eval=true",
         f"privacy.key={make_key(str(folder / 'key'))}",

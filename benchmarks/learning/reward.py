@@ -39,7 +39,7 @@ from zoray._core.schema import RunConfig
 
 SEEDS = sized((0, 1, 2), (0, 1))
 FIRST_STEPS = sized(16, 2)
-SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
+SPSA = ["optimizer=null", "method=evolution", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
 SPSA_STEPS = 6
 
 

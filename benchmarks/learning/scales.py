@@ -48,7 +48,7 @@ MEMORY_STEPS = 2
 
 _TASKS = {
     "e2e": ["task.kind=causal_lm", "task.prompt={facts}\nText:", "optimizer=adamw", "batch_size=8"],
-    "sst2": ["task.template=sst2"],
+    "sst2": ["task.template=sst2", "method=curvature"],
 }
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import yaml
 
-from benchmarks.support.common import sized
+from benchmarks.support.common import ALL_HELD_OUT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -35,7 +35,7 @@ def accuracies(keys: dict[str, Any], folder: Path) -> list[float]:
     (folder / "run.yaml").write_text(yaml.safe_dump(shared | keys | {"max_eval_samples": None}))
     results = []
     for seed in SEEDS:
-        run = LocalRun(load(folder / "run.yaml", [f"seed={seed}"]))
+        run = LocalRun(load(folder / "run.yaml", [f"seed={seed}", ALL_HELD_OUT]))
         for _ in run.steps():
             pass
         results.append(100 * run.evaluate().accuracy)

@@ -38,11 +38,11 @@ DEFAULT = "adamw"
 RANK_8 = "adamw, r = 8"
 
 TRAINERS = {
-    BASELINE: [LORA],
+    BASELINE: ["method=curvature", LORA],  # only for its model and data: Zoray takes no step of this run
     DEFAULT: ["optimizer=adamw"],
     RANK_8: ["optimizer=adamw", LORA],
     "adamw, r = 1": ["optimizer=adamw", "trainable.lora.r=1"],
-    "muon": ["estimator=backprop"],
+    "muon": ["optimizer=muon"],
 }
 """Each trainer's run has these keys."""
 

@@ -88,7 +88,7 @@ def zoray(proxy: Proxy, *words: str) -> Cost:
 def step(proxy: Proxy, work: Path) -> list[Figure]:
     """Compare steps in a folder and in the bucket."""
     (work / "slow.py").write_text(SLOW_LOSS)
-    keys = [*small_run(work), f"max_steps={STEPS}", "estimator=backprop", "optimizer=adamw", "per_pass_batch_size=1"]
+    keys = [*small_run(work), f"max_steps={STEPS}", "optimizer=adamw", "per_pass_batch_size=1"]
     keys += ["trainable={lora: {r: 76, target_modules: all-linear}}", "loss=slow:Slow", f"task.functions_dir={work}"]
 
     def train(runs: str, replicas: int) -> float:
@@ -112,7 +112,7 @@ def step(proxy: Proxy, work: Path) -> list[Figure]:
 
 def one_step(proxy: Proxy, work: Path) -> RunFolder:
     """Train a run of one step in a folder."""
-    keys = ["trainable=full", "max_steps=1", "save_steps=1", "replicas=1", "lr_scheduler_type=constant"]
+    keys = ["method=curvature", "max_steps=1", "save_steps=1", "replicas=1", "lr_scheduler_type=constant"]
     zoray(proxy, "train", *small_run(work), *keys, f"output_dir={work}", "run_name=short")
     return RunFolder(work / "short")
 

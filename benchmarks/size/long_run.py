@@ -30,6 +30,7 @@ CONFIG = {
         "train": "rows.jsonl",
         "prompt": "{text} It is",
         "label_words": {0: "a", 1: "the"},
+        "examples": 4,
         "max_length": 32,
     },
     "trainable": "head",

@@ -52,9 +52,8 @@ _COLUMNS = (
 def write_large_run(folder: Path) -> None:
     """Write the tables of a made-up run with steps of a second. Each of its replicas is lost and replaced once."""
     path, *keys = small_run(folder)
-    run = RunFolder.create(
-        load(Path(path), [*keys, f"output_dir={folder}", "run_name=large", f"max_steps={STEPS}"]), ""
-    )
+    keys += ["find_rate=true", f"output_dir={folder}", "run_name=large", f"max_steps={STEPS}"]
+    run = RunFolder.create(load(Path(path), keys), "")
     noise = random.Random(0)
     others = {name: noise.random() for name in _COLUMNS.split()} | {"batch_size": 1024, "passes": REPLICAS}
     lines = []

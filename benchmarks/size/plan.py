@@ -31,7 +31,7 @@ from benchmarks.support.figures import Figure, compared, record
 CASES: dict[str, dict[str, Any]] = {
     "resident, float32": {},
     "resident, bfloat16": {"dtype": "bfloat16"},
-    "resident, float32, 16 x 64 tokens": {"per_direction_batch_size": 16, "task.max_length": 64},
+    "resident, float32, 16 x 64 tokens": {"method": "curvature", "per_direction_batch_size": 16, "task.max_length": 64},
     "streamed from host memory": {"memory": {"kind": "streamed"}},
     "streamed from disk": {"memory": {"kind": "streamed", "nvme_path": "/tmp"}},
     "zero3, 2 processes": {"memory": {"kind": "zero3", "shards": 2}},
@@ -73,7 +73,9 @@ def configuration(model: str, case: str) -> Any:
     """The run's configuration."""
     from zoray._core.schema import RunConfig
 
-    keys = {"trainable": "full", **CASES[case]} if case in CASES else dict(LONG_CASES[case])
+    keys = dict((CASES | LONG_CASES)[case])
+    if case in CASES and "method" not in keys:
+        keys["find_rate"] = True
     task = {"kind": "causal_lm", "train": "train", "eval": "eval", "max_length": keys.pop("task.max_length", 128)}
     return RunConfig.model_validate({"model": model, "max_steps": 1, "task": task, **keys})
 

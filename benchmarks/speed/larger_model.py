@@ -19,8 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.speed.whole_command import RUN_FILE, read_e2e, train_trl, train_zoray, watch, write_data
-from benchmarks.support.commands import rows, start
+from benchmarks.speed.whole_command import RUN_FILE, read_e2e, train_trl, train_zoray, write_data
+from benchmarks.support.commands import rows, train_on_rewards
 from benchmarks.support.common import LARGER_MODEL, sized, write_rows
 from benchmarks.support.figures import Figure, compared, record
 from zoray._core.run.folder import RunFolder
@@ -72,7 +72,7 @@ def tool_figures(folder: Path, model: str, data: Path) -> list[Figure]:
     }
     keys = {"model": model, "task": task, "optimizer": "adamw", "batch_size": 1, "max_steps": TOOL_STEPS}
     (folder / "run.yaml").write_text(json.dumps(keys))
-    watch(start(folder, "train", "run.yaml", "run_name=tool"), folder / "output.txt")
+    train_on_rewards("run.yaml", "run_name=tool", folder=folder)
     run = RunFolder(folder / "runs" / "tool")
     first, *_, last = run.rows("evaluations")
     steps = rows(run.path)

@@ -29,9 +29,7 @@ def train(folder: Path, seed: int) -> Figure:
     if ended.returncode:
         raise ChildProcessError(ended.stdout + ended.stderr)
     evaluations = RunFolder(folder / "runs" / name).rows("evaluations")
-    return Figure(
-        f"seed-{seed}", seconds=seconds, accuracy=[row["accuracy"] for row in evaluations if not row.get("glance")]
-    )
+    return Figure(f"seed-{seed}", seconds=seconds, accuracy=[row["accuracy"] for row in evaluations])
 
 
 def main() -> None:

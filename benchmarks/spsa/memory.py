@@ -28,14 +28,15 @@ from zoray._core.loading.load import load_model
 from zoray._core.models.source import load_tokenizer
 
 STEPS = 2
-TRAINABLES = ("full", "head", "subspace")
+TRAINABLES = {"full": ["method=curvature"], "head": ["task.examples=4"], "subspace": []}
 
 
 def peak(data: Path, trainable: str, train: bool) -> float:
     """Peak MiB of this process while it trains, or else while it runs inference."""
     torch.set_num_threads(1)
     keys = [f"model={MODEL}", "task.template=sst2", f"task.train={data.resolve() / 'sst2' / 'train.jsonl'}"]
-    config = load(SUPPORT / "learning.yaml", [*keys, f"trainable={trainable}", f"max_steps={STEPS}"])
+    keys += [f"trainable={trainable}", *TRAINABLES[trainable], f"max_steps={STEPS}"]
+    config = load(SUPPORT / "learning.yaml", keys)
     task = load_task(config, load_tokenizer(config))
     model = load_model(config)
     reset_peak_memory()

@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from benchmarks.support.common import SUPPORT, sized
+from benchmarks.support.common import ALL_HELD_OUT, SUPPORT, sized
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from zoray._core.config.load import load
@@ -66,7 +66,7 @@ def runs_of(task: str, keys: Sequence[str], budget: int, data: Path, folder: Pat
     """Return the result of each split."""
     name = hashlib.sha256(json.dumps([*keys, budget]).encode()).hexdigest()[:8]
     shared = [f"model={MODEL}", f"task.template={task}", f"task.prompt={json.dumps(PROMPTS[task])}"]
-    shared += [f"task.eval={(data / task / 'validation.jsonl').resolve()}", "max_eval_samples=null"]
+    shared += [f"task.eval={(data / task / 'validation.jsonl').resolve()}", "max_eval_samples=null", ALL_HELD_OUT]
     curves: list[Curve] = []
     for seed in SPLITS:
         own = [*shared, f"task.train={write_split(data, task, seed, folder)}", f"seed={seed}", *keys]

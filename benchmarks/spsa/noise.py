@@ -135,7 +135,7 @@ def main() -> None:
     torch.set_num_threads(1)
     middle = AutoConfig.from_pretrained(args.model).num_hidden_layers // 2
     for name, pattern in PARTS.items():
-        keys = [f"model={args.model}", f"trainable={pattern.format(middle=middle)}"]
+        keys = [f"model={args.model}", "method=curvature", f"trainable={pattern.format(middle=middle)}"]
         run = LocalRun(configure(args.data, "trec", keys))
         weights = sum(parameter.numel() for parameter in run.model.parameters() if parameter.requires_grad)
         record(__file__, [figure_of(name, weights, *measure(run, args.directions))], is_trial=args.model != MODEL)

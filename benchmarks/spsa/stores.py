@@ -108,7 +108,7 @@ def tokens(data: Path) -> list[Figure]:
     """Time generation, with the cuts of a run that has rewards."""
     task = {"kind": "reward", "prompts": str(data / "sst2" / "validation.jsonl"), "prompt": "{sentence}", "chat": False}
     task["reward"] = "tests.support.reward_functions:variety"
-    keys = {"task": task, "estimator": "spsa", "trainable": "lora", "max_steps": 1}
+    keys = {"task": task, "method": "evolution", "trainable": "lora", "max_steps": 1}
     actors = {kind: loaded(kind, keys) for kind in ("pipeline", "resident")}
     for actor in actors.values():
         actor.handshake(by_row=True)

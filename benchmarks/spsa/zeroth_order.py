@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from benchmarks.support.common import MODEL, ROOT, SUPPORT, sized
+from benchmarks.support.common import ALL_HELD_OUT, MODEL, ROOT, SUPPORT, sized
 from benchmarks.support.curves import Curve, MezoTrainer, Point, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from zoray._core.config.load import load
@@ -47,7 +47,7 @@ class Setting:
 
 TASKS = {
     "sst2": Setting(("task.template=sst2",), 12_800, 256, 3e-5),
-    "trec": Setting(("task.template=trec", 'task.prompt="Question: {text}\\nType:"'), 6_400, 200, 2e-5),
+    "trec": Setting(("task.template=trec", 'task.prompt="Question: {text}\\nType:"', ALL_HELD_OUT), 6_400, 200, 2e-5),
     "e2e": Setting(("task.kind=causal_lm", "task.prompt={facts}\nText:"), 1_920, 48, 1.2e-4),
 }
 
@@ -57,9 +57,9 @@ BACKPROP = "adamw"
 
 TRAINERS = {
     RECIPE: ["trainable=calibrated"],
-    "defaults": [],
+    "defaults": ["find_rate=true"],
     "curvature": ["method=curvature"],
-    "lora-1": ["trainable={lora: {r: 1, target_modules: all-linear}}"],
+    "lora-1": ["method=curvature", "trainable={lora: {r: 1, target_modules: all-linear}}"],
     "fzoo": ["method=fzoo", "learning_rate=0.007"],  # the middle of the best rates on other tasks
     BACKPROP: ["optimizer=adamw"],
 }
@@ -67,7 +67,7 @@ TRAINERS = {
 
 TITLES = {
     RECIPE: "`trainable: calibrated`",
-    "defaults": "SPSA's defaults, all weights",
+    "defaults": "`find_rate`, all weights",
     "curvature": "`curvature`, all weights",
     "lora-1": "SPSA, LoRA of rank 1",
     "fzoo": "`fzoo` at 0.007, all weights",
@@ -119,7 +119,8 @@ class Comparison:
             path = self.path(f"mezo-{rate:.1e}")
             if not train and not path.exists():
                 return {}
-            start = partial(MezoTrainer, self.configure(), self.setting.budget, rate)
+            config = self.configure(["method=mezo", f"learning_rate={rate}"])
+            start = partial(MezoTrainer, config, self.setting.budget, rate)
             first = next((curve.points[0] for curve in curves.values()), None)
             curves[rate] = curve_of(path, start, Schedule(self._marks(MEZO_MARKS), first=first))
             if len(curves) == len(powers) < MOST_RATES and not is_bracketed(curves):

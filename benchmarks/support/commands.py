@@ -9,18 +9,28 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from benchmarks.support.common import ROOT
+from benchmarks.support.common import IS_TINY, ROOT
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
+from zoray.errors import NumericsError
 
 
 def zoray(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a command of Zoray to its end."""
     command = [sys.executable, "-m", "zoray", *words]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, env=_environment())
+
+
+def train_on_rewards(*words: str, folder: Path) -> None:
+    """Run `zoray train`, and raise if it fails. A tiny model may earn no reward, and then fails after its last step."""
+    done = zoray("train", *words, folder=folder)
+    output = done.stdout + done.stderr
+    lacks_signal = done.returncode == NumericsError.exit_code and "no step had a signal" in " ".join(output.split())
+    if done.returncode and not (IS_TINY and lacks_signal):
+        raise ChildProcessError(output)
 
 
 def start(folder: Path, *words: str) -> subprocess.Popen[bytes]:

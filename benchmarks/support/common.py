@@ -38,6 +38,9 @@ def sized(real: T, tiny: T) -> T:
 FEW_STEPS: list[str] = sized([], ["max_steps=2"])
 """Overrides that shorten a run at the tiny size."""
 
+ALL_HELD_OUT = "task.score_trained_rows=true"
+"""Scores a data set's whole published split. 10 of TREC's 500 rows, and 9 of polite's 200, have a training prompt."""
+
 
 def write_rows(path: Path, rows: Iterable[Mapping[str, object]]) -> None:
     """Write a JSONL file, and make its folder."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support.common import FEW_STEPS, LARGER_MODEL, MODEL
+from benchmarks.support.common import ALL_HELD_OUT, FEW_STEPS, LARGER_MODEL, MODEL
 from zoray._core.config.load import load
 from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
@@ -22,8 +22,8 @@ LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
 _E2E = ["task.kind=causal_lm", "task.prompt={facts}\nText:", "max_eval_samples=200"]
 
 TASKS = {
-    "trec": ["task.template=trec", 'task.prompt="Question: {text}\\nType:"', "max_steps=60"],
-    "trec-roberta": ["task.kind=classification", "max_steps=60", "model=FacebookAI/roberta-base"],
+    "trec": ["task.template=trec", 'task.prompt="Question: {text}\\nType:"', "max_steps=60", ALL_HELD_OUT],
+    "trec-roberta": ["task.kind=classification", "max_steps=60", "model=FacebookAI/roberta-base", ALL_HELD_OUT],
     "e2e": [*_E2E, "max_steps=30"],
     "e2e-300": [*_E2E, "max_steps=300"],
     "e2e-1000": [*_E2E, "max_steps=1000"],

@@ -5,7 +5,7 @@ r"""Models in AWQ, GPTQ and FP8 for vLLM.
     python -m benchmarks.support.quantized configs/quickstart/model /tmp/awq
     ZORAY_VLLM_PYTHON=/tmp/awq/python zoray train configs/reward/one-word.yaml model=/tmp/awq/model task.engine=vllm \
         'trainable={lora: {r: 1, lora_alpha: 8, target_modules: all-linear}}' directions=16 directions_per_pass=16 \
-        optimizer=null max_steps=20 replicas=1 threads_per_replica=2
+        optimizer=null method=evolution max_steps=20 replicas=1 threads_per_replica=2
 
 Weights are rounded as GPTQ does (Frantar et al. 2022, arXiv 2210.17323), on prompts of `one-word`. vLLM multiplies them
 only on GPUs and on CPUs with AVX-512. OUT/python is vLLM's Python with that one operation written in torch.

@@ -31,7 +31,7 @@ TOKENS = 512
 
 BACKWARD_PASSES = 2
 BYTES_PER_STEP = 64_000
-"""With `ROWS`, the defaults of `estimator: backprop` on GPUs."""
+"""With `ROWS`, the defaults of `optimizer: muon` on GPUs."""
 
 MODELS: dict[str, dict[str, Any]] = {
     "Llama-8B": {
@@ -76,7 +76,7 @@ def make_batch(rows: int, tokens: int = TOKENS) -> dict[str, torch.Tensor]:
 
 
 def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
-    """The kernels of a step with `estimator: backprop`, and of two kinds of plain passes over the same rows.
+    """The kernels of a step with `optimizer: muon`, and of two kinds of plain passes over the same rows.
 
     All of them checkpoint each block, and compute the loss in the same way. Sketches have the ranks that they have in
     the whole model.

@@ -146,7 +146,7 @@ class Zoray(Trainer):
         """Return whether one resident replica makes the same commits and weights. A grown batch is its schedule."""
         words = ["replicas=1", "memory={kind: resident, shards: 1}"]
         if self._follows_replicas:
-            keys = json.loads(zoray("log", "spot", "--schedule", "--json", folder=self.folder).stdout)
+            keys = json.loads(zoray("ledger", "spot", "--schedule", "--json", folder=self.folder).stdout)
             schedule = json.dumps(keys[self._size_key]).replace('"', "")  # its steps are numbers in YAML
             words += [f"{self._size_key}={schedule}", "grow=null"]
         command = [

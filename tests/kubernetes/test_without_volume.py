@@ -34,7 +34,7 @@ def test_a_run_starts_without_a_volume_and_the_laptop_sees_it(cluster: Cluster, 
     (cluster.laptop / "mine.py").write_text(REWARD)
     task = {"kind": "reward", "train": "train.jsonl", "prompt": "{text}", "reward": "mine:length"}
     task |= {"max_new_tokens": 2, "max_length": 250}
-    keys = {"directions": 2, "per_direction_batch_size": 2, "lr_scheduler_type": "constant"}
+    keys = {"method": "evolution", "directions": 2, "per_direction_batch_size": 2, "lr_scheduler_type": "constant"}
     cluster.write_run(task=task, max_steps=100_000, output_dir=bucket.runs, **keys)
     cluster.run("zoray upload run.yaml")
     objects = bucket.render(f"run.yaml run_name={RUN} --plain")
@@ -81,7 +81,7 @@ def test_it_is_stopped_and_another_cluster_takes_it_to_the_undisturbed_ledger(cl
     cluster.apply(pod_of(job, "worker", token, f"--address={gcs}"))
     for command in (f"zoray resume {bucket.runs}/{RUN} max_steps={steps}", job["spec"]["entrypoint"]):
         cluster.run(f"kubectl -n zoray exec {head} -- env RAY_ADDRESS={gcs} {command}")
-    logs = [cluster.run(f"zoray log {bucket.runs}/{name} --json") for name in (RUN, "undisturbed-too")]
+    logs = [cluster.run(f"zoray ledger {bucket.runs}/{name} --json") for name in (RUN, "undisturbed-too")]
     disturbed, undisturbed = ([json.loads(line) for line in log.splitlines()] for log in logs)
     assert len(disturbed) == steps and disturbed[-1]["hash"] == undisturbed[-1]["hash"]
     assert any(commit["norm"] for commit in disturbed)
