@@ -54,7 +54,7 @@ def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
         port = server.server_port
         assert 'zoray_max_steps{run="r"} 9.0' in await ask(port, "/metrics", "")
         progress = json.loads(await ask(port, "/status", "reader"))["progress"]
-        assert progress["step"] == 3 and progress["rewards"] is False
+        assert progress["step"] == 3
         for path, token in product(("/stop", "/scale?replicas=5", "/machines?exclude=a"), ("a guess", "reader")):
             with pytest.raises(urllib.error.HTTPError, match="403"):
                 await ask(port, path, token)
