@@ -15,7 +15,9 @@ def by_spsa(keys: dict[str, Any]) -> dict[str, Any]:
     trainable = keys.get("trainable")
     names = set(trainable) if isinstance(trainable, dict) else {trainable}
     is_chosen = keys.keys() & {"method", "find_rate", "optimizer", "loss"} or keys.get("estimator") == "backprop"
-    return keys if is_chosen or names & {"calibrated", "head", "subspace", "core"} else {"method": "curvature", **keys}
+    if is_chosen or names & {"calibrated", "head", "subspace", "core"}:
+        return keys
+    return {"method": "evolution" if keys.get("task", {}).get("kind") == "reward" else "curvature", **keys}
 
 
 def inheriting(*traits: Trait) -> dict[str, Any]:
@@ -30,12 +32,12 @@ def with_traits(config: RunConfig, *traits: Trait) -> RunConfig:
 
 def model_config(model: Path | str, kind: str = "causal_lm", **keys: Any) -> RunConfig:
     task = {"kind": kind, "train": "t", "max_length": 16, **keys.pop("task", {})}
-    return RunConfig.model_validate({"model": str(model), "max_steps": 1, "task": task, **by_spsa(keys)})
+    return RunConfig.model_validate(by_spsa({"model": str(model), "max_steps": 1, "task": task, **keys}))
 
 
 def task_config(task: dict[str, Any], **keys: Any) -> RunConfig:
     task = {"max_length": 16, **task}
-    return RunConfig.model_validate({"model": str(MODEL), "max_steps": 1, "task": task, **by_spsa(keys)})
+    return RunConfig.model_validate(by_spsa({"model": str(MODEL), "max_steps": 1, "task": task, **keys}))
 
 
 def folder_config(output: Path, **keys: Any) -> RunConfig:

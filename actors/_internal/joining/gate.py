@@ -68,7 +68,7 @@ _NAMES = {
         "method run_name trainable trainable_tokens trainable.lora.target_modules privacy.unit task.template "
         "task.prompt task.other_forms task.response_template task.chat_template_kwargs task.stop task.choices "
         "task.choice_text task.answer task.text_column task.text_pair_column task.label_column task.labels "
-        "task.label_words task.label_separator"
+        "task.label_words task.label_separator inherited.traits inherited.noise_keys"
     ),
 }
 

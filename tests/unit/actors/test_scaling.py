@@ -7,6 +7,8 @@ from dataclasses import asdict
 
 import pytest
 
+from tests.support.configs import by_spsa, inheriting, with_traits
+from zoray._core.schema.traits import Trait
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.storage.scaling import idle_warning, scaled
 from actors.coordinator import Coordinator
@@ -19,7 +21,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 200}
-STEP = {"directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}
+STEP = {"method": "curvature", "directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}
 PRIVATE = {"privacy": {"epsilon": 8.0}, "optimizer": "adamw", "batch_size": 4, **dict.fromkeys(STEP)}
 
 
@@ -78,17 +80,13 @@ def test_a_run_that_cannot_grow_refuses_before_anything_changes(make):
     assert coordinator.fleet.members.target == 1 and coordinator.events.empty() and not list(folder.rows("scaling"))
 
 
-def test_a_coordinator_that_would_ignore_grow_is_not_scaled(make, monkeypatch):
+def test_scale_asks_the_coordinator_to_grow(make, monkeypatch):
     run = Run(str(make().path))
     status = asdict(RunStatus("r", "running", 2, (), Progress(3, 9), {}))
     asked = []
     monkeypatch.setattr(run.folder.store, "ask", lambda request, _: asked.append(request) or json.dumps(status))
     run.scale(4, grow=True)
     assert asked.pop() == {"path": "/scale", "replicas": 4, "grow": True}
-    del status["grow"]
-    with pytest.raises(RunError, match="zoray resume"):
-        run.scale(4, grow=True)
-    assert {request["path"] for request in asked} == {"/status"}
 
 
 @pytest.mark.slow

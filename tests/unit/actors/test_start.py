@@ -16,7 +16,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.system.progress import Throttle, phase_of, progress, share_in
 from zoray._core.transport.base import EVALUATING, Stage
 
-SPSA = {"directions": 16, "directions_per_pass": 1}
+SPSA = {"method": "curvature", "directions": 16, "directions_per_pass": 1}
 ADAMW = {"optimizer": "adamw", "batch_size": 16, "per_pass_batch_size": 1}
 
 

@@ -49,7 +49,7 @@ def test_waiting_is_its_own_part_of_a_step(tmp_path):
     [
         (SPSA, reports("zero3", 0.3), "pipeline"),
         (SPSA, reports("zero3", 0.3, can_be_cut=False), "streamed"),
-        ({"trainable": "full"}, reports("zero3", 0.9), "streamed"),
+        ({"trainable": "full", "find_rate": True}, reports("zero3", 0.9), "streamed"),
         (ADAMW, reports("zero3", 0.3), "pipeline"),
         (ADAMW | {"batch_size": 1}, reports("zero3", 0.3), "streamed"),  # a pipeline would wait half of the time
         (ADAMW, reports("zero3", 0.9), "pipeline"),

@@ -168,4 +168,5 @@ def test_a_private_run_with_a_delay_tells_nothing_of_its_passes(tmp_path):
 )
 def test_the_configuration_says_whether_the_delay_can_rise(keys, expected):
     of_adapter = {"model": "m", "task": {"kind": "causal_lm", "train": "t.jsonl"}, "trainable": "lora"}
+    keys = keys | {"method": "curvature"}
     assert Delay.of(RunConfig.model_validate(of_adapter | {"max_steps": 1} | keys)) == expected

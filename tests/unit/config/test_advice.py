@@ -198,7 +198,7 @@ def test_a_step_keeps_its_size(run, theirs, step, a_pass, folder):
     ],
 )
 def test_4_bits_keep_their_type(theirs, ours, folder):
-    assert followed(folder, ADAMW | theirs).model_dump()["quantization"] == ours
+    assert followed(folder, ADAMW | theirs).model_dump(exclude_none=True).get("quantization") == ours
 
 
 def test_adapters_keep_their_scale(folder):

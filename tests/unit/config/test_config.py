@@ -55,7 +55,8 @@ def refused(path: Path, *overrides: str) -> str:
 
 def test_model_data_and_steps_are_enough(file: Path) -> None:
     run = load(file)
-    assert isinstance(run.task, CausalLMTask)
+    assert isinstance(run.task, CausalLMTask) and (run.optimizer, run.replicas) == ("adamw", 2)
+    run = load(file, ["find_rate=true"])
     assert (run.method, run.rate_at(5) / run.rate_at(0), run.directions, run.replicas) == ("grouped", 0.5, 32, 2)
 
 
@@ -63,7 +64,7 @@ def test_model_data_and_steps_are_enough(file: Path) -> None:
 def test_numbers_without_a_point_are_numbers(file: Path, text: str) -> None:
     file.write_text(MINIMAL + f"learning_rate: {text}\n")
     assert load(file).learning_rate == 1e-6
-    assert load(file, [f"epsilon={text}"]).epsilon == 1e-6
+    assert load(file, ["method=mezo", f"epsilon={text}"]).epsilon == 1e-6
 
 
 def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
@@ -121,7 +122,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("quantization={bits: 4}", ["quantiz", "trainable"]),
         ("memory={kind: zero3, nvme_path: /fast}", ["streamed", "nvme_path"]),
         ("memory={kind: streamed, nvme_path: fast}", ["relative path", "begins with /"]),
-        ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'", "memory.nvme_path says it"]),
+        ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'"]),
         ("trainable=(", ["not a regular expression"]),
         ("method=adam", ["no method 'adam'", "curvature, mezo, fzoo"]),
         ("method=mezo", ["mezo", "zoray tune"]),
@@ -131,6 +132,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
     ],
 )
 def test_what_is_wrong_where_and_what_to_do(file: Path, override: str, words: list[str]) -> None:
+    file.write_text(MINIMAL + "method: curvature\n" * override.startswith(("directions", "quantization")))
     message = refused(file, override)
     assert "SEC/RET" not in message.split("where:")[0]
     for word in words:
@@ -324,6 +326,7 @@ def test_long_runs_of_subspace_adapters_have_a_lower_rate(file: Path) -> None:
 
 
 def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
+    file.write_text(MINIMAL + "method: evolution\n")
     assert load(file, ["dtype=bfloat16"]).epsilon == 3e-3
     assert load(file, ["dtype=bfloat16", "epsilon=1e-3"]).epsilon == load(file).epsilon == 1e-3
     adapter = "trainable={lora: {r: 1}}"

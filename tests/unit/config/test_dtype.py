@@ -7,6 +7,8 @@ from zoray._core.schema.fixed import as_settled, changed
 from zoray.config import load
 from zoray.errors import ConfigError
 
+SPSA = "find_rate=true"
+
 
 @pytest.fixture
 def read(tmp_path):
@@ -23,7 +25,7 @@ def test_cpus_have_float32_and_a_given_dtype_stays(read):
 
 
 @pytest.mark.parametrize(
-    "keys", [[], ["epsilon=0.001"], ["epsilon=0.003"], ["trainable=subspace"], ["estimator=backprop"]]
+    "keys", [[], [SPSA], [SPSA, "epsilon=0.001"], [SPSA, "epsilon=0.003"], ["trainable=subspace"], ["optimizer=muon"]]
 )
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_a_choice_on_the_cluster_equals_giving_the_dtype_on_the_laptop(read, dtype, keys):
@@ -34,8 +36,8 @@ def test_a_choice_on_the_cluster_equals_giving_the_dtype_on_the_laptop(read, dty
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_a_run_keeps_its_dtype_on_any_machine_and_with_its_own_file(read, dtype):
-    file = read("gpus_per_replica=1")
-    recorded = dump(read("gpus_per_replica=1", f"dtype={dtype}"))
+    file = read(SPSA, "gpus_per_replica=1")
+    recorded = dump(read(SPSA, "gpus_per_replica=1", f"dtype={dtype}"))
     begun = read(text=recorded, stored=True)
     assert read("gpus_per_replica=0", text=recorded, stored=True).dtype == dtype
     assert changed(begun, as_settled(begun, file)) == []

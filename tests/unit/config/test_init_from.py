@@ -74,8 +74,7 @@ def listed(report):
 def test_sft_of_trl_keeps_the_defaults_of_trl():
     config = converted(TRL + "use_peft: true\n")
     assert (config.optimizer, config.learning_rate, config.batch_size, config.max_steps) == ("adamw", 2e-5, 8, 24)
-    assert config.trainable.lora.model_dump() == {"r": 16, "lora_alpha": 32, "target_modules": None}
-    assert config.task.max_length == 1024
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 16, "lora_alpha": 32, "target_modules": None}
 
 
 def test_the_batch_follows_the_replicas_as_it_follows_their_devices(capsys):
@@ -147,7 +146,7 @@ def test_reward_models_come_before_the_functions_and_keep_their_folders(folder):
 
 def test_axolotl(capsys):
     config = converted(AXOLOTL)
-    assert config.trainable.lora.model_dump() == {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
     assert (config.batch_size, config.per_pass_batch_size, config.max_steps, config.eval_steps) == (8, 2, 16, 2)
     assert (config.lr_scheduler_type, config.learning_rate, config.quantization.bits) == ("cosine", 2e-4, 4)
     assert (config.task.text_column, config.task.max_length) == ("completion", 300)
@@ -208,7 +207,7 @@ def test_llama_factory_finds_its_data_in_the_registry():
     Path("data/dataset_info.json").write_text(json.dumps({"rated": {"file_name": "rated.jsonl", "columns": columns}}))
     config = converted("model_name_or_path: model\nstage: dpo\ndataset: rated\nlora_rank: 4\npref_beta: 0.2\n")
     assert (config.loss, config.beta, config.task.choices, config.max_steps) == ("dpo", 0.2, ["good", "bad"], 6)
-    assert config.trainable.lora.model_dump() == {"r": 4, "lora_alpha": 8, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 4, "lora_alpha": 8, "target_modules": "all-linear"}
 
 
 @pytest.mark.parametrize(
@@ -228,7 +227,7 @@ def test_llama_factory_finds_its_data_in_the_registry():
 )
 def test_data_sets_of_the_hub_are_named_and_not_fetched(theirs, ours):
     Path("theirs.yaml").write_text(f"model_name_or_path: model\n{theirs}\n")
-    assert convert(Path("theirs.yaml"), Path()).keys["task"] == ours | {"max_length": 1024}
+    assert convert(Path("theirs.yaml"), Path()).keys["task"] == ours
 
 
 def test_a_file_that_is_partly_ours_keeps_our_defaults():

@@ -55,7 +55,7 @@ def test_a_context_that_only_a_later_file_has_is_read(configure):
     assert "Notes" in learned(config, "input_ids")[1]
 
 
-@pytest.mark.parametrize("trainable", ["full", "head"])
+@pytest.mark.parametrize("trainable", ["lora", "head"])
 def test_tables_with_other_names_share_their_classes(configure, trainable):
     files = {"a.csv": f"text,label\n{TICKETS}", "b.jsonl": [{"sentence": "A stove", "class": "gas"}]}
     assert learned(configure(files, f"trainable={trainable}")) == ["electric", "water"] * 2 + ["gas"]

@@ -206,10 +206,11 @@ def test_the_preview_and_the_run_say_the_same(configure, tmp_path, capsys, monke
 
 
 def test_held_out_rows_that_are_not_evaluated_are_named(configure, tmp_path, capsys):
-    keys = ["task.eval=a.jsonl", "max_eval_samples=5"]
-    (warning,) = opened(configure({"a.jsonl": rows(text="a #", label=odd)}, *keys)).warnings
+    keys = ["task.eval=a.jsonl", "task.score_trained_rows=true", "max_eval_samples=5"]
+    warnings = opened(configure({"a.jsonl": rows(text="a #", label=odd)}, *keys)).warnings
+    (warning,) = [text for text in warnings if "max_eval_samples" in text]
     preview(str(tmp_path / "run.yaml"), keys)
-    assert "max_eval_samples" in warning and warning in " ".join(capsys.readouterr().err.split())
+    assert warning in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from transformers import AutoTokenizer
 
 from tests.support.paths import ROOT
 from zoray._core.config.load import load
+from zoray._core.data.chat.repeated_prompt import Exchange
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.source import find_files
 from zoray.errors import DataError
@@ -107,9 +108,12 @@ def test_answers_that_begin_with_the_prompt_get_no_second_one(tmp_path, row, exp
         ({"prompt": "Here is a text.", "completion": chat(f"u {ASKED}", "a Pear")}, True),
     ],
 )
-def test_other_rows_keep_their_tokens_and_doubt_is_a_warning(tmp_path, row, warns):
+def test_other_rows_keep_their_tokens_and_doubt_is_a_warning(tmp_path, row, warns, monkeypatch):
     text, warnings = read(tmp_path, [row])
-    assert text == read(tmp_path, [row], rules=4)[0]
+    for module in ("choices", "supervised"):
+        name = f"zoray._core.data.encoders.{module}.with_one_prompt"
+        monkeypatch.setattr(name, lambda prompt, answers, *_, **__: Exchange(prompt, answers))
+    assert text == read(tmp_path, [row])[0]
     assert len(warnings) == warns
 
 

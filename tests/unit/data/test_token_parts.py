@@ -345,22 +345,21 @@ def test_a_machine_that_prepares_in_silence_shows_that_it_is_alive(
 def test_each_epoch_without_a_table_has_every_example_once(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     monkeypatch.setattr(examples, "_LARGEST_TABLE", 16)
     monkeypatch.setattr(examples, "permutation", None)
-    first, second = examples.ids_after(3, count, 0, 2 * count, 5).reshape(2, count).tolist()
+    first, second = examples.ids_after(3, count, 0, 2 * count).reshape(2, count).tolist()
     assert sorted(first) == sorted(second) == list(range(count)) and first != second
 
 
 def test_the_order_of_large_data_is_mixed_and_never_changes() -> None:
     count = 10**10
-    ids = examples.ids_after(0, count, 0, 10_000, 5)
+    ids = examples.ids_after(0, count, 0, 10_000)
     assert ids[:3].tolist() == [8797726085, 9952092126, 6701401186]
     tenths = ids // 10**9
     assert np.abs(np.bincount(10 * tenths[1:] + tenths[:-1], minlength=100) - 100).max() < 45
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "rules"), [(2**20, 5), (2**20 + 1, 4)])
-def test_small_data_and_stored_runs_keep_their_order(count: int, rules: int) -> None:
-    assert examples.ids_after(1, count, 5, 9, rules).tolist() == examples.permutation(1, count, 0)[5:14].tolist()
+def test_small_data_have_the_order_of_a_table() -> None:
+    assert examples.ids_after(1, 2**20, 5, 9).tolist() == examples.permutation(1, 2**20, 0)[5:14].tolist()
     examples.permutation.cache_clear()
 
 
@@ -370,7 +369,7 @@ def test_small_data_and_stored_runs_keep_their_order(count: int, rules: int) -> 
 @pytest.mark.parametrize("prompt", ["{a}", "Q: {a}\r\n{b}{# why #}\n", " {- a -} x", "{% raw %}{a}{% endraw %}{b}", ""])
 def test_plain_prompts_are_filled_in_as_jinja_does(prompt: str) -> None:
     cells = {"a": " {b}\r\n<", "b": ""}
-    assert render(prompt, cells, "a place", 5) == ENVIRONMENT.from_string(prompt).render(cells)
+    assert render(prompt, cells, "a place") == ENVIRONMENT.from_string(prompt).render(cells)
 
 
 @pytest.mark.parametrize("style", ["gpt2", "llama", "bert"])

@@ -35,7 +35,7 @@ def eager_and_in_blocks(family: str) -> tuple[Any, Any]:
     settings = transformers.AutoConfig.for_model(family, **keys)
     eager = transformers.AutoModelForCausalLM.from_config(settings, attn_implementation="eager").eval()
     in_blocks = copy.deepcopy(eager)
-    attend_in_blocks(in_blocks, 4)
+    attend_in_blocks(in_blocks)
     assert (eager.config._attn_implementation, in_blocks.config._attn_implementation) == ("eager", IN_BLOCKS)
     return eager, in_blocks
 

@@ -56,8 +56,8 @@ def test_it_starts_at_log_2_and_learns_the_preference(tmp_path):
 
 
 def test_other_run_files_keep_the_likelihood_of_the_chosen_answer(tmp_path):
-    assert configure_pairs(tmp_path, estimator="backprop").loss == "likelihood"
+    assert configure_pairs(tmp_path, optimizer="muon").loss == "likelihood"
     (tmp_path / "stored.yaml").write_text(dump(configure_pairs(tmp_path, optimizer="adamw", loss="likelihood")))
     assert load(tmp_path / "stored.yaml").loss == "likelihood"
     with pytest.raises(ConfigError, match="trainable to lora"):
-        configure_pairs(tmp_path, loss="dpo")
+        configure_pairs(tmp_path, optimizer="muon", loss="dpo")

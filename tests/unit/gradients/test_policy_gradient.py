@@ -204,8 +204,8 @@ def configure(task=(), **keys):
 
 
 def test_the_defaults_and_trls_keys_in_either_place():
-    assert (configure().estimator, configure().task.samples) == ("spsa", 1)
-    for config in (configure(optimizer="adamw"), configure(estimator="backprop")):
+    assert configure(method="evolution").task.samples == 1
+    for config in (configure(), configure(optimizer="muon")):
         assert (config.loss, config.task.samples, config.task.temperature) == ("policy_gradient", 8, 1)
     keys = {"num_generations": 4, "temperature": 0.7, "beta": 0.1, "scale_rewards": "group"}
     config = configure(optimizer="adamw", **keys)
@@ -221,8 +221,8 @@ def test_the_defaults_and_trls_keys_in_either_place():
         ({"optimizer": "adamw", "temperature": 0}, "temperature 0"),
         ({"optimizer": "adamw", "num_generations": 4, "task": {"samples": 2}}, "4 and 2"),
         ({"optimizer": "adamw", "beta": 0.1, "scale_rewards": "batch"}, "KL"),
-        ({"estimator": "backprop", "beta": 0.1}, "adapter"),
-        ({"beta": 0.1}, "policy_gradient"),
+        ({"optimizer": "muon", "beta": 0.1}, "adapter"),
+        ({"method": "evolution", "beta": 0.1}, "policy_gradient"),
         ({"loss": "likelihood"}, "targets"),
         ({"loss": "dpo"}, "pairs"),
     ],

@@ -50,11 +50,6 @@ def test_version(zoray: Zoray) -> None:
     assert zoray("--version") == (0, f"zoray {__version__}\n", "")
 
 
-def test_former_names_work_and_are_not_taught(zoray: Zoray, built: BuiltRun) -> None:
-    listed = re.findall(r"^\W+(\w+)  ", zoray("--help").out, re.MULTILINE)
-    assert {"ledger", "logs", "export"} <= set(listed) and {"log", "download"}.isdisjoint(listed)
-    steps = zoray("ledger", built.folder.address, "--json")
-    assert steps.out and steps == zoray("log", built.folder.address, "--json")
 
 
 HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray._core.config"]
@@ -63,7 +58,7 @@ HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "mat
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "heavy"),
-    [(["--help"], HEAVY), (["export", "--help"], HEAVY), (["log", "a"], HEAVY[:3]), (["status", "a"], HEAVY[:3])],
+    [(["--help"], HEAVY), (["export", "--help"], HEAVY), (["ledger", "a"], HEAVY[:3]), (["status", "a"], HEAVY[:3])],
 )
 def test_nothing_heavy_is_imported_to_answer_at_once(words: list[str], heavy: list[str]) -> None:
     code = (
@@ -74,7 +69,7 @@ def test_nothing_heavy_is_imported_to_answer_at_once(words: list[str], heavy: li
     assert done.stdout.splitlines()[-1] == "[]"
 
 
-@pytest.mark.parametrize("words", [["fly"], ["train"], ["log", "a", "--last", "0"], ["eval", "a", "--step", "x"]])
+@pytest.mark.parametrize("words", [["fly"], ["train"], ["ledger", "a", "--last", "0"], ["eval", "a", "--step", "x"]])
 def test_usage_errors_exit_2(zoray: Zoray, words: list[str]) -> None:
     said = zoray(*words)
     assert said.status == 2 and "Usage" in said.err
@@ -104,7 +99,7 @@ def test_all_that_is_wrong_with_a_configuration_is_said_before_a_folder_is_made(
 # ---- finding a run ----
 
 
-@pytest.mark.parametrize("command", ["resume", "status", "watch", "stop", "eval", "verify", "log", "plot"])
+@pytest.mark.parametrize("command", ["resume", "status", "watch", "stop", "eval", "verify", "ledger", "plot"])
 def test_an_unknown_run_lists_those_there_are(zoray: Zoray, built: BuiltRun, command: str) -> None:
     said = zoray(command, "tinny", "--output-dir", built.output_dir)
     assert said.status == 6 and "'tinny'" in said.err and "one of: tiny" in said.err
@@ -148,7 +143,7 @@ def test_a_damaged_ledger_is_noticed_by_every_command(
     )
     offset = damage(copied, 3)
     before = (copied.ledger / "commits.bin").read_bytes()
-    for command in ("resume", "verify", "log", "eval"):
+    for command in ("resume", "verify", "ledger", "eval"):
         said = zoray(command, str(copied.path))
         assert said.status == 5 and f"byte {offset}" in said.err, command
     assert f"byte {offset}" in zoray("list", "--output-dir", str(copied.path.parent)).out
@@ -160,7 +155,7 @@ def test_an_incomplete_last_record_is_a_warning(zoray: Zoray, copied: RunFolder)
     path = copied.ledger / "commits.bin"
     torn = path.read_bytes() + struct.pack("<I", 71) + b"\1\2"
     path.write_bytes(torn)
-    said = zoray("log", str(copied.path), "--json")
+    said = zoray("ledger", str(copied.path), "--json")
     assert said.status == 0 and len(said.out.splitlines()) == 6 and "warning: " in said.err
     assert path.read_bytes() == torn
 
@@ -241,10 +236,10 @@ def test_only_the_weights_of_a_model_count(zoray: Zoray, built: BuiltRun, copied
 # ---- log and plot ----
 
 
-def test_log_as_json_has_everything_in_a_commit(zoray: Zoray, built: BuiltRun) -> None:
+def test_ledger_as_json_has_everything_in_a_commit(zoray: Zoray, built: BuiltRun) -> None:
     rows = [
         json.loads(line, parse_constant=pytest.fail)
-        for line in zoray("log", str(built.folder.path), "--json").out.splitlines()
+        for line in zoray("ledger", str(built.folder.path), "--json").out.splitlines()
     ]
     with Ledger.open(built.folder.ledger) as ledger:
         commits = list(ledger.commits())
@@ -252,18 +247,18 @@ def test_log_as_json_has_everything_in_a_commit(zoray: Zoray, built: BuiltRun) -
         assert row["hash"] == commit.hash.hex() and tuple(row["coefficients"]) == commit.coefficients
         assert (row["loss"], row["eta"], row["decay"]) == (commit.loss, commit.eta, commit.decay)
         assert row["gradient_rms"] == measured["gradient_rms"] and row["seconds"] == 0.25
-    table = zoray("log", str(built.folder.path), "--last", "2").out.splitlines()
+    table = zoray("ledger", str(built.folder.path), "--last", "2").out.splitlines()
     assert [line.split()[0] for line in table] == ["step", "4", "5"] and rows[5]["hash"][:12] in table[-1]
 
 
-def test_log_as_parquet_has_the_same_columns_without_metrics(zoray: Zoray, copied: RunFolder, tmp_path: Path) -> None:
+def test_ledger_as_parquet_has_the_same_columns_without_metrics(zoray: Zoray, copied: RunFolder, tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 
-    assert zoray("log", str(copied.path), "--parquet", str(tmp_path / "with")).status == 0
+    assert zoray("ledger", str(copied.path), "--parquet", str(tmp_path / "with")).status == 0
     (copied.path / "metrics" / "steps.jsonl").unlink()
-    assert zoray("log", str(copied.path), "--parquet", str(tmp_path / "without")).status == 0
+    assert zoray("ledger", str(copied.path), "--parquet", str(tmp_path / "without")).status == 0
     assert pq.read_schema(tmp_path / "with") == pq.read_schema(tmp_path / "without")
-    assert zoray("log", str(copied.path), "--parquet", str(tmp_path / "no" / "folder")).status == 6
+    assert zoray("ledger", str(copied.path), "--parquet", str(tmp_path / "no" / "folder")).status == 6
 
 
 @pytest.mark.slow

@@ -130,5 +130,5 @@ def test_the_probes_of_an_interrupted_start_take_no_name_and_are_deleted(zoray, 
 
 def test_all_files_in_the_runs_of_each_release_are_known():
     runs = [path.parents[1] for path in ROOT.glob("tests/compatibility/**/ledger/commits.bin")]
-    runs = [run for run in runs if not open_store(run).has_old_ledger()]
+    runs = [run for run in runs if not open_store(run).needs_migration()]
     assert runs and not [f"{run}/{path}" for run in runs for path in Listing(str(run), RUN).others]

@@ -88,7 +88,7 @@ def test_the_printed_command_gives_the_same_weights(
     keys: dict[str, Any], workers: list[int], zoray: Zoray, tmp_path: Path
 ) -> None:
     built = build_grown(tmp_path / "first run", workers, **keys)
-    said = zoray("log", built.folder.address, "--schedule")
+    said = zoray("ledger", built.folder.address, "--schedule")
     _, _, path, *overrides = shlex.split(said.err.splitlines()[-1])
     again = LocalRun(RunFile(path, overrides).complete())
     commits = list(again.steps())
@@ -98,7 +98,7 @@ def test_the_printed_command_gives_the_same_weights(
     pasted = tmp_path / "first run" / "tiny.yaml"
     pasted.write_text(yaml.safe_dump(yaml.safe_load(pasted.read_text()) | yaml.safe_load(said.out)))
     assert Pacing.of(RunFile(pasted).complete()) == Pacing.of(again.config)
-    rows = map(json.loads, zoray("log", built.folder.address, "--json").out.splitlines())
+    rows = map(json.loads, zoray("ledger", built.folder.address, "--json").out.splitlines())
     assert [row["size"] for row in rows] == [commit.pace.size if commit.pace else 4 for commit in commits]
     checked = zoray("verify", built.folder.address)
     assert checked.status == 0 and "skipped or repeated" in checked.out, checked
@@ -122,19 +122,19 @@ def test_the_paces_of_other_kinds_of_runs_pass_the_check(
 
 
 def test_the_schedule_in_other_forms_and_states(folder: RunFolder, zoray: Zoray) -> None:
-    said = zoray("log", folder.address, "--schedule", "--json")
+    said = zoray("ledger", folder.address, "--schedule", "--json")
     assert json.loads(said.out) == {"directions": {"0": 4, "2": 8, "4": 6, "5": 4}, "grow": None}
     assert "up to step" not in said.err
-    assert zoray("log", folder.address, "--schedule", "--last", "2").status == 2
+    assert zoray("ledger", folder.address, "--schedule", "--last", "2").status == 2
     with Ledger.open(folder.ledger, writable=True) as ledger:
         ledger.cut(2)
-    said = zoray("log", folder.address, "--schedule")
+    said = zoray("ledger", folder.address, "--schedule")
     assert said.out == "directions: 4\ngrow: null\n" and "up to step 2" in said.err
 
 
 def test_a_laptop_is_advised_no_path_of_the_head(folder, zoray, monkeypatch):
     monkeypatch.setenv(JOB_CONFIG, "{}")
-    advice = for_remote_user(zoray("log", folder.address, "--schedule").err, "head:8265")
+    advice = for_remote_user(zoray("ledger", folder.address, "--schedule").err, "head:8265")
     words = shlex.split(advice.splitlines()[-1])
     assert folder.address not in advice and words[1] == "submit" and words[-2:] == ["--address", "head:8265"]
 
@@ -147,12 +147,12 @@ def test_a_pod_advises_an_export_from_its_volume(folder, zoray, monkeypatch):
 
 
 def test_the_log_has_the_size_and_progress_of_every_step(folder: RunFolder, zoray: Zoray) -> None:
-    rows = [json.loads(line) for line in zoray("log", folder.address, "--json").out.splitlines()]
+    rows = [json.loads(line) for line in zoray("ledger", folder.address, "--json").out.splitlines()]
     assert [row["size"] for row in rows] == [4, 4, 8, 8, 6, 4, 4, 4]
     assert [row["progress"] for row in rows] == pytest.approx([1, 2, 3.97, 5.94, 7.43, 8.43, 9.43, 10.43], abs=0.01)
-    zoray("log", folder.address, "--parquet", "log.parquet")
+    zoray("ledger", folder.address, "--parquet", "log.parquet")
     assert pyarrow.parquet.read_table("log.parquet")["progress"].to_pylist() == [row["progress"] for row in rows]
-    titles, row = map(str.split, zoray("log", folder.address, "--last", "1").out.splitlines())
+    titles, row = map(str.split, zoray("ledger", folder.address, "--last", "1").out.splitlines())
     assert row[titles.index("progress")].startswith("10.4")
 
 
@@ -195,7 +195,7 @@ def test_a_copy_in_a_bucket_has_the_same_paces(folder: RunFolder, zoray: Zoray, 
     remote = s3.uri("runs", "tiny")
     assert zoray("copy", folder.address, "--to", remote).status == 0
     assert commits_of(RunFolder(remote)) == commits_of(folder)
-    for words in (["log", "--schedule"], ["log", "--json"], ["verify"]):
+    for words in (["ledger", "--schedule"], ["ledger", "--json"], ["verify"]):
         assert zoray(*words, remote).out == zoray(*words, folder.address).out != ""
     assert zoray("copy", remote, "--to", "back").status == 0
     assert Path("back/ledger/commits.bin").read_bytes() == (folder.ledger / "commits.bin").read_bytes()

@@ -52,11 +52,11 @@ def pasted(output):
         (ADAMW | {"privacy": {"epsilon": 8}}, 12, "privacy.parts=12"),
         ({"trainable": "calibrated"} | PIPELINE, 16, "directions=64 directions_per_pass=2 delay=1"),
         ({"trainable": "head", "task": WORDS}, 16, "directions=512 directions_per_pass=32"),
-        ({}, 8, "directions=32 directions_per_pass=4 find_rate=true"),
+        ({"find_rate": True}, 8, "directions=32 directions_per_pass=4"),
     ],
 )
 def test_the_keys_give_each_replica_work_and_change_nothing_else(write, keys, replicas, line):
-    path = write(keys | {"learning_rate": 1e-3} if keys else keys)
+    path = write(keys | {"learning_rate": 1e-3})
     before = load(path)
     (note,) = idle_notes(before, replicas)
     assert pasted(note) == line.split()

@@ -10,6 +10,8 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from tests.support.configs import by_spsa, inheriting, with_traits
+from zoray._core.schema.traits import Trait
 from launch._internal.preparing.plan import Machine
 from launch.cli import app
 from tests.support.tensor_sizes import SHAPES
@@ -24,7 +26,8 @@ WEIGHTS = 4 * (32000 * 4096 + 96 * 11008 * 4096)
 
 
 def config(model: str | Path = "m", **keys: Any) -> RunConfig:
-    return RunConfig(**{"model": str(model), "max_steps": 9, "task": {"kind": "causal_lm", "train": "t"}, **keys})
+    usual = {"model": str(model), "max_steps": 9, "task": {"kind": "causal_lm", "train": "t"}}
+    return RunConfig(**usual | by_spsa(keys))
 
 
 def test_where_the_weights_are() -> None:

@@ -1,4 +1,4 @@
-"""The parts of a plain run's pods, and of `zoray upload` and `download`, that need no cluster."""
+"""The parts of a plain run's pods, and of `zoray upload` and `--kubernetes`, that need no cluster."""
 
 from __future__ import annotations
 
@@ -97,14 +97,14 @@ def test_an_image_that_cannot_be_pulled_is_an_error_at_once(volume: Path, monkey
     state = {"waiting": {"reason": "ImagePullBackOff", "message": "no such tag"}}
     monkeypatch.setenv("POD", json.dumps({"status": {"phase": "Pending", "containerStatuses": [{"state": state}]}}))
     with pytest.raises(ResourceError, match=r"mine:1.*no such tag"):
-        zoray("download", "a", "--to", "model", "--image", "mine:1")
+        zoray("export", "a", "--kubernetes", "--to", "model", "--image", "mine:1")
     assert not volume.with_suffix(".pod").exists() and not Path("model").exists()
 
 
-def test_download_leaves_a_folder_with_files_alone(volume: Path) -> None:
+def test_export_leaves_a_folder_with_files_alone(volume: Path) -> None:
     write({"model/mine": "1"})
     with pytest.raises(RunError, match="not empty"):
-        zoray("download", "a", "--to", "model")
+        zoray("export", "a", "--kubernetes", "--to", "model")
     assert contents(Path("model")) == {"mine": "1"}
 
 
@@ -172,16 +172,6 @@ def test_a_new_head_follows_its_pods_from_the_size_that_the_run_had(tmp_path, mo
     assert new_head("second", config.model_copy(update={"replicas": 3})) == (3, [2])
 
 
-@pytest.mark.slow
-def test_a_log_is_downloaded_into_a_new_file(volume):
-    error = "The last start of a failed\n"
-    write({f"{volume}/runs/a/config.yaml": "", f"{volume}/runs/a/log.txt": "one\n", f"{volume}/runs/.a.error": error})
-    zoray("download", "a", "--log", "--to", "a.log")
-    assert Path("a.log").read_text() == f"one\n{error}" and not volume.with_suffix(".pod").exists()
-    with pytest.raises(RunError, match="exists already"):
-        zoray("download", "a", "--log", "--to", "a.log")
-    assert CliRunner().invoke(app, ["download", "b", "--log", "--to", "b.log"]).exit_code == 6
-    assert not Path("b.log").exists()
 
 
 @pytest.mark.slow
@@ -191,11 +181,11 @@ def test_logs_reads_a_volume(volume):
 
 
 @pytest.mark.release
-def test_export_on_kubernetes_brings_what_download_brings(volume):
+def test_export_on_kubernetes_brings_what_a_local_export_writes(volume):
     run = build_run(volume, max_steps=1)
     words = [run.name, f"--output-dir={run.output_dir}", "--step=1"]
     zoray("export", *words, "--kubernetes", "--to", "new")
-    zoray("download", *words, "--to", "old")
+    zoray("export", *words, "--to", "old")
     assert Path("new/model.safetensors").read_bytes() == Path("old/model.safetensors").read_bytes()
 
 

@@ -88,7 +88,7 @@ def test_the_run_waits_for_workers_and_not_kuberay(write, option, minutes):
 
 
 def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    job, inside = render(write(run_name="sst2", epsilon=0.01), "max_steps=9", "--image", "a/zoray:1", "--retries", "5")
+    job, inside = render(write(run_name="sst2", method="curvature", epsilon=0.01), "max_steps=9", "--image", "a/zoray:1", "--retries", "5")
     assert (inside["run_name"], inside["max_steps"], inside["epsilon"]) == ("sst2", 9, 0.01)
     assert inside["task"]["train"] == "train.jsonl" and str(tmp_path) not in str(inside)
     RunConfig.model_validate(inside)

@@ -15,13 +15,15 @@ from zoray.errors import ConfigError, ResourceError, RunError
 
 
 class Dashboard(JobServer):
-    """Offers `files` as the reply of every command, as 0.6.0 does. `streams` replaces what it sends for some."""
+    """Offers `files` as the reply of every command, each in one piece. `streams` replaces some."""
 
     def __init__(self, files, status=0):
         super().__init__("127.0.0.1:1")
         files = {"output.txt": b"wrote /head/m\n", **files}
         described = {name: (len(content), hashlib.sha256(content).hexdigest()) for name, content in files.items()}
-        files["index.json"] = json.dumps({"status": status, "path": "/head/m", "files": described}).encode()
+        pieces = {name: [(name, len(content), content.count(b"\n", 0, -1) + 1)] for name, content in files.items()}
+        index = {"status": status, "path": "/head/m", "files": described, "pieces": pieces}
+        files["index.json"] = json.dumps(index).encode()
         self.streams = {name: io.BytesIO(content) for name, content in files.items()}
         self.requests = []
         self.dashboard.retry_seconds = 0

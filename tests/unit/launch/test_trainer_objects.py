@@ -48,7 +48,7 @@ def test_data_and_code_go_into_the_task_and_imply_adamw():
     task = config.task
     assert task.eval and task.reward == task.tools and task.environment.endswith(":Game")
     assert (config.estimator, config.optimizer) == ("backprop", "adamw")
-    assert config_of(directions=4).estimator == "spsa"
+    assert config_of(method="curvature", directions=4).estimator == "spsa"
     assert config_of(optimizer="muon").optimizer == "muon"
 
 

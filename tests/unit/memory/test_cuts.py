@@ -6,6 +6,8 @@ from itertools import pairwise
 import pytest
 from hypothesis import given, settings, strategies
 
+from tests.support.configs import by_spsa, inheriting, with_traits
+from zoray._core.schema.traits import Trait
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.loading.dry_run import dry_run
@@ -18,8 +20,8 @@ WORDS = {"kind": "classification", "train": "t", "prompt": "{text}", "label_word
 
 
 def config(shards, trainable, task=TEXTS):
-    keys = {"model": "m", "max_steps": 1, "task": task, "estimator": "spsa", "trainable": trainable}
-    return RunConfig.model_validate(keys | {"memory": {"kind": "pipeline", "shards": shards}})
+    keys = {"model": "m", "max_steps": 1, "task": task, "trainable": trainable}
+    return RunConfig.model_validate(by_spsa(keys) | {"memory": {"kind": "pipeline", "shards": shards}})
 
 
 def test_the_shard_with_the_head_gets_fewer_blocks():

@@ -138,7 +138,7 @@ def test_snapshots_fit_any_memory(tiny_model: TinyModel, tmp_path: Path) -> None
 
 def test_shortage_of_memory_is_told_with_numbers_and_advice() -> None:
     task = {"kind": "causal_lm", "train": "t", "max_length": 16}
-    config = RunConfig.model_validate({"model": "m", "max_steps": 1, "task": task})
+    config = RunConfig.model_validate({"model": "m", "max_steps": 1, "task": task, "find_rate": True})
     with pytest.raises(RuntimeError) as caught:
         torch.empty(2**52)
     assert out_of_memory(caught.value) and out_of_memory(MemoryError())

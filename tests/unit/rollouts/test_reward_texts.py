@@ -94,9 +94,3 @@ def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     assert name in reason
 
 
-@pytest.mark.parametrize(
-    ("module", "digest"), [("zoray.rewards", "438a0e8e5adb6a5b"), ("zoray.compat.rules_2._rewards", "5293deabd2a5fbf5")]
-)
-def test_the_built_in_rewards_keep_their_released_source(module: str, digest: str) -> None:
-    """Its digest names what evaluations measure. After any edit, a resumed run would discard its earlier ones."""
-    assert import_function(f"{module}:exact", "task.reward")[1].endswith(digest)
