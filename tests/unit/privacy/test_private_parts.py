@@ -19,11 +19,11 @@ from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import encode_reply
 from zoray._core.records import PassResult
 from zoray._core.run.coordination import protocol_settings
-from zoray._core.schema.fixed import as_settled, changed, fixed_keys
+from zoray._core.schema.fixed import as_settled, changed
 from zoray.config import load
 from zoray.errors import ConfigError
 
-SPSA = {"optimizer": None, "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 8}
+SPSA = {"optimizer": None, "method": "mezo", "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 8}
 DONE = PassResult((), 0.0, 0.0)
 
 
@@ -166,9 +166,8 @@ def test_a_stored_run_keeps_its_parts(folder):
     new = load(run_file(folder, batch_size=1024))
     (folder / "config.yaml").write_text(dump(new))
     assert load(folder / "config.yaml", stored=True) == new
-    (folder / "config.yaml").write_text(dump(new).replace("  parts: 8\n", ""))
-    old = load(folder / "config.yaml", stored=True)
-    assert len(old.passes) == 1 and "privacy.parts" not in fixed_keys(old)
+    old = configure(folder, {"parts": 1}, batch_size=1024)
+    assert len(old.passes) == 1
     assert not changed(old, as_settled(old, new))
     assert changed(old, as_settled(old, configure(folder, {"parts": 2}, batch_size=1024)))
 

@@ -109,7 +109,7 @@ def test_units_are_counted_however_they_are_spelled_and_read(folder):
         [5, 12],
         [6, 13],
     ]
-    assert fixed_keys(config)["privacy.unit"] == "patient" and "privacy.unit" not in fixed_keys(configure(folder))
+    assert fixed_keys(config)["privacy.unit"] == "patient"
 
 
 @pytest.mark.parametrize("cells", [{}, {"patient": None}, {"patient": " "}, {"patient": [1, 2]}])

@@ -103,6 +103,7 @@ def test_the_keys_that_make_tokens_are_bound(folder, keys, monkeypatch):
 def test_all_keys_of_a_task_are_fixed_and_so_bound_unless_they_only_name_something():
     for section in TASKS.values():
         free = {name for name, field in section.model_fields.items() if field.json_schema_extra != {"fixed": True}}
+        free -= {"score_trained_rows"}  # a private run compares no held-out row with its training rows
         assert not section.has_targets or free <= {"train", "eval", "functions_dir", "template"}
 
 

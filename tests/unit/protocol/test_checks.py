@@ -75,14 +75,11 @@ def test_like_machines_that_do_not_repeat_each_other_get_the_tolerance_and_one_w
     assert not convicted and len(warnings) == 1
 
 
-@pytest.mark.parametrize(
-    ("version", "given", "shares"),
-    [("0.8.0", None, (0.03, 0.01)), ("0.7.0", None, (0.03, None)), ("0.8.0", 0.5, (0.5, None))],
-)
-def test_only_the_own_replicas_of_a_new_run_get_the_smaller_default_share(version, given, shares):
+@pytest.mark.parametrize(("given", "shares"), [(None, (0.03, 0.01)), (0.5, (0.5, None))])
+def test_only_a_runs_own_replicas_get_the_smaller_default_share(given, shares):
     keys = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 1, "method": "mezo"}
     config = RunConfig.model_validate({**keys, "learning_rate": 0.1, "check_share": given})
-    settings = protocol_settings(config, 0, {"identity": {"version": version}})
+    settings = protocol_settings(config, 0, {})
     assert (settings.check_share, settings.trusted_check_share) == shares
 
 

@@ -16,7 +16,7 @@ def test_the_copy_of_a_reward_model_in_a_bucket_keeps_its_name(tmp_path, monkeyp
     for name in ("config.json", "model.safetensors"):
         fsspec.filesystem("memory").pipe(f"{address}/{name}", b"{}")
     keys = {"model": str(MODEL), "max_steps": 1, "sites": {"north": {}}, "task": {"kind": "reward", "reward": address}}
-    config = RunConfig.model_validate(keys)
+    config = RunConfig.model_validate(keys | {"method": "evolution"})
     for _ in range(2):  # the second replica finds the copy
         confined = with_confined_models(config)
         assert not changed(config, confined) and confined.reward_names == ("scorer",)
