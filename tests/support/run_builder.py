@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.snapshots import save
 from tests.support.tiny_models import SENTENCES, make_model
@@ -25,6 +26,7 @@ from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"optimizer": "muon", "batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
@@ -107,6 +109,7 @@ def build_run(
     *,
     digest: bool = True,
     snapshots: tuple[int, ...] = (),
+    traits: tuple[Trait, ...] = (),
     **keys: Any,
 ) -> BuiltRun:
     """Run all steps of `write_config`'s configuration in this process and leave the folder of a finished run.
@@ -117,10 +120,11 @@ def build_run(
         kind: of the task.
         digest: record the digest of the last step, as a run does that ends in order.
         snapshots: steps to save snapshots of.
+        traits: with which an earlier release would have begun it.
         keys: of the configuration.
     """
     path = write_config(folder, model, kind, **keys)
-    config = load(path)
+    config = with_traits(load(path), *traits) if traits else load(path)
     run = RunFolder.create(config, path.stem)
     run.log.write_text("done: all steps are committed\n")
     local = LocalRun(config)
