@@ -137,11 +137,6 @@ def _whole_reply(choice: Any) -> str:
     return _reply(choice)
 
 
-async def ask_to_compare(prompt: _Text, first: _Text, second: _Text, criteria: str | None) -> Any:
-    """Ask once for one word, and return the server's choice."""
-    return await _chat(await _server(), [_question(prompt, first, second, criteria) + _IN_ONE_WORD])
-
-
 def _question(prompt: _Text, first: _Text, second: _Text, criteria: str | None) -> str:
     texts = {"prompt": _as_text(prompt), "first": _as_text(first), "second": _as_text(second)}
     return _QUESTION.format(criteria=criteria or _CRITERIA, **texts)

@@ -23,13 +23,12 @@ from launch._internal.kubernetes import archive
 from launch._internal.kubernetes.templates import VOLUME, Object, PodOptions, container, read_ray_job, worker_group
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import is_private_file
-from launch._internal.stored.summary import read_log
 from zoray._core.config.load import RunFile
 from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.schema import RunConfig
 from zoray._core.system.deleting import remove_empty
 from zoray._core.system.file_clients import as_pattern
-from zoray._core.system.files import create_file, is_uri
+from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
 
 _KILLED = 137
@@ -198,22 +197,6 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
         what = f"{to} cannot be written: {error.strerror}."
         raise RunError(what, where="--to", advice="name a new folder on a disk with room") from error
     print(f"{run} is in {to}")
-
-
-def download_log(run: str, output_dir: str, to: Path, pod: VolumePod | None) -> None:
-    """Copy a run's log into a new file of this machine. `pod` reads the volume; a run in a bucket needs none."""
-    to = to.expanduser()
-    if to.exists():
-        raise RunError(f"{to} exists already.", where="--to", advice="name a new file")
-    log = read_log(run, output_dir) if pod is None else log_on_volume(run, output_dir, pod)
-    try:
-        to.parent.mkdir(parents=True, exist_ok=True)
-        with create_file(to) as file:
-            file.write(log)
-    except OSError as error:
-        what = f"{to} cannot be written: {error.strerror}."
-        raise RunError(what, where="--to", advice="name a new file on a disk with room") from error
-    print(f"the log of {run} is in {to}")
 
 
 def log_on_volume(run: str, output_dir: str, pod: VolumePod) -> bytes:

@@ -93,7 +93,7 @@ def as_our_keys(keys: Mapping[str, Any], base: Mapping[str, Any]) -> dict[str, A
         if others and not (key == "dtype" and str(ours[key]).removeprefix("torch.") == value):
             raise ConfigError(f"{name} sets {key}, and {others[0]} is given too.", where=name, advice="Keep one.")
         ours[key] = value
-    # A trainer's script takes AdamW for granted, and a call without the key would be a run of SPSA.
+    # A trainer's script takes AdamW for granted, also for a trainable that would choose SPSA.
     is_ported = any(name in (*_RENAMED, "peft_config", "quantization_config") for name, _, _ in moved)
     if is_ported and not base and "optimizer" not in ours:
         optimizer = GivenKeys(ours | {"optim": "adamw"}, Path()).optimizer

@@ -222,21 +222,18 @@ def open_examples(
     fingerprint: str,
     make: Callable[[], Iterable[Example]],
     warnings: Sequence[str] = (),
-    folder: str = "tokenized",
-    mode: int = FOLDER_MODE,
     cache: Cache | None = None,
 ) -> Examples:
     """Return the examples of that fingerprint. They are made if neither this machine nor the run has them yet.
 
     Args:
         warnings: What is stored with them. It may grow while they are made.
-        folder, mode: Name and permissions of the folder in which they are cached.
         cache: Their cache, if the caller has made it.
 
     Raises:
         DataError: The cache folder cannot be written, or whatever `make` raises.
     """
-    cache = cache or Cache(cache_root() / folder / fingerprint, mode)
+    cache = cache or Cache(cache_root() / "tokenized" / fingerprint, FOLDER_MODE)
     with _writing(cache):
         return Examples(cache.index_path, cache.open(make, warnings), cache)
 

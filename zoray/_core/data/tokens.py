@@ -166,26 +166,22 @@ def encode_answers(
     max_length: int,
     reserved: int = 0,
     beginning: int = 0,
-    templated: bool = False,
     whole_words: bool = False,
     one_bos: bool = False,
-    spaced: bool = True,
 ) -> list[Example]:
     """Return the `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
 
-    Both are tokenized together, with a space between them unless the prompt ends in white space. The answer begins with
-    the first token that the prompt alone does not have. A long prompt loses what comes first, but not the
-    BOS token; a long answer loses its end, and leaves the prompt half of the tokens.
+    Both are tokenized together. The answer begins with the first token that the prompt alone does not have. A long
+    prompt loses what comes first, but not the BOS token; a long answer loses its end, and leaves the prompt half of the
+    tokens.
 
     Args:
         texts: Prompt, answer, and the place of the row for messages.
         reserved: Number of tokens that must remain free behind the prompt.
         beginning: Length of the few-shot prefix, which is never cut.
-        templated: Whether texts come from a chat template, which has put in all spaces and special tokens.
         whole_words: Whether no token has parts of two words. So an answer is tokenized once for all prompts that
             end in the same word.
         one_bos: Whether to leave out the tokenizer's BOS token where a prompt spells one out.
-        spaced: Whether a space comes between a prompt and its answer where they have none.
 
     Raises:
         DataError: An answer has no token that could be predicted.
@@ -194,13 +190,10 @@ def encode_answers(
     # What the tokens of an answer may depend on. One prompt stands for all with the same context.
     contexts = {prompt: _last_word(prompt) if whole_words else prompt for prompt in prompts}
     representatives = {(contexts[prompt], answer): prompt for prompt, answer, _ in texts}
-    joined = [
-        join(prompt, answer) if spaced and not templated else prompt + answer
-        for (_, answer), prompt in representatives.items()
-    ]
-    prompt_rows = token_ids(tokenizer, prompts, special=not templated)
-    joined_rows = token_ids(tokenizer, joined, special=not templated)
-    if not templated and closes_texts(tokenizer):
+    joined = [prompt + answer for (_, answer), prompt in representatives.items()]
+    prompt_rows = token_ids(tokenizer, prompts, special=True)
+    joined_rows = token_ids(tokenizer, joined, special=True)
+    if closes_texts(tokenizer):
         prompt_rows = [row[:-1] for row in prompt_rows]
         joined_rows = [row[:-1] for row in joined_rows]
     bos = tokenizer.bos_token_id

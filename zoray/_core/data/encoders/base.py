@@ -285,7 +285,6 @@ class Encoder(Generic[_Section]):
                 self.prefix_length,
                 whole_words=whole_words,
                 one_bos=Trait.DOUBLE_BOS not in self.traits,
-                spaced=False,
             )
         return [
             example if kept == pair else {**example, "cut": [1]}
