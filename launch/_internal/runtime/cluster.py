@@ -17,7 +17,6 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
@@ -166,13 +165,9 @@ def _init(address: str | None, **options: Any) -> None:
     """Join the Ray at an address, or without one start a Ray. Raise `Overdue` if that hangs."""
     import ray
 
-    from zoray._core.system.files import close_to_others
-
     with time_limit(_HANG_TIMEOUT, f"error: {_no_ray(address, Overdue())}"):
         # Without "local", Ray would join a cluster that `ray start` has left on this machine.
-        context: Any = ray.init(address=address or "local", **options)
-    if address is None:  # Ray's logs have what workers print, and its object store spills there
-        close_to_others(Path(context.address_info["session_dir"]))
+        ray.init(address=address or "local", **options)
 
 
 def _no_ray(address: str | None, error: Exception | Overdue) -> ResourceError:

@@ -24,7 +24,7 @@ def is_running(process):
 
 
 @pytest.fixture
-def starts(tmp_path, monkeypatch):
+def starts(monkeypatch):
     """`starts(*outcomes)` sets how each `ray.init` ends, and returns a list that gets each one's raylet and agent."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
@@ -58,7 +58,6 @@ def starts(tmp_path, monkeypatch):
                     time.sleep(600)
             if outcome != "up":
                 raise Exception("The current node timed out during startup.")
-            return Mock(address_info={"session_dir": str(tmp_path)})
 
         monkeypatch.setattr(ray, "init", init)
         return attempts
@@ -116,9 +115,9 @@ def test_a_hang_that_python_cannot_interrupt_ends_with_the_message():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere Ray ignores TMPDIR")
 @pytest.mark.parametrize(("folder", "moved"), [("/scratch/7", None), ("/scratch/" + "é" * 20, "/tmp")])
-def test_a_tmpdir_that_is_too_long_for_sockets_is_not_used(starts, monkeypatch, tmp_path, folder, moved):
+def test_a_tmpdir_that_is_too_long_for_sockets_is_not_used(starts, monkeypatch, folder, moved):
     os.environ.pop("RAY_TMPDIR", None)
     os.environ["TMPDIR"] = folder
-    monkeypatch.setattr(ray, "init", Mock(return_value=Mock(address_info={"session_dir": str(tmp_path)})))
+    monkeypatch.setattr(ray, "init", Mock())
     cluster.start_local_ray()
     assert (os.environ.get("RAY_TMPDIR"), os.environ["TMPDIR"]) == (moved, folder)
