@@ -86,6 +86,12 @@ def test_an_open_cache_is_closed_and_keeps_the_group_of_its_volume():
     assert mode(folder) == 0o2770
 
 
+def test_an_open_run_is_closed_when_a_coordinator_starts(copied):
+    copied.path.chmod(0o755)
+    copied.store.keep_token("made-up")
+    assert mode(copied.path) == 0o750
+
+
 def test_delete_leaves_the_tokens_that_another_run_uses(zoray, copied, tmp_path):
     other = shutil.copytree(copied.path, tmp_path / "runs" / "other")
     own = cache_tokens("own", copied.path, tmp_path / "runs" / "removed-by-hand")

@@ -40,7 +40,7 @@ from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import FolderMailboxes, Mailboxes
 from zoray._core.system import direct_http
 from zoray._core.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
-from zoray._core.system.files import flush_to_disk, make_folder, nearest_existing, new_files
+from zoray._core.system.files import close_to_others, flush_to_disk, make_folder, nearest_existing, new_files
 from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
@@ -229,6 +229,7 @@ class FolderStore(RunStore):
         return term.job.encode() in (self.read("lock") or b"")
 
     def keep_token(self, token: str) -> None:
+        close_to_others(self.path)  # the folder may be open, and its state and its log get the page's token
         self.remove(TOKEN, Proof.of_job(self.path))
         with open(os.open(self.path / TOKEN, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(token)
@@ -257,11 +258,10 @@ class FolderStore(RunStore):
         if urlsplit(url).hostname == "127.0.0.1" and state.get("host") != socket.gethostname():
             return self._ask_by_file(request, timeout, f"it listens only on its own machine, {state.get('host')}")
         try:
-            headers = {"Authorization": f"Bearer {(self.path / TOKEN).read_text()}"}
+            token = state.get("page_token") if request["path"] == "/status" else (self.path / TOKEN).read_text()
+            headers = {"Authorization": f"Bearer {token}"}
             return direct_http.request("GET", url, headers=headers, timeout=timeout).content
         except PermissionError as error:
-            if request["path"] == "/status":  # the owner's group may see the run, but not read its token
-                return self._ask_by_file(request, timeout, "only its owner can read its token")
             raise RunError(f"Only the owner of {self.path.name} can change it.", where=self.locate(TOKEN)) from error
         except OSError as error:
             raise NoReply(str(direct_http.root_cause(error)), retry=True) from error

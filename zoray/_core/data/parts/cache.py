@@ -54,7 +54,7 @@ class Cache:
         """
         for folder in (self.folder.parent, self.folder):
             folder.mkdir(mode=self.mode, parents=True, exist_ok=True)
-        close_to_others(self.folder.parent)  # it may be older than this release, with the tokens of earlier runs
+        close_to_others(self.folder.parent)  # it may be open, with the tokens of other runs
         with self._locked():
             note_use(self.folder)
             index = self._find_here()
