@@ -20,7 +20,7 @@ CLASSES = TEXTS | {"task": {"kind": "classification", "train": "classes.jsonl"}}
 PRIVATE = {
     "model": "model",
     "max_steps": 5,
-    "task": {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body"},
+    "task": {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body", "max_length": 64},
     "privacy": {"epsilon": 3},
 }
 ADAMW, CALIBRATED, HEAD = RECIPES

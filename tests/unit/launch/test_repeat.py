@@ -11,7 +11,13 @@ import pytest
 
 from launch._internal.training import alike, repeat, train
 from launch._internal.training.train import Stopped
-from tests.support.run_builder import BuiltRun, build_run, write_config
+from tests.support.configs import with_traits
+from tests.support.continuing import begun_run
+from tests.support.paths import MODEL
+from tests.support.run_builder import BuiltRun, build_run, write_config, write_data
+from zoray._core import __version__
+from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.schema.traits import Trait
 from zoray._core.config.load import load
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.run.folder import RunFolder
@@ -242,3 +248,50 @@ def test_or_join_joins_the_job_that_has_won_the_lock(built, monkeypatch):
     alike.train_or_join(*words(built))
     lock.release()
     assert joined == [built.folder.path]
+
+
+BEGUN_WITH = [
+    ["learning_rate=0.123", "batch_size=5", "trainable.lora.r=3", "task.max_length=9"],
+    ["method=curvature", "directions=6"],
+    ["find_rate=true"],
+]
+
+
+@pytest.fixture
+def continued(tmp_path, monkeypatch):
+    """Return a run with more keys than its file has, and the configuration with which the file continues it."""
+    task = {"kind": "causal_lm", "train": write_data(tmp_path, "causal_lm")["train"]}
+    path = tmp_path / "run.yaml"
+    path.write_text(dump_yaml({"model": str(MODEL), "task": task, "max_steps": 5}))
+    configs = []
+    monkeypatch.setattr(repeat, "continue_run", lambda folder, config: configs.append(config))
+
+    def continued(release, begun_with, *overrides, traits=()):
+        folder = begun_run(with_traits(load(path, begun_with), *traits), tmp_path / "runs", release)
+        repeat.train_or_resume(str(path), [f"run_name={folder.name}", f"output_dir={tmp_path / 'runs'}", *overrides])
+        return folder.config(), configs.pop()
+
+    return continued
+
+
+@pytest.mark.parametrize("begun_with", BEGUN_WITH, ids=" ".join)
+def test_a_run_of_another_release_keeps_all_keys_that_the_file_does_not_write(continued, begun_with):
+    begun, config = continued("0.1.0", begun_with, "replicas=7", traits=[Trait.SEEDED_HEAD])
+    assert not changed(begun, config) and (config.replicas, config.traits) == (7, {Trait.SEEDED_HEAD})
+
+
+@pytest.mark.parametrize("begun_with", BEGUN_WITH, ids=" ".join)
+def test_within_a_release_a_key_that_has_left_the_file_makes_another_run(continued, begun_with):
+    with pytest.raises(RunError, match="would become"):
+        continued(__version__, begun_with)
+
+
+@pytest.mark.parametrize("written", ["batch_size=7", "task.max_length=11", "method=curvature", "learning_rate=0.5"])
+def test_a_written_key_must_be_that_of_a_run_of_another_release(continued, written):
+    with pytest.raises(RunError, match="would become"):
+        continued("0.1.0", BEGUN_WITH[0], written)
+
+
+@pytest.mark.parametrize("written", ["batch_size=5", "task.max_length=9", "trainable=lora", "trainable.lora.r=3"])
+def test_a_written_key_leaves_the_other_keys_of_its_section_to_the_run(continued, written):
+    assert not changed(*continued("0.1.0", [*BEGUN_WITH[0], "trainable.lora.lora_alpha=5"], written))

@@ -31,7 +31,7 @@ from zoray.errors import LedgerError, RunError
 def ledger(tmp_path: Path) -> Ledger:
     """Six commits."""
     base = new_replica()
-    identity = {"base": f"{base.base_digest():016x}", "layout": base.layout.identity}
+    identity = {"base": f"{base.base_digest(by_index=False):016x}", "layout": base.layout.identity}
     made = Ledger.create(tmp_path / "ledger", {"identity": identity})
     for step in range(6):
         made.append(make_commit(step, 2.0**-9, 1.0, 1.0, [40 * k - 50 for k in range(3)], made.head))

@@ -11,7 +11,7 @@ from zoray._core.schema.conflicts import CONFLICTS
 TEXTS = {
     "model": "model",
     "max_steps": 20,
-    "task": {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body"},
+    "task": {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body", "max_length": 64},
 }
 PAIRS = TEXTS | {"task": {"train": "pairs.jsonl"}}
 
@@ -35,7 +35,7 @@ def test_every_feature_has_a_conflict_and_every_conflict_has_advice():
     [
         (TEXTS | {"optimizer": "muon", "delay": 1}, ["delay"]),
         (TEXTS | {"optimizer": "muon", "delay": 1, "trainable": "full"}, ["delay", "trainable"]),
-        (TEXTS | {"estimator": "backprop", "privacy": {"epsilon": 3}}, ["privacy", "estimator"]),
+        (TEXTS | {"optimizer": "muon", "privacy": {"epsilon": 3}}, ["privacy", "optimizer"]),
         (PAIRS | {"optimizer": "adamw", "trainable": "bias_and_norm"}, ["trainable"]),  # the data have chosen DPO
     ],
 )

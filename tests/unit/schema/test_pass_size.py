@@ -23,8 +23,9 @@ from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
 from zoray.errors import RunError
 
-SPSA = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}
-GRPO = SPSA | {"optimizer": "adamw", "batch_size": 16}
+REWARDS = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}
+SPSA = REWARDS | {"method": "evolution"}
+GRPO = REWARDS | {"optimizer": "adamw", "batch_size": 16}
 VLLM = SPSA | {"task": SPSA["task"] | {"engine": "vllm"}, "trainable": {"lora": {"r": 16}}}
 GENERATION = {"kind": "generation", "train": "t", "prompt": "{question}", "answer": "answer"}
 
@@ -51,7 +52,7 @@ GENERATION = {"kind": "generation", "train": "t", "prompt": "{question}", "answe
         (SPSA | {"memory": {"max_tokens": 4096}}, 8),
         (SPSA | {"gpus_per_replica": 0}, 8),
         (VLLM | {"replicas": 1, "directions": 256}, 16),
-        (SPSA | {"replicas": 1, "trainable": "calibrated", "task": GENERATION}, 8),
+        (REWARDS | {"replicas": 1, "trainable": "calibrated", "task": GENERATION}, 8),
     ],
 )
 def test_the_default(keys, size):

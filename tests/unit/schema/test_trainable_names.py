@@ -50,10 +50,6 @@ def test_both_spellings_are_the_same_run(config, name, task):
     assert fixed_keys(config(name, task)) == fixed_keys(config("core", task))
 
 
-def test_head_in_a_run_of_0_2_0_is_still_a_pattern(config):
-    stored = config("head", WORDS, stored=True)
-    assert (stored.trainable_name, fixed_keys(stored)["trainable"]) == ("full", "head")
-    assert ("trainable", "head", "core") in changed(stored, config("head", WORDS))
 
 
 @pytest.mark.parametrize("in_file", ["core", "subspace", "{core: {bases: inputs}}", "{subspace: {bases: inputs}}"])

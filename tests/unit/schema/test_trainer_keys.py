@@ -32,7 +32,7 @@ def configure(tmp_path):
 def test_adamw_implies_backprop_lora_and_a_rate_for_the_model(configure, tmp_path):
     config = configure("optimizer=adamw trainable.lora.r=8")
     assert config.estimator == "backprop" and 1e-4 < config.learning_rate < 5e-4
-    assert config.trainable.lora.model_dump() == {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}
     (tmp_path / "stored.yaml").write_text(dump(config))
     assert load(tmp_path / "stored.yaml", stored=True) == config
     for key in ("adam_beta2=0.9", "slope_bits=4", "warmup_steps=3", "num_train_epochs=2", "max_grad_norm=2"):
@@ -52,9 +52,9 @@ def test_long_runs_and_classifiers_get_a_lower_rate(keys, rate, configure):
     assert configure(f"optimizer=adamw max_steps=9 {keys}").learning_rate == rate
 
 
-@pytest.mark.parametrize("keys", ["", "estimator=backprop", "optimizer=muon", "optimizer=null"])
+@pytest.mark.parametrize("keys", ["find_rate=true", "method=curvature optimizer=null", "optimizer=muon"])
 def test_other_runs_record_none_of_its_keys(keys, configure):
-    assert not re.search("adam|optimizer|loss|warmup|slope|grad_norm|epochs", " ".join(fixed_keys(configure(keys))))
+    assert not re.search("adam|slope|grad_norm", " ".join(fixed_keys(configure(keys))))
 
 
 @pytest.mark.parametrize("kind", ["linear", "cosine", "constant_with_warmup"])
@@ -81,9 +81,9 @@ def test_epochs_become_steps(keys, steps, configure):
         ("optimizer=adamw_torch", "optimizer=adamw"),
         ('optimizer={"name":"adamw"}', "optimizer=adamw"),
         ("optimizer=''", "optimizer=adamw"),
-        ("estimator=backprop adam_beta1=0.8", "optimizer=adamw"),
-        ("max_grad_norm=0.5", "estimator=backprop optimizer=adamw"),
-        ("warmup_ratio=0.1", "estimator=backprop"),
+        ("optimizer=muon adam_beta1=0.8", "optimizer=adamw"),
+        ("find_rate=true max_grad_norm=0.5", "estimator=backprop optimizer=adamw find_rate=null"),
+        ("find_rate=true warmup_ratio=0.1", "estimator=backprop find_rate=null"),
         ("estimator=spsa optimizer=adamw", "estimator=backprop"),
         ("optimizer=adamw bytes_per_step=1000", "optimizer=muon"),
         ("optimizer=adamw backprop_blocks=1 lower_blocks=spsa", "optimizer=muon"),

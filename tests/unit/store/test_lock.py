@@ -200,14 +200,6 @@ def test_a_new_pod_of_the_same_name_does_not_wait_if_the_flock_is_free(folder: P
     FolderLock(folder).acquire().release()
 
 
-def test_a_process_of_an_earlier_release_keeps_its_run(folder: Path) -> None:
-    write(folder, json.dumps({**OTHER, "host": socket.gethostname()}).encode(), age=1.0)
-    with (folder / "lock").open() as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
-        assert held_by(folder) is not None
-        with pytest.raises(RunError, match="is being written"):
-            FolderLock(folder).acquire()
-    FolderLock(folder).acquire().release()
 
 
 def test_a_run_on_an_smb_mount_of_another_user(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ def task_with(identity, folder):
     settings = RewardTask.model_construct(
         kind="reward", reward=identity.partition(SOURCE)[0], functions_dir=str(folder)
     )
-    task = Mock(settings=settings, eval_size=2, _held_out=SimpleNamespace(digest="rows"))
+    task = Mock(settings=settings, eval_size=2, _left_out=0, _held_out=SimpleNamespace(digest="rows"))
     task.objective.identity = identity
     task.eval_digest = Task.eval_digest.fget(task)
     return task
