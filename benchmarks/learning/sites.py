@@ -50,7 +50,7 @@ def measure(data: Path, folder: Path) -> list[Figure]:
     sites = {site: {"train": str(folder / f"{site}.jsonl"), "eval": held_out} for site in CLASSES}
     for site, classes in CLASSES.items():
         Path(sites[site]["train"]).write_text("".join(line for line in lines if json.loads(line)["label"] in classes))
-    task = {"labels": list(range(6))}
+    task = {"labels": list(range(6)), "max_length": 128}
     apart = accuracies({"task": task, "sites": sites, "batch_size": PER_SITE}, folder)
     task |= {"train": str(data / "train.jsonl"), "eval": held_out}
     pooled = accuracies({"task": task, "batch_size": PER_SITE * len(sites)}, folder)
