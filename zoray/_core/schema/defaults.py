@@ -133,7 +133,7 @@ def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Map
     elif "method" in ESTIMATORS[owner].keys and not (given.get("method") or given.get("find_rate")):
         if hiding_key(given):  # the recipes of SPSA would store features of rows
             settings["method"] = "mezo" if given.get("privacy") else "grouped"
-        elif not _has_spsa_trainable(given):
+        elif not has_spsa_trainable(given):
             settings["trainable"] = "calibrated"
     in_the_way = [name for name in _implying_keys() if given.get(name) and name not in ESTIMATORS[owner].keys]
     changes = [f"{name} to {value}" for name, value in settings.items()] + [f"leave {name} out" for name in in_the_way]
@@ -143,17 +143,18 @@ def _change_of_estimator(key: str, owner: str, optimizer: str | None, given: Map
 def _estimator_name(given: Mapping[str, Any]) -> str:
     """Return the estimator that a file names or implies. Only a name implies one, and never a number."""
     implied = (name for key, name in _implying_keys().items() if given.get(key) not in (None, False))
-    return str(given.get("estimator") or next(implied, "spsa" if _has_spsa_trainable(given) else "backprop"))
+    return str(given.get("estimator") or next(implied, "spsa" if has_spsa_trainable(given) else "backprop"))
 
 
-def _has_spsa_trainable(given: Mapping[str, Any]) -> bool:
+def has_spsa_trainable(given: Mapping[str, Any]) -> bool:
+    """Return whether a file's `trainable` is one that chooses SPSA."""
     name = trainable_name(given.get("trainable"), classifies=section_of(given.get("task")).classifies)
     return bool(TRAINABLES[name].chooses_spsa)
 
 
 def _require_method(given: Mapping[str, Any], estimator: str) -> None:
     """Refuse a file that asks for SPSA, or sets one of its keys, and says neither a method nor a recipe."""
-    if any(given.get(key) for key in _implying_keys()) or _has_spsa_trainable(given):
+    if any(given.get(key) for key in _implying_keys()) or has_spsa_trainable(given):
         return
     of_spsa = [key for key in ESTIMATORS["spsa"].keys if key in unused_keys(given) and given.get(key)]
     if estimator != "spsa" and (given.get("estimator") or not of_spsa):

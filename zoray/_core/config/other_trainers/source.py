@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 from zoray._core.config.recognize import from_keys
 from zoray._core.config.yaml12 import Keys, in_yaml
 from zoray._core.lookup.registry import OPTIMIZERS
-from zoray._core.schema.defaults import unused_keys
+from zoray._core.schema.defaults import has_spsa_trainable, unused_keys
 from zoray._core.schema.reward_keys import SCORING_KEYS
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import TaskSection
@@ -268,12 +268,13 @@ class GivenKeys:
         is_first_order = self.data.get("trainer") in FIRST_ORDER or self.data.get("zero_order_optim") is False
         is_asked |= is_first_order
         is_open = not is_first_order and estimator != "backprop" and named is None and self.data.get("loss") is None
-        suits_spsa = not is_asked or self.data.keys() & _OF_SPSA or trainable in ("head", "core", "subspace")
+        suits_spsa = self.data.keys() & _OF_SPSA or trainable in ("head", "core", "subspace")
+        suits_spsa = suits_spsa or (not is_asked and (self.data.get("find_rate") or has_spsa_trainable(self.data)))
         if estimator == "spsa" or self.spsa_method or (is_open and suits_spsa):
             return _SPSA
         if isinstance(named, str) and (named in OPTIMIZERS or ":" in named) and not self.is_foreign:
             return next((known for known in (_ADAMW, _MUON) if known.name == named), Optimizer(named))
-        return _ADAMW if is_asked and trainable != "full" else _MUON
+        return _MUON if trainable == "full" else _ADAMW
 
     @property
     def asks_for_lora(self) -> bool:
