@@ -78,8 +78,7 @@ def ledger(
 ) -> None:
     """Show the steps in a run's ledger."""
     words = as_words(json=as_json, last=last, schedule=schedule, trust=trust)
-    # A head of any release knows the command as `log`.
-    if read_on_cluster(address, output_dir, "log", [run], words, ("--parquet", parquet) if parquet else None):
+    if read_on_cluster(address, output_dir, "ledger", [run], words, ("--parquet", parquet) if parquet else None):
         return
     from launch._internal.watching import log
 

@@ -25,7 +25,6 @@ _READERS = (
     "copy",
     "migrate",
     "ledger",
-    "log",
     "plot",
     "delete",
 )
