@@ -91,8 +91,6 @@ jobs:
           - {target: simulate MINUTES=30}
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # the previous release's tests come from its commit
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"

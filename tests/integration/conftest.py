@@ -60,6 +60,7 @@ def inputs(tmp_path_factory: pytest.TempPathFactory) -> Inputs:
     base = {
         "model": str(make_model("gpt2", folder)),
         "task": {"kind": "causal_lm", **data},
+        "method": "curvature",
         "max_steps": 6,
         "directions": 4,
         "per_direction_batch_size": 2,

@@ -69,7 +69,7 @@ def first_ledger(cluster: Cluster) -> bytes:
 
 
 def start_first(cluster: Cluster) -> None:
-    cluster.write_run(max_steps=STEPS, directions=6, per_direction_batch_size=2)
+    cluster.write_run(method="curvature", max_steps=STEPS, directions=6, per_direction_batch_size=2)
     (cluster.volume / "slow").touch()
     cluster.run("zoray upload run.yaml")
     cluster.apply(*cluster.render(RUN))
@@ -218,7 +218,7 @@ def test_the_workers_end_with_the_run(cluster: Cluster) -> None:
     wait_for(lambda: not cluster.get("pods -l app.kubernetes.io/component=worker")["items"], "the workers' end")
     cluster.apply(*cluster.render(RUN))
     assert workers(cluster) == 0
-    cluster.run("zoray download first --log --to first.log")
+    cluster.run("zoray logs first --kubernetes > first.log")
     assert (cluster.laptop / "first.log").read_bytes() == cluster.file("first", "log.txt") != b""
     assert cluster.commits("first") == STEPS
 
