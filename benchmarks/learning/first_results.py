@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support.common import MODEL
+from benchmarks.support.common import ALL_HELD_OUT, MODEL
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import load
@@ -65,7 +65,7 @@ def of_recipe(case: str, model: str, recipe: str, train: Rows, test: Rows) -> Fi
                 csv.writer(file).writerows([("text", "label"), *rows])
         path = Path(folder, "run.yaml")
         path.write_text(f"model: {model}\ntask: {{train: train.csv, eval: test.csv}}\n{RECIPES[recipe]}\n")
-        config = load(path, ["max_eval_samples=null"])
+        config = load(path, ["max_eval_samples=null", ALL_HELD_OUT])
         task = load_task(config, load_tokenizer(config.model_keys))
         loaded = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
         began = time.process_time()

@@ -56,7 +56,7 @@ def write_run(data: Path, name: str, folder: Path) -> Path:
             columns = list(enumerate(("rejected", "chosen")))
             rows = [{"text": pair[column], "label": label} for pair in rows for label, column in columns]
         (folder / f"{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows[:count]))
-    task = TASKS[name] | {"examples": 0, "train": "train.jsonl", "eval": "validation.jsonl"}
+    task = TASKS[name] | {"score_trained_rows": True, "train": "train.jsonl", "eval": "validation.jsonl"}
     path = folder / "run.yaml"
     path.write_text(json.dumps({"model": MODEL, "task": task, "trainable": "head"}))
     return path
@@ -115,7 +115,7 @@ def measure(name: str, path: Path) -> Iterator[Figure]:
     yield Figure(f"{name}-head", accuracy=result.accuracy, loss=result.loss, seconds=of_head, reading=reading)
     yield regression(name, run)
     if name == "trec":
-        run = LocalRun(load(path, [LORA, f"max_steps={task.train_size // BATCH_SIZE}"]))
+        run = LocalRun(load(path, ["method=curvature", LORA, f"max_steps={task.train_size // BATCH_SIZE}"]))
         started = time.process_time()
         list(lora_steps(run.config, run.model, run.task, PEFT_RATE, BATCH_SIZE, packed=True))
         seconds = time.process_time() - started

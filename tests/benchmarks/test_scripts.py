@@ -63,7 +63,6 @@ ARGUMENTS = {
     "size.summers": ["--rank 1 --replicas 8 4 --steps 1"],
     "size.summing": ["--rounds 1"],
     "size.throughput": [""],
-    "speed.beside_release": ["TREE gap", "TREE steps DATA"],
     "speed.host_time": [""],
     "speed.larger_model": ["DATA"],
     "speed.optimizer_share": ["DATA"],
@@ -74,6 +73,7 @@ ARGUMENTS = {
     "spsa.calibrated": ["DATA FOLDER"],
     "spsa.directions": ["DATA"],
     "spsa.example": [""],
+    "spsa.few_shot": ["DATA"],
     "spsa.head": ["DATA"],
     "spsa.memory": ["DATA --trainable subspace --rounds 1"],
     "spsa.mezo_table": ["DATA FOLDER --passes 600"],
@@ -82,7 +82,7 @@ ARGUMENTS = {
     "spsa.step": [""],
     "spsa.zeroth_order": ["DATA FOLDER"],
 }
-"""The arguments of each command. FOLDER is a new one, TREE the checkout, and the rest is made by `make_tree`."""
+"""The arguments of each command. FOLDER is a new one, and the rest is made by `make_tree`."""
 
 NEEDS_ROOT = {
     "elasticity.kubernetes": "a Kubernetes node",
@@ -156,7 +156,7 @@ def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch
     skip_without_tools(script)
     if script.startswith("elasticity"):  # these kill machines, and fork servers with them
         monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
-    places = {"FOLDER": tmp_path / "work", "TREE": ROOT}
+    places = {"FOLDER": tmp_path / "work"}
     words = [places.get(word, word) for word in arguments.split()]
     log = tmp_path / "output.txt"
     with log.open("w") as output:
