@@ -173,7 +173,8 @@ def _in_place_of(arguments: Any, has_adapters: bool) -> str:
     for name, advice in conversion.advised:
         if advice.effect != "same" and name in (*settings, "use_peft", "per_device_train_batch_size"):
             lines.append(f"  - {'no peft_config' if name == 'use_peft' else name}: {advice.note}")
-    lines += [f"  - {name}: None has no counterpart." for name, value in settings.items() if value is None]
+    for name in (name for name, value in settings.items() if value is None):
+        lines.append(f"  - {name}: None {'is the default here' if name == 'max_length' else 'has no counterpart'}.")
     needless = [name for name, advice in conversion.advised if advice.effect == "same" and not advice.write]
     if needless := [name for name in needless if settings.get(name) is not None]:
         lines.append(f"  - without effect on what is learned: {', '.join(needless)}")

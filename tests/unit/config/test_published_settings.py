@@ -13,7 +13,7 @@ from zoray._core.config.yaml12 import dump_yaml, parse
 from zoray._core.schema.prompt import render
 
 ROW = {"sentence": "Fine.", "text": "Who?", "premise": "It rains.", "hypothesis": "It is wet.", "label": 1}
-DATA = {"task": {"train": "labels.jsonl", "eval": "labels.jsonl"}}
+DATA = {"task": {"train": "labels.jsonl", "eval": "labels.jsonl", "score_trained_rows": True}}
 REWARD = {"task": {"train": "prompts.jsonl", "reward": "zoray.rewards:exact"}}
 
 
@@ -40,7 +40,10 @@ OURS = {"model": "model", "max_steps": 20, "task": DATA["task"] | {"template": "
 MEZO = "estimator=spsa method=mezo directions=1 epsilon=1e-3 "
 ON_OPT = MEZO + "learning_rate=1e-7 per_direction_batch_size=16 dtype=float16 task.template=sst2 "
 PRIVATE = "dpzero dpzero_clip_threshold=10.0 dp_epsilon=6.0 dp_delta=1e-6"
-PUBLIC_EVAL = {"privacy": {"public_eval": True}, "task": {"train": "labels.jsonl", "eval": "public.jsonl"}}
+PUBLIC_EVAL = {
+    "privacy": {"public_eval": True},
+    "task": {"train": "labels.jsonl", "eval": "public.jsonl", "max_length": 512},
+}
 
 PUBLISHED = {
     "MeZO": (LARGE, "lora=false lora_r=8", ON_OPT + "trainable=full max_eval_samples=1000"),

@@ -21,8 +21,8 @@ from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError, DataError
 
 ROWS = [{"text": f"the film number {number}", "label": number % 2} for number in range(200)]
-FIRST_HELD_OUT = {6: [3, 6, 16, 19, 21], 7: [4, 10, 11, 26, 34]}
-"""At a share of 0.2, by `data_rules`. Stored runs depend on this choice."""
+FIRST_HELD_OUT = {"row": [3, 6, 16, 19, 21], "prompt": [4, 10, 11, 26, 34]}
+"""At a share of 0.2, by `task.split_by`. Stored runs depend on this choice."""
 
 LABELS = {"kind": "classification"}
 WORDS = {"kind": "classification", "prompt": "{text}:", "label_words": {0: "a", 1: "the"}, "examples": 2}
@@ -66,14 +66,14 @@ def zoray(*words):
     return " ".join(result.output.split())
 
 
-@pytest.mark.parametrize("rules", FIRST_HELD_OUT)
-def test_a_rows_content_decides_its_side_in_any_format_and_order(rules):
-    training, held_out = sides(opened(LABELS | {"train": saved(ROWS * 2), "eval_share": 0.2}, data_rules=rules))
+@pytest.mark.parametrize("split_by", FIRST_HELD_OUT)
+def test_a_rows_content_decides_its_side_in_any_format_and_order(split_by):
+    training, held_out = sides(opened(LABELS | {"train": saved(ROWS * 2), "eval_share": 0.2, "split_by": split_by}))
     assert len(training) + len(held_out) == 400 and not set(training) & set(held_out)
-    assert sorted(int(text.split()[-1]) for text in set(held_out))[:5] == FIRST_HELD_OUT[rules]
+    assert sorted(int(text.split()[-1]) for text in set(held_out))[:5] == FIRST_HELD_OUT[split_by]
     assert 50 < len(held_out) < 110
     shuffled = [{"label": row["label"], "id": "x", "text": row["text"]} for row in random.Random(0).sample(ROWS, 200)]
-    _, again = sides(opened(LABELS | {"train": saved(shuffled, "train.csv"), "eval_share": 0.2}, data_rules=rules))
+    _, again = sides(opened(LABELS | {"train": saved(shuffled, "train.csv"), "eval_share": 0.2, "split_by": split_by}))
     assert set(again) == set(held_out)
 
 
@@ -167,7 +167,7 @@ def test_rows_that_all_have_one_prompt_are_split_by_rows(kind):
 
 
 def test_a_prompt_that_takes_most_rows_to_the_held_out_side_is_reported():
-    held_out = ROWS[FIRST_HELD_OUT[7][0]]
+    held_out = ROWS[FIRST_HELD_OUT["prompt"][0]]
     task = opened(LABELS | {"train": saved(ROWS + [held_out] * 300), "eval_share": 0.2}, max_eval_samples=500)
     assert any(f"{task.eval_size} of 500 rows" in warning for warning in task.warnings)
 
@@ -198,7 +198,12 @@ def test_a_prompt_counts_however_much_of_it_is_cut():
 
 def test_a_stored_run_keeps_its_split_by_rows_and_is_told_of_the_overlap():
     task = opened(
-        {"train": saved(rows_of("references", range(60))), "eval_share": 0.25, "score_trained_rows": True}, data_rules=6
+        {
+            "train": saved(rows_of("references", range(60))),
+            "eval_share": 0.25,
+            "score_trained_rows": True,
+            "split_by": "row",
+        }
     )
     training, held_out = items_by_side(task)
     assert task.count_also_trained() == sum(item in training for item in held_out) > 0
@@ -213,9 +218,8 @@ def test_few_shot_examples_and_epochs_come_from_the_training_side():
     assert load(written(task, max_steps=None, num_train_epochs=1)).expected_examples == len(training)
 
 
-def test_the_share_is_fixed_for_a_run_and_leaves_other_runs_as_they_were():
+def test_the_share_is_fixed_for_a_run():
     task = LABELS | {"train": saved(ROWS)}
-    assert "task.eval_share" not in fixed_keys(load(written(task)))
     assert fixed_keys(load(written(task | {"eval_share": 0.1}, eval_steps=1)))["task.eval_share"] == 0.1
 
 

@@ -61,7 +61,6 @@ def test_cells_with_several_labels(tmp_path, cells, names):
         (["Salem, OR", "Bend, OR", "Reno, NV"], [], True),
         (["a", "b", "a+b"], [], True),
         (["a", "b", "a#b"], ["task.multi_label=false"], False),
-        (["['a']", "b", "b#['a']"], ["data_rules=2"], False),
     ],
 )
 def test_names_that_contain_a_separator(tmp_path, cells, keys, warns):

@@ -114,8 +114,6 @@ def test_every_format_gives_the_same_rows(tmp_path, name):
     assert list(first_row(files)) == ["n", "Review Text", "Label"]
     message = refused(path)
     assert all(fact in message for fact in ("'text'", "'n', 'Review Text', 'Label'", str(path)))
-    if not name.endswith(("arrow", "feather", "xlsx")):
-        assert read(path, {"Review_Text": "text", "Label": "label"}, rules=1)[0] == rows
 
 
 @pytest.mark.parametrize(
@@ -194,7 +192,6 @@ def test_a_broken_file_is_refused_with_the_place_and_the_cause(tmp_path, name, c
     assert [word for word in [*words, name] if word not in message] == []
 
 
-@pytest.mark.parametrize("rules", [1, 2])
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
@@ -205,8 +202,8 @@ def test_a_broken_file_is_refused_with_the_place_and_the_cause(tmp_path, name, c
         ('text\n"two\nlines"\none, two\n', ["two\nlines", "one, two"]),
     ],
 )
-def test_quotation_marks_in_tsv_lose_no_rows(tmp_path, content, expected, rules):
-    assert texts(write(tmp_path / "a.tsv", content), rules=rules) == expected
+def test_quotation_marks_in_tsv_lose_no_rows(tmp_path, content, expected):
+    assert texts(write(tmp_path / "a.tsv", content)) == expected
 
 
 def test_rows_between_stray_quotes_are_reported_and_prose_is_not(tmp_path):
@@ -267,7 +264,6 @@ def test_a_folder_is_read_in_order_and_what_is_left_out_is_named(tmp_path):
     rows, (warning,) = read(tmp_path, {"text": "text"})
     assert rows == [("1.csv",), ("2.jsonl",), ("3.xlsx",), ("4.parquet",)]
     assert "left out: 1.xlsx, 5.xls, notes.txt, old/." in warning
-    assert texts(tmp_path, rules=1) == ["1.csv", "2.jsonl", "4.parquet"]
 
 
 def test_a_folder_of_texts_has_a_document_for_each(tmp_path):

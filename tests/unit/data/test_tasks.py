@@ -119,7 +119,6 @@ def test_the_order_never_changes() -> None:
 def test_directions_have_batches_of_their_own_or_share_one(method: str, batches: int) -> None:
     class Numbers:
         of_step = Task.of_step
-        _rules = 5
         train_size = 4 * batches
 
         def longest_first(self, ids: Any) -> Any:

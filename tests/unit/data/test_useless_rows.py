@@ -93,7 +93,6 @@ def test_equal_pairs_are_left_out_of_the_accuracy(tmp_path, capsys):
     list(run.steps())
     held_out = run.evaluate()
     assert (run.task.train_size, held_out.count, held_out.accuracy) == (4, 1, 1.0)
-    assert load_task(load(path, ["data_rules=3"]), TOKENIZER).eval_size == 4
     preview(path, [])
     assert " A brick." in capsys.readouterr().out
 

@@ -237,11 +237,10 @@ def test_a_length_in_epochs_is_counted_in_examples_for_good(overrides: list[str]
     assert bool(changed(begun, again(begun, "expected_examples=null", stored=True))) == counts
 
 
-@pytest.mark.parametrize(("rows", "counts"), [(1000, True), (1001, False)])
-def test_the_limit_of_the_default_length_is_no_epoch(rows: int, counts: bool) -> None:
-    Path("texts.jsonl").write_text('{"text": "a good film"}\n' * rows)
+def test_the_default_length_counts_the_examples_of_an_epoch() -> None:
+    Path("texts.jsonl").write_text('{"text": "a good film"}\n' * 1001)
     config = loaded(ADAMW + "batch_size: 1", "max_steps=null")
-    assert (config.max_steps, config.counts_examples) == (1000, counts)
+    assert (config.max_steps, config.counts_examples) == (1001, True)
 
 
 def test_a_robust_mean_takes_the_rest_of_the_epochs() -> None:

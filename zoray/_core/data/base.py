@@ -366,7 +366,7 @@ class Task(ABC, Generic[_Section]):
             flags[also_trained(_compared(held_out), training, self.settings, self.encoder.masked)] = True
             return flags
 
-        if len(self._train) + len(held_out) <= _QUICKLY_COMPARED and self._train.is_here:
+        if len(self._train) + len(held_out) <= _QUICKLY_COMPARED:
             return compare()
         # The flags are stored as the tokens of one example, so that a replica that joins need not read all data.
         split = self.train_split
