@@ -71,7 +71,7 @@ def test_a_pass_beyond_the_limit_of_its_process_is_split(cluster: Cluster) -> No
     )
     (cluster.folder / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     task = {"kind": "causal_lm", "train": "train.jsonl", "prompt": "{question}", "max_length": 256}
-    keys = {"estimator": "backprop", "batch_size": 64, "per_pass_batch_size": 64, "replicas": 1, "seed": 0}
+    keys = {"optimizer": "muon", "batch_size": 64, "per_pass_batch_size": 64, "replicas": 1, "seed": 0}
     (cluster.folder / "run.yaml").write_text(yaml.safe_dump({"model": str(ROOT / "tests/model"), "task": task, **keys}))
     # The last snapshot's thread then gets the stack of the first one's, and so starts even without free memory.
     run = cluster.start("train", "run.yaml", "run_name=a", "max_steps=32", "save_steps=21")

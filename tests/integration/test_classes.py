@@ -19,7 +19,13 @@ pytestmark = pytest.mark.release
 
 def test_a_class_that_is_never_predicted_is_shown(inputs, launch, tmp_path):
     task = {"kind": "classification", "labels": [MARKUP, "fine"], "class_weight": {"fine": 1000}}
-    keys = {"task": inputs.base["task"] | task, "trainable": "head", "directions": 32, "per_direction_batch_size": 30}
+    keys = {
+        "task": inputs.base["task"] | task,
+        "trainable": "head",
+        "method": None,
+        "directions": 32,
+        "per_direction_batch_size": 30,
+    }
     folder = launch(inputs.config(**keys, replicas=1)).folder
     last = folder.last("evaluations")
     assert (last["macro_f1"], last["majority_accuracy"]) == pytest.approx((1 / 3, 0.5))

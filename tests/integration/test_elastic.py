@@ -85,6 +85,7 @@ def test_examples_of_a_killed_replica_are_read_by_another(inputs: Inputs, launch
     task = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
     data = {key: inputs.base["task"][key] for key in ("train", "eval", "score_trained_rows", "max_length")}
     keys = {"task": {**data, **task}, "trainable": "core", "directions": 16, "directions_per_pass": 4, "max_steps": 12}
+    keys["method"] = None
     alone = launch(inputs.config(replicas=1, **keys))
     readers = list[set[str]]()
 
@@ -131,7 +132,7 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
 def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, inputs, launch):
     keys = {**LONG, "check_share": 0.2, "directions": 8}
     if estimator == "backprop":
-        keys |= {"estimator": estimator, "directions": None, "per_direction_batch_size": None}
+        keys |= {"optimizer": "muon", "method": None, "directions": None, "per_direction_batch_size": None}
 
     async def disturb(coordinator):
         await until_active(coordinator, 3)

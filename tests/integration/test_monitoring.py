@@ -137,7 +137,7 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     keys = (
         BACKPROP | {"batch_size": {0: 8, 2: 12}}
         if grows
-        else {"task": {**prompts, "eval": prompts["prompts"], "score_trained_rows": True}}
+        else {"method": "evolution", "task": {**prompts, "eval": prompts["prompts"], "score_trained_rows": True}}
     )
     if kind == "policy gradients":
         keys |= POLICY

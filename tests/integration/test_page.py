@@ -56,6 +56,7 @@ def start(inputs, shared_ray, tmp_path):
         "score_trained_rows": True,
     }
     keys = {"model": "model", "task": task | {"max_new_tokens": 2, "max_length": 16}, "directions_per_pass": 2}
+    keys["method"] = "evolution"
     keys |= {"output_dir": "runs", "run_name": "a", "replicas": 1, "threads_per_replica": 1, "max_steps": 100_000}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(inputs.base | keys))
 

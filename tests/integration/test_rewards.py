@@ -31,6 +31,7 @@ def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learned(
 ) -> None:
     rewarded = {**task(inputs, "variety"), **sampling}
     keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "epsilon": 1e-2, "trainable": trainable}
+    keys["method"] = "evolution"
     alone = launch(inputs.config(replicas=1, **keys))
 
     async def wait_and_kill(coordinator: Any) -> None:
@@ -66,7 +67,9 @@ def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launc
         await until(lambda: coordinator.progress().answers)
 
     adapter = {"lora": {"r": 1}}
-    config = inputs.config(replicas=1, task=task(inputs, "sometimes"), directions=8, trainable=adapter)
+    config = inputs.config(
+        replicas=1, method="evolution", task=task(inputs, "sometimes"), directions=8, trainable=adapter
+    )
     ran = launch(config, at=after({6: report}))
     assert ran.finish.reason == "done", ran.log
     assert ran.logged("reward", "ValueError: not this one")
@@ -79,7 +82,7 @@ def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launc
 
 
 def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs, launch: Launch) -> None:
-    ran = launch(inputs.config(replicas=2, task=task(inputs, "text"), directions_per_pass=2))
+    ran = launch(inputs.config(replicas=2, method="evolution", task=task(inputs, "text"), directions_per_pass=2))
     assert ran.finish.reason == "failed"
     assert all("not used: judge" in text or "calibrated" in text for text in ran.coordinator.progress().warnings)
     assert "'xx" in ran.finish.text and "number" in ran.finish.advice
@@ -106,7 +109,14 @@ def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
     adapters: Any, inputs: Inputs, launch: Launch, tmp_path: Path
 ) -> None:
     sizes = {"hidden_size": 64, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}
-    keys = {"epsilon": 0.1, "learning_rate": 0.1, "max_steps": 3, "replicas": 1, "trainable": adapters}
+    keys = {
+        "method": "evolution",
+        "epsilon": 0.1,
+        "learning_rate": 0.1,
+        "max_steps": 3,
+        "replicas": 1,
+        "trainable": adapters,
+    }
     if isinstance(adapters, str):
         del keys["epsilon"], keys["learning_rate"]
     keys["model"] = str(make_model("llama", tmp_path, **sizes))

@@ -65,7 +65,7 @@ def test_a_core_takes_nothing_from_a_deleted_run_of_the_same_name(
 ) -> None:
     def ledger_of(name: str, *words: str) -> bytes:
         task = {"kind": "classification", "prompt": "{text}", "label_words": dict(enumerate(words))}
-        keys = {"trainable": "core", "run_name": name, "snapshot_dir": str(tmp_path), "max_steps": 2}
+        keys = {"trainable": "core", "method": None, "run_name": name, "snapshot_dir": str(tmp_path), "max_steps": 2}
         run = launch(inputs.config(task={**inputs.base["task"], **task}, **keys))
         ledger = run.ledger
         shutil.rmtree(run.folder.path)

@@ -76,7 +76,14 @@ def test_all_stores_write_one_ledger_at_a_real_models_widths(inputs, launch, tin
 def test_a_linear_probe_writes_one_ledger_in_all_stores(inputs, launch):
     data = {key: inputs.base["task"][key] for key in ("train", "eval", "score_trained_rows", "max_length")}
     words = {"kind": "classification", "prompt": "{text}", "label_words": {"0": "bad", "1": "good"}}
-    keys = {"task": data | words, "trainable": "head", "per_direction_batch_size": 16, "max_steps": 3, "replicas": 1}
+    keys = {
+        "task": data | words,
+        "trainable": "head",
+        "method": None,
+        "per_direction_batch_size": 16,
+        "max_steps": 3,
+        "replicas": 1,
+    }
     resident = launch(inputs.config(**keys))
     for memory in (ZERO3, {"kind": "streamed"}):
         ran = launch(inputs.config(**keys, memory=memory))

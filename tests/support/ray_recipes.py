@@ -12,6 +12,7 @@ LONG = {"max_steps": 24}
 
 ADAMW = {
     "optimizer": "adamw",
+    "method": None,
     "directions": None,
     "per_direction_batch_size": None,
     "batch_size": 8,
@@ -26,6 +27,7 @@ ADAMW = {
 BACKPROP = {
     "estimator": "backprop",
     "optimizer": "muon",
+    "method": None,
     "directions": None,
     "per_direction_batch_size": None,
     "batch_size": 8,
@@ -39,6 +41,7 @@ HYBRID = {**BACKPROP, "backprop_blocks": 1, "lower_blocks": "spsa"}
 FUNCTIONS = "tests.support.reward_functions"
 POLICY = {
     "optimizer": "adamw",
+    "method": None,
     "directions": None,
     "per_direction_batch_size": None,
     "per_pass_batch_size": 1,
