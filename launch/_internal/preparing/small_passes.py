@@ -77,9 +77,7 @@ def _larger(config: RunConfig, factor: int) -> list[str]:
         names = ["batch_size", "per_pass_batch_size", *(["max_batch_size"] if config.max_batch_size else [])]
     else:
         names = ["per_direction_batch_size", *(["max_batch_size"] if config.max_batch_size else [])]
-    keys = [f"{name}={factor * getattr(config, name)}" for name in names]
-    # A file that only implies `find_rate` would get another method with a key of SPSA.
-    return [*keys, "find_rate=true"] if config.find_rate else keys
+    return [f"{name}={factor * getattr(config, name)}" for name in names]
 
 
 def _can_have(config: RunConfig, keys: list[str], shapes: ModelShapes, fits: Fits) -> bool:

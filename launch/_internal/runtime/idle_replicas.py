@@ -72,8 +72,6 @@ def _choices(config: RunConfig, passes: int) -> Iterator[list[str]]:
         keys = [f"{size_key}={max(size, passes)}", f"{pass_key}={max(1, size // passes)}"]
         if config.max_batch_size and size < passes:
             keys.append("max_batch_size=null")
-        if config.find_rate:
-            keys.append("find_rate=true")  # a file that only implies it would get another method with a key of SPSA
         if not config.delay:
             yield [*keys, "delay=1"]  # the passes need not divide evenly then, so machines may come and go
         yield keys

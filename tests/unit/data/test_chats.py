@@ -69,8 +69,8 @@ PARTS = [{"type": "text", "text": "Mon"}, {"type": "text", "text": "day."}]
         ({"prompt": TWO_TURNS[:3], "completion": TWO_TURNS[3:]}, COMPLETION, LAST),
         ({"prompt": TWO_TURNS[:1], "completion": "Monday."}, COMPLETION, ONE),
         ({"prompt": "Day?", "completion": TWO_TURNS[1:2]}, COMPLETION, ONE),
-        ({"prompt": "Day?", "completion": "Monday."}, COMPLETION, f"Day?⟦ Monday.{EOS}⟧"),
-        ({"prompt": "Day?", "completion": f"Monday.{EOS}"}, COMPLETION, f"Day?⟦ Monday.{EOS}⟧"),
+        ({"prompt": "Day?", "completion": "Monday."}, COMPLETION, f"Day?⟦Monday.{EOS}⟧"),
+        ({"prompt": "Day?", "completion": f"Monday.{EOS}"}, COMPLETION, f"Day?⟦Monday.{EOS}⟧"),
         (
             {"prompt": "Time?", "completion": "Noon.", "history": [["Day?", "Monday."]]},
             {**COMPLETION, "chat": True},

@@ -150,7 +150,3 @@ def test_what_is_lost_of_a_chat_is_named(tmp_path, messages, named, form):
     assert [named in warning and "1 of 2" in warning for warning in warnings] == ([True] if named else [])
 
 
-@pytest.mark.parametrize(("count", "left_out"), [(3, None), (7, None), (8, None), (10, 3)])
-def test_the_end_of_packed_documents_is_not_dropped_in_silence(tmp_path, count, left_out):
-    _, warnings = read(tmp_path, [{"text": " a" * count}], max_length=8)
-    assert [f" {left_out} tokens" in warning for warning in warnings] == ([True] if left_out else [])

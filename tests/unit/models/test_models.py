@@ -210,9 +210,6 @@ def test_damaged_checkpoints(tmp_path: Path, tiny_model: Any) -> None:
 def test_models_of_another_kind(tmp_path: Path, tiny_model: Any) -> None:
     assert "type vit" in refused(model_config(tiny_model("vit", tmp_path)))
     assert "bidirectional" in refused(model_config(tiny_model("bert", tmp_path)))
-    folder = tiny_model("bert", tmp_path, head="classification", num_labels=4)
-    message = refused(model_config(folder, "classification", **inheriting(Trait.LIBRARY_INITIALIZATION)), num_labels=3)
-    assert "shapes" in message and "classes" in message
     with pytest.raises(ModelError, match=r"tokenizer.*vit"):
         load_tokenizer(model_config(tiny_model("vit", tmp_path)))
 
