@@ -16,16 +16,19 @@ TEXTS = {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body"}
 PAIRS = {"kind": "multiple_choice", "train": "pairs.jsonl", "prompt": "{prompt}", "choices": ["chosen", "rejected"]}
 REWARDS = {"kind": "reward", "train": "prompts.jsonl", "reward": "zoray.rewards:exact"}
 
-SPSA = {"model": "model", "max_steps": 20, "task": TEXTS}
-ADAMW = SPSA | {"optimizer": "adamw"}
+PLAIN = {"model": "model", "max_steps": 20, "task": TEXTS}
+SPSA = PLAIN | {"method": "curvature"}
+EVOLUTION = PLAIN | {"method": "evolution"}
+ADAMW = PLAIN | {"optimizer": "adamw"}
 GRPO = ADAMW | {"task": REWARDS}
 RUNS = {
+    "no recipe": PLAIN,
     "spsa": SPSA,
     "adamw": ADAMW | {"task": TEXTS | {"eval": "texts.jsonl"}},
-    "muon": SPSA | {"optimizer": "muon"},
+    "muon": PLAIN | {"optimizer": "muon"},
     "dpo": ADAMW | {"task": PAIRS, "loss": "dpo"},
     "grpo": GRPO,
-    "rewards by spsa": SPSA | {"task": REWARDS},
+    "rewards by spsa": EVOLUTION | {"task": REWARDS},
 }
 
 USUAL_VALUES = {
@@ -126,15 +129,15 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
         (SPSA, {"memory": {"offload": "cpu"}}),
         (SPSA, {"memory": {"nvme_path": "/fast"}}),
         (SPSA, {"memory": {"kind": "zero3", "shards": 2}, "gpus_per_replica": 2}),
-        (SPSA, {"trainable": "subspace", "trainable_tokens": ["<a>"]}),
-        (SPSA, {"trainable": "subspace", "memory": {"kind": "streamed"}}),
+        (PLAIN, {"trainable": "subspace", "trainable_tokens": ["<a>"]}),
+        (PLAIN, {"trainable": "subspace", "memory": {"kind": "streamed"}}),
         (SPSA, {"method": "bold_driver"}),
         (SPSA, {"site_timeout": 5}),
         (SPSA, {"task": PAIRS, "beta": 0.1}),
-        (SPSA, {"task": REWARDS, "scale_rewards": "group"}),
-        (SPSA, {"task": REWARDS | {"samples": 4}}),
-        (SPSA, {"task": REWARDS | {"engine": "vllm"}}),
-        (SPSA, {"task": REWARDS, "objective": "accuracy"}),
+        (EVOLUTION, {"task": REWARDS, "scale_rewards": "group"}),
+        (EVOLUTION, {"task": REWARDS | {"samples": 4}}),
+        (EVOLUTION, {"task": REWARDS | {"engine": "vllm"}}),
+        (EVOLUTION, {"task": REWARDS, "objective": "accuracy"}),
         (ADAMW, {"optimizer": "adamw_bnb_8bit"}),
         (ADAMW, {"optimizer": "lion_32bit"}),
         (ADAMW, {"lr_scheduler_type": "cosine_with_min_lr"}),
@@ -148,7 +151,7 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
         (ADAMW, {"gradient_checkpointing": False, "memory": {"kind": "streamed"}}),
         (ADAMW, {"task": PAIRS, "objective": "accuracy"}),
         (ADAMW, {"task": PAIRS, "loss": "dpo", "beta": 0}),
-        (SPSA, {"task": PAIRS, "loss": "dpo"}),
+        (PLAIN, {"task": PAIRS, "loss": "dpo", "optimizer": "muon"}),
         (GRPO, {"loss": "likelihood"}),
         (GRPO, {"beta": 0.1, "scale_rewards": "batch"}),
         (GRPO, {"task": REWARDS | {"samples": 1}}),
@@ -235,7 +238,7 @@ def test_a_whole_file_of_another_trainer_becomes_a_run_of_adamw(folder):
         (GRPO | {"task": {"train": "prompts.jsonl", "reward": "a:b"}, "num_generations": 4, "beta": 0.1}, []),
         (GRPO | {"task": REWARDS | {"kind": "rewrd"}, "num_generations": 4, "beta": 0.1}, ["task.kind"]),
         (ADAMW | {"task": {"train": "pairs.jsonl"}, "beta": 0.1, "sed": 1}, ["sed"]),
-        (SPSA | {"optimzer": "adamw", "batch_size": 8, "seed": "x"}, ["optimzer", "seed"]),
+        (PLAIN | {"optimzer": "adamw", "batch_size": 8, "seed": "x"}, ["optimzer", "seed"]),
         ({"modle": "model", "task": TEXTS}, ["modle"]),
         ({"model": "model", "taks": TEXTS}, ["taks"]),
         ({"model": "model"}, [""]),

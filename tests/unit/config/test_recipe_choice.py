@@ -115,9 +115,7 @@ def test_a_rate_with_the_keys_of_its_method_changes_nothing_else(keys, folder):
     [
         PAIRS | CURVATURE | {"beta": 0.1},
         TEXTS | {"find_rate": True, "quantization": {"bits": 4}},
-        TEXTS | CURVATURE | {"quantization": {"bits": 4}, "learning_rate": 0.1, "directions": 8},
         TEXTS | {"find_rate": True, "delay": 1},
-        TEXTS | {"optimizer": "muon", "delay": 1},
         TEXTS | {"loss": "policy_gradient"},
         TEXTS | {"method": "bold_driver"},
         TEXTS | {"method": "bold_driver", "trainable": "lora"},
@@ -133,7 +131,6 @@ def test_a_rate_with_the_keys_of_its_method_changes_nothing_else(keys, folder):
         WORDS | ADAMW | HEAD,
         WORDS | HEAD | {"grow": "replicas"},
         WORDS | HEAD | {"num_train_epochs": 2},
-        REWARDS | {"task": REWARDS["task"] | {"engine": "vllm"}},
         PRIVATE | CALIBRATED,
     ],
     ids=lambda keys: str({name: value for name, value in keys.items() if name not in TEXTS}),

@@ -91,9 +91,9 @@ def test_texts_with_labels_are_a_classification_of_one_epoch(
         {"text": "a \x1b[2J [bold] name" * (i + 1), "label": "odd" if i % 3 else "round", "id": i} for i in range(130)
     ]
     path = run_file(tmp_path, model, rows)
-    assert (load(path).task.architecture, load(path).max_steps) == ("classifier", 17)
-    assert "17 is one epoch" in caplog.text and "'classification'" in caplog.text
-    assert load(path, ["estimator=backprop"]).max_steps == 9 and load(path, ["trainable=head"]).max_steps == 100
+    assert (load(path).task.architecture, load(path).max_steps) == ("classifier", 9)
+    assert "9 is one epoch" in caplog.text and "'classification'" in caplog.text
+    assert load(path, ["find_rate=true"]).max_steps == 17 and load(path, ["trainable=head"]).max_steps == 100
     preview(path, ["task.max_length=8"])
     text = capsys.readouterr().out
     for fact in ("130 rows", "2 classes: odd 86, round 44", "(8): 130 examples", "⟦round⟧", "\\x1b"):

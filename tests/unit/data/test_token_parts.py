@@ -181,7 +181,7 @@ def test_a_copy_of_the_data_finds_the_tokens(
 def test_a_run_takes_its_tokens_along_into_a_bucket(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, s3: Any
 ) -> None:
-    folder = RunFolder.create(machines.config(PAIRS, output_dir=str(machines.folder)), "first")
+    folder = RunFolder.create(machines.config(PAIRS, learning_rate=1e-4, output_dir=str(machines.folder)), "first")
     folder.store.create_ledger({"mathematics": {}}).close()
     machines.address = folder.address
     whole = facts(machines.open())

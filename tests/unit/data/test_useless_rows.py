@@ -143,7 +143,7 @@ def test_short_and_odd_cells_reach_the_model(tmp_path, kind, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keys", [{}, {"optimizer": None, "trainable": "lora", "directions": 8}])
+@pytest.mark.parametrize("keys", [{}, {"optimizer": None, "method": "evolution", "trainable": "lora", "directions": 8}])
 def test_a_reward_learns_from_prompts_of_one_token(tmp_path, keys):
     task = {
         "reward": "tests.support.reward_functions:variety",

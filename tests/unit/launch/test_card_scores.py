@@ -296,6 +296,7 @@ def test_an_episode_begins_with_the_tools_of_the_run(tmp_path):
     (episode,) = run.replica.objective.scoring.latest
     assert card["prompt_tokens"](PROMPTS[0]) == episode.prompt
     messages = [{"role": "system", "content": "Be brief."}, user(TEXTS[0])]
+    (run.folder.path / "metrics" / "steps.jsonl").unlink()  # its one step had no signal, and `serve` would refuse it
     _, pieces = Served("tiny", run.output_dir).answer({"messages": messages, "max_tokens": 1})
     assert json.loads(b"".join(pieces))["usage"]["prompt_tokens"] == len(episode.prompt)
 

@@ -93,9 +93,9 @@ def test_a_cpu_that_gives_other_bits_fails(monkeypatch):
 @pytest.mark.parametrize(
     "keys",
     [
-        ["directions=5", "per_direction_batch_size=1"],
+        ["method=curvature", "directions=5", "per_direction_batch_size=1"],
         ["method=fzoo", "learning_rate=1e-4", "per_direction_batch_size=1"],
-        ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1", "aggregation=median"],
+        ["estimator=backprop", "optimizer=muon", "batch_size=4", "per_pass_batch_size=1", "aggregation=median"],
         ["estimator=backprop", "optimizer=adamw", "batch_size=2", "per_pass_batch_size=1"],
     ],
 )

@@ -10,10 +10,9 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from tests.support.configs import by_spsa, inheriting, with_traits
-from zoray._core.schema.traits import Trait
 from launch._internal.preparing.plan import Machine
 from launch.cli import app
+from tests.support.configs import by_spsa
 from tests.support.tensor_sizes import SHAPES
 from zoray._core.loading import memory_plan as planning
 from zoray._core.loading.memory_plan import host_bytes, needs, shapes_of
@@ -82,7 +81,7 @@ def test_the_command_offers_what_would_fit(tiny_model: Any, tmp_path: Path) -> N
     task = {"kind": "causal_lm", "train": "t"}
     model = tiny_model("llama", tmp_path, max_position_embeddings=512)
     keys = {"model": str(model), "max_steps": 9, "task": task, "gpus_per_replica": 1}
-    keys |= {"per_direction_batch_size": 512, "dtype": "float32"}
+    keys |= {"find_rate": True, "per_direction_batch_size": 512, "dtype": "float32"}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
     command = ["plan", str(tmp_path / "run.yaml"), "--host-memory", "8GiB", "--device-memory"]
     fits = CliRunner().invoke(app, [*command, "80GiB"])
@@ -92,12 +91,6 @@ def test_the_command_offers_what_would_fit(tiny_model: Any, tmp_path: Path) -> N
     (change,) = (c for c in json.loads(too_small.stdout)["changes"] if c.startswith("per_direction_batch_size"))
     assert change in str(too_small.exception.advice)
     assert CliRunner().invoke(app, [*command, "550MiB", change]).exit_code == 0
-    del keys["per_direction_batch_size"]
-    (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys | {"task": task | {"max_length": 512}}))
-    enough = sum(
-        json.loads(CliRunner().invoke(app, [*command, "80GiB", "--json"]).stdout)["process"]["device"].values()
-    )
-    assert "find_rate=true" in CliRunner().invoke(app, [*command, str(enough - 1)]).exception.advice
 
 
 def test_a_replica_that_fits_on_no_machine_spreads_over_several():

@@ -104,7 +104,8 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
         needs = "rewards or preference pairs" if len(losses) > 1 else "rewards"
         if key in own.keys:
             return invalid(key, what, f"It is for {needs}. Without them, leave it out. {removal}")
-        return invalid(key, what, f"With {needs}, set optimizer to adamw. {otherwise} {removal}")
+        in_the_way = "".join(f" and leave {name} out" for name in own.implied_by if given.get(name))
+        return invalid(key, what, f"With {needs}, set optimizer to adamw{in_the_way}. {otherwise} {removal}")
     owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
     change = _change_of_estimator(key, owner, optimizer, given)
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."

@@ -42,7 +42,7 @@ def _method(source: GivenKeys) -> dict[str, Any]:
     """Return the keys that choose the file's method. Without them, its learning rate would mean something else."""
     method = source.spsa_method
     if _is_qzo(source):
-        return {"trainable": "scales"}
+        return {"method": "curvature", "trainable": "scales"}
     if method not in _DIRECTIONS or source.get(*_COUNTS) is not None:
         return {"method": method} if method else {}
     return {"method": method, "directions": _DIRECTIONS[method]}
@@ -67,8 +67,7 @@ def _trainer(value: Any, source: GivenKeys) -> Advice:
 def _epsilon(value: Any, source: GivenKeys) -> Advice:
     if _is_qzo(source):
         return Advice({}, _RELATIVE, "differs")
-    has_their_rate = source.get("learning_rate", "lr", "alpha") is not None and "method" not in source.data
-    return Advice({"epsilon": value} | (_method(source) if has_their_rate else {}))
+    return Advice({"epsilon": value} | ({} if "method" in source.data else _method(source)))
 
 
 def _population(value: Any, source: GivenKeys) -> Advice:
