@@ -91,7 +91,7 @@ def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs
 @pytest.mark.release
 def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) -> None:
     (inputs.folder / "judge").unlink(missing_ok=True)
-    config = inputs.config(replicas=1, task=task(inputs, "with_judge"), max_steps=5)
+    config = inputs.config(replicas=1, method="evolution", task=task(inputs, "with_judge"), max_steps=5)
     first = launch(config)
     assert first.finish.reason == "numerics" and "with_judge" in first.finish.text
     assert first.logged("Traceback", ".py:", "in with_judge")

@@ -98,6 +98,7 @@ def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     keys = {
         "task": {**rewarded, "eval": rewarded["prompts"], "score_trained_rows": True},
         "trainable": {"lora": {"r": 2}},
+        "method": "evolution",
         "epsilon": 0.1,
     }
     keys |= {"max_steps": 3, "directions_per_pass": 1, "per_direction_batch_size": 1, "replicas": 1}
