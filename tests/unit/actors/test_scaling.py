@@ -7,8 +7,6 @@ from dataclasses import asdict
 
 import pytest
 
-from tests.support.configs import by_spsa, inheriting, with_traits
-from zoray._core.schema.traits import Trait
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.storage.scaling import idle_warning, scaled
 from actors.coordinator import Coordinator
@@ -18,7 +16,7 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages as m
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, RunError
+from zoray.errors import ConfigError
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 200}
 STEP = {"method": "curvature", "directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}

@@ -146,7 +146,11 @@ def test_reward_models_come_before_the_functions_and_keep_their_folders(folder):
 
 def test_axolotl(capsys):
     config = converted(AXOLOTL)
-    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {
+        "r": 16,
+        "lora_alpha": 32,
+        "target_modules": "all-linear",
+    }
     assert (config.batch_size, config.per_pass_batch_size, config.max_steps, config.eval_steps) == (8, 2, 16, 2)
     assert (config.lr_scheduler_type, config.learning_rate, config.quantization.bits) == ("cosine", 2e-4, 4)
     assert (config.task.text_column, config.task.max_length) == ("completion", 300)
@@ -207,7 +211,11 @@ def test_llama_factory_finds_its_data_in_the_registry():
     Path("data/dataset_info.json").write_text(json.dumps({"rated": {"file_name": "rated.jsonl", "columns": columns}}))
     config = converted("model_name_or_path: model\nstage: dpo\ndataset: rated\nlora_rank: 4\npref_beta: 0.2\n")
     assert (config.loss, config.beta, config.task.choices, config.max_steps) == ("dpo", 0.2, ["good", "bad"], 6)
-    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 4, "lora_alpha": 8, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {
+        "r": 4,
+        "lora_alpha": 8,
+        "target_modules": "all-linear",
+    }
 
 
 @pytest.mark.parametrize(

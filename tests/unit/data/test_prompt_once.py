@@ -148,5 +148,3 @@ def test_what_is_lost_of_a_chat_is_named(tmp_path, messages, named, form):
         rows = [row | {"rejected": chat(f"u {ASKED}", "a Brick")} for row in rows]
     _, warnings = read(tmp_path, rows)
     assert [named in warning and "1 of 2" in warning for warning in warnings] == ([True] if named else [])
-
-

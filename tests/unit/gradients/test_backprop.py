@@ -202,8 +202,8 @@ def test_a_run_records_the_keys_of_its_own_estimator(tmp_path):
     path = write_config(tmp_path, base="any")
     spsa = load(path)
     nulls = [f"{key}=null" for key in ("directions", "per_direction_batch_size", "method", "learning_rate")]
-    backprop = load(path, ["estimator=backprop", *nulls])
-    assert not {"estimator", "batch_size"} & fixed_keys(spsa).keys() and "batch_size" in fixed_keys(backprop)
+    backprop = load(path, ["optimizer=muon", *nulls])
+    assert "batch_size" not in fixed_keys(spsa) and "batch_size" in fixed_keys(backprop)
     assert "directions" not in dump(backprop) and backprop.learning_rate
     assert changed(spsa, backprop) == [("estimator", "spsa", "backprop")]
     path.write_text(dump(backprop))

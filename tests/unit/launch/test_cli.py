@@ -50,8 +50,6 @@ def test_version(zoray: Zoray) -> None:
     assert zoray("--version") == (0, f"zoray {__version__}\n", "")
 
 
-
-
 HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray._core.config"]
 
 
@@ -251,7 +249,9 @@ def test_ledger_as_json_has_everything_in_a_commit(zoray: Zoray, built: BuiltRun
     assert [line.split()[0] for line in table] == ["step", "4", "5"] and rows[5]["hash"][:12] in table[-1]
 
 
-def test_ledger_as_parquet_has_the_same_columns_without_metrics(zoray: Zoray, copied: RunFolder, tmp_path: Path) -> None:
+def test_ledger_as_parquet_has_the_same_columns_without_metrics(
+    zoray: Zoray, copied: RunFolder, tmp_path: Path
+) -> None:
     import pyarrow.parquet as pq
 
     assert zoray("ledger", str(copied.path), "--parquet", str(tmp_path / "with")).status == 0

@@ -45,6 +45,8 @@ def test_the_export_of_a_linear_probe_quotes_training_rows_only_on_request(tmp_p
     task = {"prompt": "{text} It was", "label_words": {0: "bad", 1: "good"}, "max_length": 128, "examples": examples}
     task |= {"train": write_rows(tmp_path / "rows.jsonl", rows), "eval": str(tmp_path / "rows.jsonl")}
     defaults = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size"])
-    run = build_run(tmp_path, kind="classification", base=str(MODEL), task=task, trainable="head", max_steps=1, **defaults)
+    run = build_run(
+        tmp_path, kind="classification", base=str(MODEL), task=task, trainable="head", max_steps=1, **defaults
+    )
     export(run.name, str(tmp_path / "model"), None, False, run.output_dir)
     assert any(b"Patient Doe" in path.read_bytes() for path in (tmp_path / "model").iterdir()) == bool(examples)

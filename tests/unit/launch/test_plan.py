@@ -125,7 +125,7 @@ def test_a_replica_takes_what_is_planned(tmp_path: Path) -> None:
 POLICY = {
     "task": {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:exact", "max_length": 128},
     "trainable": {"lora": {"r": 1}},
-    "estimator": "backprop",
+    "optimizer": "muon",
     "dtype": "bfloat16",
 }
 

@@ -172,8 +172,6 @@ def test_a_new_head_follows_its_pods_from_the_size_that_the_run_had(tmp_path, mo
     assert new_head("second", config.model_copy(update={"replicas": 3})) == (3, [2])
 
 
-
-
 @pytest.mark.slow
 def test_logs_reads_a_volume(volume):
     write({f"{volume}/runs/a/config.yaml": "", f"{volume}/runs/a/log.txt": "one\n"})

@@ -32,7 +32,13 @@ from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError, DataError
 
 Write = Callable[..., str]
-TWO_PASSES = {"replicas": 2, "directions": 4, "directions_per_pass": 2, "per_direction_batch_size": 4}
+TWO_PASSES = {
+    "method": "curvature",
+    "replicas": 2,
+    "directions": 4,
+    "directions_per_pass": 2,
+    "per_direction_batch_size": 4,
+}
 
 
 @pytest.fixture
@@ -88,7 +94,14 @@ def test_the_run_waits_for_workers_and_not_kuberay(write, option, minutes):
 
 
 def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    job, inside = render(write(run_name="sst2", method="curvature", epsilon=0.01), "max_steps=9", "--image", "a/zoray:1", "--retries", "5")
+    job, inside = render(
+        write(run_name="sst2", method="curvature", epsilon=0.01),
+        "max_steps=9",
+        "--image",
+        "a/zoray:1",
+        "--retries",
+        "5",
+    )
     assert (inside["run_name"], inside["max_steps"], inside["epsilon"]) == ("sst2", 9, 0.01)
     assert inside["task"]["train"] == "train.jsonl" and str(tmp_path) not in str(inside)
     RunConfig.model_validate(inside)
@@ -303,7 +316,9 @@ def test_a_note_says_what_keeps_more_pods_from_doing_more(write: Write, words: s
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [[], ["--plain"]])
 def test_every_head_reads_the_schedule_and_the_growth(write: Write, form: list[str]) -> None:
-    path = Path(write(directions={0: 4, 2: 8, 10: 6}, grow="replicas", max_batch_size=4096, max_steps=20))
+    path = Path(
+        write(method="curvature", directions={0: 4, 2: 8, 10: 6}, grow="replicas", max_batch_size=4096, max_steps=20)
+    )
     given = load(path)
     path.write_text(objects(str(path), "--memory=1Gi", *form)["ConfigMap"]["data"]["run.yaml"])
     assert Pacing.of(load(path)) == Pacing.of(given) and given.later_sizes == ((2, 8), (10, 6))
@@ -320,7 +335,7 @@ def test_a_rendered_run_that_grows_ends_where_its_file_says(write: Write, keys: 
 
 @pytest.mark.slow
 def test_the_head_has_room_for_the_messages_of_many_replicas(write: Write) -> None:
-    path = write(estimator="backprop", bytes_per_step=2**22)
+    path = write(optimizer="muon", bytes_per_step=2**22)
 
     def head(*words: str) -> tuple[int, dict[str, Any]]:
         group = render(path, "--memory=1Gi", *words)[0]["spec"]["rayClusterSpec"]["headGroupSpec"]
@@ -563,7 +578,7 @@ def test_a_worker_requests_disk_for_the_files_that_it_downloads(write: Write, tm
     assert 20 < gibibytes() < 30
     assert 20 < gibibytes(quantization={"bits": 4}) < 30
     assert 40 < gibibytes("float32") < 55
-    assert 60 < gibibytes(trainable="full") < 80  # with two snapshots
+    assert 60 < gibibytes(trainable="full", find_rate=True) < 80  # with two snapshots
     assert gibibytes(output_dir="runs") == 2
 
 

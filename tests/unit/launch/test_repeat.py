@@ -16,13 +16,13 @@ from tests.support.continuing import begun_run
 from tests.support.paths import MODEL
 from tests.support.run_builder import BuiltRun, build_run, write_config, write_data
 from zoray._core import __version__
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.schema.traits import Trait
 from zoray._core.config.load import load
+from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
+from zoray._core.schema.traits import Trait
 from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import ConfigError, DataError, RunError
 

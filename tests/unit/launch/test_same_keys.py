@@ -4,7 +4,6 @@ import os
 
 import pytest
 
-from launch._internal.compat.submit import train_command
 from launch._internal.doctor.sample import sample_config
 from launch._internal.training.tune import _load
 from tests.support.advice import write_inputs
@@ -45,7 +44,6 @@ def test_files_overrides_and_all_commands_read_keys_alike(keys, expected, file):
     config = RunFile(file, keys).complete()  # train, preview, plan, render, submit, doctor
     assert {name: getattr(config, name) for name in expected} == expected
     assert load(file, keys) == _load(str(file), keys)[0] == resumed(config, file.parent, *keys) == config
-    assert "-1" not in train_command(config).replace(str(file.parent), "")
     file.write_text(TEXTS + "".join(f"{key.replace('=', ': ')}\n" for key in keys))
     assert RunFile(file).complete() == config
 

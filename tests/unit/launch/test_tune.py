@@ -39,7 +39,8 @@ def test_the_better_half_goes_on_for_twice_as_long() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "rate"), [([], 0.014), (["trainable=core"], 1e-2), (["learning_rate=2"], 2), (["method=mezo"], None)]
+    ("keys", "rate"),
+    [(["find_rate=true"], 0.014), (["trainable=core"], 1e-2), (["learning_rate=2"], 2), (["method=mezo"], None)],
 )
 def test_the_search_begins_at_the_rate_that_the_run_would_use(keys: list[str], rate: float, tmp_path: Path) -> None:
     (tmp_path / "run.yaml").write_text("{model: m, max_steps: 1, task: {kind: causal_lm, train: t, eval: e}}")

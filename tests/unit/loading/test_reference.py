@@ -72,11 +72,11 @@ def test_damaged_4_bit_weights_stop_the_start(base: str, tmp_path: Path, monkeyp
     """The scales of the blocks are no parameters, so only the outputs show it."""
     original = Replica.base_digest
 
-    def damaging(self: Replica) -> int:
+    def damaging(self: Replica, by_index: bool) -> int:
         for parameter in self.model.parameters():
             if hasattr(parameter, "quant_state"):
                 parameter.quant_state.absmax *= 2
-        return original(self)
+        return original(self, by_index)
 
     monkeypatch.setattr(Replica, "base_digest", damaging)
     with pytest.raises(ModelError, match="plain model"):

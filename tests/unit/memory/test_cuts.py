@@ -6,8 +6,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import given, settings, strategies
 
-from tests.support.configs import by_spsa, inheriting, with_traits
-from zoray._core.schema.traits import Trait
+from tests.support.configs import by_spsa
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.loading.dry_run import dry_run

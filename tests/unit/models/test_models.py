@@ -12,7 +12,7 @@ import torch
 import transformers
 from torch import nn
 
-from tests.support.configs import inheriting, model_config
+from tests.support.configs import model_config
 from zoray._core.data.load import check_tokens, load_task
 from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import align, meta_model
@@ -20,7 +20,6 @@ from zoray._core.models.checks import check_lengths, max_positions
 from zoray._core.models.source import load_tokenizer, needs_download
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
-from zoray._core.schema.traits import Trait
 from zoray._core.trainables.weights import select
 from zoray.errors import ConfigError, ModelError, ZorayError
 

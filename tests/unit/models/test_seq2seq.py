@@ -13,7 +13,7 @@ import transformers
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.runtime.preflight import check_inputs
-from tests.support.configs import model_config
+from tests.support.configs import inheriting, model_config
 from tests.support.replicas import start_replica
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES, make_model
@@ -23,6 +23,7 @@ from zoray._core.loading.load import load_model
 from zoray._core.models.seq2seq import generate
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import Replica
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError
 
 PAIRS = [(text, " ".join(text.split()[1 : 3 + number % 3])) for number, text in enumerate(SENTENCES)]
@@ -129,7 +130,7 @@ def test_what_needs_a_decoder_only_model_is_refused_at_once(models: dict[str, Pa
     assert caught.value.where in keys
 
 
-def test_a_run_of_the_first_rules_keeps_its_decoder(task: Any, tmp_path: Path) -> None:
+def test_a_stored_run_keeps_its_decoder(task: Any, tmp_path: Path) -> None:
     folder = make_model("bart", tmp_path, tie_word_embeddings=False)
-    model = load_model(model_config(folder, "generation", task=task, model_rules=1))
+    model = load_model(model_config(folder, "generation", task=task, **inheriting(Trait.DECODER_ALONE)))
     assert type(model).__name__ == "BartForCausalLM"

@@ -11,7 +11,6 @@ from zoray._core.evaluation import REWARD
 from zoray._core.loading.load import load_model
 from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
 from zoray._core.schema.traits import Trait
-from zoray._core.user_code.functions import import_function
 
 DIFFERENT = """
 C++|C#|C  x > 5|x < 5|x >= 5|x 5  1,5|15|1.5|1/5|1-5|1:5  1, 2|12  5%|5|$5|€5|5°|5!|-5|.5|5'|5"|~5  2^3|23|2³|2*3|2+3
@@ -92,5 +91,3 @@ def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     assert task.objective.score_completions(["a", "b", "c"], task.batch([0, 1, 2])).counts.tolist() == [1, 0, 1]
     (reason,) = task.objective.report().reasons
     assert name in reason
-
-

@@ -36,13 +36,17 @@ def card_tokens(tokenizer, task, row, *traits):
 
 
 def test_the_card_repeats_bos_only_for_such_a_run(tokenizer):
-    new, stored = (card_tokens(tokenizer, COMPLETIONS, {"prompt": f"{BOS}a"}, *traits) for traits in ([], [Trait.DOUBLE_BOS]))
+    new, stored = (
+        card_tokens(tokenizer, COMPLETIONS, {"prompt": f"{BOS}a"}, *traits) for traits in ([], [Trait.DOUBLE_BOS])
+    )
     assert stored == [tokenizer.bos_token_id, *new]
 
 
 def test_the_card_frames_a_framed_text_only_for_such_a_run(tokenizer):
     task = {"kind": "classification", "labels": ["a", "b"]}
-    new, stored = (card_tokens(tokenizer, task, {"text": f"{BOS}a"}, *traits) for traits in ([], [Trait.REPEATED_FRAMES]))
+    new, stored = (
+        card_tokens(tokenizer, task, {"text": f"{BOS}a"}, *traits) for traits in ([], [Trait.REPEATED_FRAMES])
+    )
     assert stored["input_ids"] == [tokenizer.bos_token_id, *new["input_ids"]]
 
 

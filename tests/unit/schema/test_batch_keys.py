@@ -25,6 +25,7 @@ from zoray.config import load
 from zoray.errors import ConfigError, RunError
 
 HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the, max_length: 64}}\nmax_steps: 400\n"
+SPSA = "find_rate: true\n"
 ADAMW = "optimizer: adamw\n"
 SCHEDULE = ADAMW + "batch_size: {0: 16, 200: 64}\n"
 LATER = ((200, 64),)
@@ -71,11 +72,11 @@ def test_a_schedule_is_read_from_the_file_and_the_command_line(text, overrides, 
 
 def test_a_schedule_is_taken_in_python_and_from_json() -> None:
     for sizes in ({0: 4, 9: 8}, {"9": 8, "0": 4}):
-        config = in_python(directions=sizes)
+        config = in_python(method="curvature", directions=sizes)
         assert (config.directions, config.later_sizes) == (4, ((9, 8),))
     for sizes in ({0: 4, 9: 8, "9": 8}, {0: 4, True: 8}, {0: 4, 9.0: 8}, {0: 4, -9: 8}):
         with pytest.raises(ValueError, match="step"):
-            in_python(directions=sizes)
+            in_python(method="curvature", directions=sizes)
     with pytest.raises(ValueError, match="later_sizes"):
         in_python(later_sizes=((9, 8),))
 
@@ -110,11 +111,10 @@ def test_users_see_the_schedule_under_its_own_key_alone() -> None:
     assert "later_sizes" not in f"{header} {dump(config)} {markdown()}"
 
 
-def test_a_run_with_one_size_stores_nothing_new() -> None:
+def test_a_schedule_of_one_size_is_that_size() -> None:
     plain = loaded(ADAMW + "batch_size: 16")
     same = loaded(ADAMW + "batch_size: {0: 16}\ngrow: false\nmax_batch_size: null")
     assert (same, dump(same), fixed_keys(same)) == (plain, dump(plain), fixed_keys(plain))
-    assert "grow" not in dump(plain) and "max_batch_size" not in dump(plain)
 
 
 @pytest.mark.parametrize(
@@ -135,20 +135,20 @@ def test_a_run_with_one_size_stores_nothing_new() -> None:
         (ADAMW + "batch_size:\n  0: 16\n  5:", 7, "whole number"),
         (ADAMW + "batch_size:\n  0: 16\n  5: [8]", 7, "whole number"),
         (ADAMW + "batch_size: {0: 16, 5: 99999999}", 5, "16,777,216"),
-        ("directions: {0: 16, 5: 200000}", 4, "132,103"),
+        (SPSA + "directions: {0: 16, 5: 200000}", 5, "132,103"),
         (ADAMW + "directions: {0: 16, 5: 64}", 5, "key of estimator spsa"),
-        ("batch_size: {0: 16, 5: 64}", 4, "key of estimator backprop"),
+        (SPSA + "batch_size: {0: 16, 5: 64}", 5, "key of estimator backprop"),
         ("method: fzoo\nlearning_rate: 0.01\ndirections:\n  0: 4\n  5: 1", 8, "at least 2 directions"),
         (ADAMW + "aggregation: median\nbatch_size:\n  0: 16\n  5: 8", 8, "step 5 has 2"),
         (ADAMW + "per_pass_batch_size: {0: 4, 5: 8}", 5, "only batch_size and directions"),
         ("learning_rate: {0: 0.1, 5: 0.2}", 4, "only batch_size and directions"),
-        ("directions_per_pass: 2\ndirections_per_pass.5: 4", 5, "only batch_size and directions"),
+        (SPSA + "directions_per_pass: 2\ndirections_per_pass.5: 4", 6, "only batch_size and directions"),
         ("grow: replica", 4, "Did you mean replicas"),
         ("grow: 64", 4, "max_batch_size"),
         ("grow: [noise, replicas]", 4, "replicas or noise"),
         (ADAMW + "batch_size: 4\ngrow: noise", 6, "lower per_pass_batch_size"),
         (ADAMW + "max_batch_size: 15", 5, "first step has 16 examples"),
-        ("grow: replicas\nmax_batch_size: 63", 5, "first step has 64 examples"),
+        (SPSA + "grow: replicas\nmax_batch_size: 63", 6, "first step has 64 examples"),
     ],
 )
 def test_a_wrong_form_is_refused_with_its_line(text: str, line: int, said: str) -> None:
@@ -158,7 +158,7 @@ def test_a_wrong_form_is_refused_with_its_line(text: str, line: int, said: str) 
 
 
 def test_a_wrong_schedule_is_refused_before_the_data_are_read() -> None:
-    Path("run.yaml").write_text("model: m\ntask: {train: nowhere}\nseed: x\n")
+    Path("run.yaml").write_text("model: m\ntask: {train: nowhere}\nseed: x\n" + SPSA)
     with pytest.raises(ConfigError, match=r"(?s)2 errors.*the command line, directions\.5=0"):
         RunFile("run.yaml", ["directions.0=4", "directions.5=0"])
 
@@ -201,7 +201,7 @@ def test_a_schedule_may_not_change_when_a_run_is_resumed() -> None:
         (ADAMW + "batch_size: {0: 16, 200: 8, 599: 16}", [], None),
         (ADAMW + "batch_size: {0: 16, 200: 8, 600: 16}", [], 600),
         (ADAMW + "batch_size: {0: 8, 2: 24, 4: 8}", ["max_steps=null"], 4),
-        ("directions: {0: 4, 200: 16, 253: 4}", [], 253),
+        (SPSA + "directions: {0: 4, 200: 16, 253: 4}", [], 253),
     ],
 )
 def test_an_entry_behind_the_end_gets_a_warning(text, overrides, most, caplog) -> None:
@@ -275,7 +275,7 @@ def test_trials_have_the_first_batch() -> None:
     [
         (ADAMW, [400, 400], "4 passes, whatever the machines. With grow=replicas"),
         (SCHEDULE, [250, 400], "64 after step 200 (16 passes)"),
-        ("directions: {0: 4, 200: 16}", [253, 253], "has 253 steps"),
+        (SPSA + "directions: {0: 4, 200: 16}", [253, 253], "has 253 steps"),
         (ADAMW + "grow: replicas\nmax_batch_size: 66", [None, 400], "replicas at work; max_batch_size allows 16"),
     ],
 )

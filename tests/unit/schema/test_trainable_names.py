@@ -4,7 +4,7 @@ import pytest
 
 from zoray._core.config.load import dump
 from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed, fixed_keys
+from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
 from zoray.errors import ConfigError
 
@@ -48,8 +48,6 @@ def test_what_a_name_means(config, tmp_path, trainable, task, kind, method):
 @pytest.mark.parametrize(("name", "task"), [("head", WORDS), ("subspace", TEXT)])
 def test_both_spellings_are_the_same_run(config, name, task):
     assert fixed_keys(config(name, task)) == fixed_keys(config("core", task))
-
-
 
 
 @pytest.mark.parametrize("in_file", ["core", "subspace", "{core: {bases: inputs}}", "{subspace: {bases: inputs}}"])

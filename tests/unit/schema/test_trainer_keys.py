@@ -32,7 +32,11 @@ def configure(tmp_path):
 def test_adamw_implies_backprop_lora_and_a_rate_for_the_model(configure, tmp_path):
     config = configure("optimizer=adamw trainable.lora.r=8")
     assert config.estimator == "backprop" and 1e-4 < config.learning_rate < 5e-4
-    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}
+    assert config.trainable.lora.model_dump(exclude={"freeze_a"}) == {
+        "r": 8,
+        "lora_alpha": 16,
+        "target_modules": "all-linear",
+    }
     (tmp_path / "stored.yaml").write_text(dump(config))
     assert load(tmp_path / "stored.yaml", stored=True) == config
     for key in ("adam_beta2=0.9", "slope_bits=4", "warmup_steps=3", "num_train_epochs=2", "max_grad_norm=2"):

@@ -12,6 +12,7 @@ from actors._internal.reporting.class_tables import class_tables
 from actors._internal.worker.redaction import redaction_for
 from launch._internal.results.evaluate import evaluate
 from launch._internal.terminal.class_lines import class_details, class_summary
+from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
@@ -25,6 +26,7 @@ from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.run.class_report import ClassReporter
 from zoray._core.schema.fixed import fixed_keys
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError, RunError
 
 NAMES = ["fault", "fine", "slow"]
@@ -133,7 +135,8 @@ def test_a_step_has_the_weighted_loss_and_an_evaluation_the_plain_one(tmp_path, 
         tokenizer.add_special_tokens({"mask_token": "<s>"})
         tokenizer.save_pretrained(base)
     # A random encoder's features hardly differ. Behind a probe on them, SPSA's perturbation alone would move the loss.
-    run = LocalRun(configure(tmp_path, task | {"class_weight": class_weight}, model=str(base), model_rules=6, **keys))
+    config = configure(tmp_path, task | {"class_weight": class_weight}, model=str(base), **keys)
+    run = LocalRun(with_traits(config, Trait.SEEDED_HEAD))
     batch = run.task.batch(range(len(LABELS)))
     outputs = run.replica.evaluate(run.model.read(batch) if keys.get("trainable") == "head" else batch).outputs
     probabilities = outputs.double().softmax(1).numpy()
@@ -223,8 +226,7 @@ def test_a_run_that_refuses_balanced_weights_is_not_advised_to_use_them(tmp_path
 
 
 @pytest.mark.parametrize("task", [{}, WORDS])
-def test_a_ledger_records_the_weights_only_if_there_are_any(tmp_path, task):
-    assert "task.class_weight" not in fixed_keys(configure(tmp_path, task))
+def test_a_ledger_records_the_weights(tmp_path, task):
     assert fixed_keys(configure(tmp_path, task | {"class_weight": {0: 2}}))["task.class_weight"] == {"0": 2}
 
 

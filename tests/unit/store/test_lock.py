@@ -200,8 +200,6 @@ def test_a_new_pod_of_the_same_name_does_not_wait_if_the_flock_is_free(folder: P
     FolderLock(folder).acquire().release()
 
 
-
-
 def test_a_run_on_an_smb_mount_of_another_user(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on Azure Files: modes and times cannot be set, and a file with a flock cannot be read by others."""
     touch = os.utime

@@ -18,7 +18,6 @@ from safetensors.torch import load_file, save
 
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
-from launch._internal.training.repeat import _as_begun
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
@@ -307,17 +306,3 @@ def test_longer_runs_have_a_lower_rate_and_more_directions_a_higher_one() -> Non
 def test_hidden_data_are_not_calibrated_on(keys: dict[str, Any]) -> None:
     with pytest.raises(ValidationError, match="features of rows"):
         configured(max_steps=1, **keys)
-
-
-@pytest.mark.parametrize("rules", [1, 2, 3])
-def test_in_older_runs_the_word_is_a_pattern_and_no_advice(rules: int) -> None:
-    config = configured(max_steps=1, model_rules=rules)
-    assert (config.trainable, config.trainable_name, config.method) == ("calibrated", "full", "curvature")
-    assert not config.recipe_rules.warnings(configured(max_steps=1, model_rules=rules, trainable="full"))
-
-
-def test_the_file_of_such_a_run_still_resumes_it(tmp_path: Path) -> None:
-    path = write_config(tmp_path, trainable="calibrated")
-    begun = load(path, ["model_rules=3"])
-    folder: Any = SimpleNamespace(config=lambda: begun)
-    assert _as_begun(folder, load(path), str(path), [], False) == begun

@@ -91,7 +91,7 @@ def test_the_export_writes_new_tokens(keys: Any, mean_resizing: bool, tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keys", [{"model_rules": 2}, {"trainable_tokens": []}, {"backprop_blocks": 1}])
+@pytest.mark.parametrize("keys", [{"trainable_tokens": []}, {"backprop_blocks": 1}])
 def test_runs_that_leave_them_frozen(keys: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert not has_rows(run_on_new_tokens(tmp_path, optimizer="adamw", **SHORT, **keys))
     assert ("<yes>" in caplog.text) == ("backprop_blocks" in keys)

@@ -15,7 +15,6 @@ from zoray._core.user_code.functions import SOURCE, import_function
 pytestmark = pytest.mark.usefixtures("without_earlier_copies")
 
 
-
 def task_with(identity, folder):
     settings = RewardTask.model_construct(
         kind="reward", reward=identity.partition(SOURCE)[0], functions_dir=str(folder)

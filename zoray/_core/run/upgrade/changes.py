@@ -16,6 +16,7 @@ from typing import Any
 from zoray._core import FORMAT
 from zoray._core.data.labels import label_key
 from zoray._core.ledger.header import Header
+from zoray._core.schema.prompt import MASK
 from zoray._core.schema.traits import Trait
 
 _RULES = ("data_rules", "model_rules")
@@ -70,7 +71,7 @@ def upgrade(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any
         unwritten["task.split_by"] = "row"
     if header and (classes := _classes_in_other_order(header, data_rules)) and "task.label_words" not in recorded:
         unwritten["task.labels"] = classes
-    if header and "task.label_words" in recorded and _had_default_examples(recorded, header, model_rules):
+    if "task.label_words" in recorded and not is_private and _had_default_examples(recorded, header, model_rules):
         unwritten["task.examples"] = 4
     changes = {name: value for name, value in unwritten.items() if recorded.get(name) is None}
 
@@ -110,9 +111,12 @@ def _traits(table: Mapping[int, tuple[Trait, ...]], rules: int) -> list[str]:
     return [trait.value for last, traits in table.items() if rules <= last for trait in traits]
 
 
-def _had_default_examples(recorded: Mapping[str, Any], header: Header, model_rules: int) -> bool:
+def _had_default_examples(recorded: Mapping[str, Any], header: Header | None, model_rules: int) -> bool:
     """Return whether the prompts of a run with label words began with a linear probe's few-shot examples."""
-    return "prompt" in header if model_rules > 1 else recorded.get("trainable") == "core"
+    if header and "prompt" in header:  # from release 0.7.0 on
+        return True
+    is_probe = recorded.get("trainable") in (("core", "head") if model_rules > 1 else ("core",))
+    return is_probe and not MASK.search(str(recorded.get("task.prompt")))  # a masked model got none
 
 
 def _classes_in_other_order(header: Header, data_rules: int) -> list[str] | None:
