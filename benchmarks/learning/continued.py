@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 from benchmarks.support.common import sized
-from benchmarks.support.figures import Figure, record
+from benchmarks.support.figures import Figure, current_origin, record
 from benchmarks.support.learning_tasks import configure
 from tests.support.local_run import LocalRun
 from zoray._core.trainables import make_trainable
@@ -53,6 +53,7 @@ def main() -> None:
     parser.add_argument("--keys", nargs="*", default=[], help="sets of keys to try in place of the defaults")
     args = parser.parse_args()
     torch.set_num_threads(1)
+    origin = current_origin()
     figures = []
     with TemporaryDirectory() as temporary:
         folder = Path(temporary)
@@ -67,7 +68,7 @@ def main() -> None:
                 values = {"before": baseline.evaluate().loss, "baseline": final_loss(baseline)}
                 for tried in args.keys or [""]:
                     values[tried or "ours"] = final_loss(start(args.data, folder, then, [*keys, *tried.split()]))
-                figures.append(Figure(f"{task}, then {then}", None, **values))
+                figures.append(Figure(f"{task}, then {then}", origin, **values))
     record(__file__, figures, is_trial=bool(args.keys))
 
 
