@@ -124,11 +124,12 @@ def test_code_and_a_runtime_environment_reach_the_workers_also_after_a_resume(ap
 
 
 def small_project(apart: Apart, name: str, bonus: str) -> Path:
-    """Return a folder with a run whose reward is the expression `bonus`, in a module that the named one imports."""
+    """Return a folder with a run whose mean reward is the expression `bonus`, in a module that its own imports."""
     folder = apart.laptop / name
     shutil.copytree(apart.model, folder / "model")
     (folder / "rows.jsonl").write_text('{"prompt": "Return the"}\n{"prompt": "If the"}\n')
-    (folder / "scores.py").write_text("import helper\ndef score(answers): return [helper.bonus()] * len(answers)")
+    score = "def score(answers): return [helper.bonus() + (-1) ** number for number in range(len(answers))]"
+    (folder / "scores.py").write_text(f"import helper\n{score}")
     (folder / "helper.py").write_text(f"def bonus(): return {bonus}")
     task = {"prompts": "rows.jsonl", "reward": "scores:score", "max_new_tokens": 2, "samples": 2}
     keys = {"model": "model", "task": task, "optimizer": "adamw", "lr_scheduler_type": "constant", "replicas": 1}

@@ -68,7 +68,7 @@ def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launc
 
     adapter = {"lora": {"r": 1}}
     config = inputs.config(
-        replicas=1, method="evolution", task=task(inputs, "sometimes"), directions=8, trainable=adapter
+        replicas=1, method="evolution", task=task(inputs, "sometimes"), directions=8, trainable=adapter, epsilon=0.3
     )
     ran = launch(config, at=after({6: report}))
     assert ran.finish.reason == "done", ran.log
@@ -91,7 +91,7 @@ def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs
 @pytest.mark.release
 def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) -> None:
     (inputs.folder / "judge").unlink(missing_ok=True)
-    config = inputs.config(replicas=1, method="evolution", task=task(inputs, "with_judge"), max_steps=5)
+    config = inputs.config(replicas=1, method="evolution", task=task(inputs, "with_judge"), max_steps=5, epsilon=1e-2)
     first = launch(config)
     assert first.finish.reason == "numerics" and "with_judge" in first.finish.text
     assert first.logged("Traceback", ".py:", "in with_judge")

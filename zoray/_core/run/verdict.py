@@ -83,12 +83,12 @@ def lack_of_signal(folder: RunFolder) -> Fault | None:
             if row.get("no_signal_share") != 1 and row.get("gradient_rms") != 0:
                 return None
             silent += 1
-            has_completions = "completion_length" in row
+            has_groups = "no_signal_share" in row
     if not silent:
         return None
     what = "no step had a signal"
-    if not has_completions:
-        advice = "start a new run with an objective that small changes of the weights move, or with a larger epsilon"
+    if not has_groups:
+        advice = "start a new run with a larger epsilon, or with a reward or objective for what is partly right"
         return Fault(f"{what}: every gradient was 0", advice)
     advice = (
         "reward what is partly right, or raise num_generations, temperature or task.max_new_tokens. If rewards are "
