@@ -129,13 +129,25 @@ def _with_begun_defaults(begun: RunConfig, config: RunConfig, written: Mapping[s
     keys = begun.model_dump()
     for name, value in config.model_dump().items():
         given = written.get(name)
-        if isinstance(given, dict) and isinstance(keys.get(name), dict) and name in _SECTIONS:
-            keys[name] |= {key: value[key] for key in value if given.get(key) is not None}
+        if name == "trainable" and isinstance(value, dict) and value.keys() == _section(keys, name).keys():
+            (kind,) = value  # its keys are one level down, and its name alone writes none of them
+            keys[name][kind] |= _written(value[kind], _section(_section(written, name), kind))
+        elif isinstance(given, dict) and isinstance(keys.get(name), dict) and name in _SECTIONS:
+            keys[name] |= _written(value, given)
         elif given is not None:
             keys[name] = value
     with suppress(ValidationError):  # the file asks for another run, and the caller names the key
         return RunConfig.model_validate(keys)
     return config
+
+
+def _section(keys: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    section = keys.get(name)
+    return section if isinstance(section, dict) else {}
+
+
+def _written(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if given.get(key) is not None}
 
 
 def _release_of(folder: RunFolder) -> str:

@@ -9,6 +9,7 @@ import pytest
 from actors._internal.reporting.status import Progress
 from launch._internal.terminal.view import facts
 from tests.support.tables import table_run
+from tests.support.tiny_models import make_model
 from tests.support.without_ray import without_ray
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
@@ -61,7 +62,8 @@ def test_a_status_names_the_steps_of_its_scores():
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["linear", "constant"])
 def test_the_advice_to_train_longer_works(schedule, zoray, tmp_path):
-    keys = ADAMW | {"max_steps": 1, "learning_rate": 1e-6, "model_rules": 6, "lr_scheduler_type": schedule}
+    keys = ADAMW | {"max_steps": 1, "learning_rate": 1e-6, "lr_scheduler_type": schedule}
+    keys["model"] = str(make_model("gpt2", tmp_path, head="classification", num_labels=3))  # no probe replaces it
     summary = zoray("status", train(zoray, tmp_path, **keys).address).out
     command = re.search(r"to train longer.*?`zoray (.*?)`", summary, re.S)[1]
     with without_ray():
