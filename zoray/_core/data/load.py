@@ -26,11 +26,15 @@ from zoray._core.privacy.key import explained, read_key
 from zoray._core.privacy.site_budgets import SiteFiles, check_first_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
+from zoray._core.schema.traits import Trait
 from zoray._core.user_code.functions import class_of
 from zoray.errors import ModelError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+_TOKEN_TRAITS = frozenset({Trait.DOUBLE_BOS, Trait.SEPARATE_CHOICES, Trait.SPACED_ANSWERS})
+"""The traits that encoders read."""
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json")
 
@@ -79,6 +83,7 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
     return {
         **{name: value for name, value in fixed_keys(config).items() if name.startswith("task.")},
         "Zoray's format": FORMAT,  # another one may read the rows otherwise
+        **{f"the trait {trait}": True for trait in config.traits & _TOKEN_TRAITS},
         "loss": config.loss,  # DPO ends each choice with the EOS token
         "privacy.unit": config.privacy.unit,
         "the model's chat template": getattr(tokenizer, "chat_template", None),
