@@ -98,6 +98,7 @@ def upgrade_config(keys: dict[str, Any], header: Header | None) -> None:
         task["score_trained_rows"] = True  # its evaluations have counted them
     if keys.get("num_train_epochs") is None and keys.get("max_steps") == _MOST_DEFAULT_STEPS:
         keys["expected_examples"] = None  # it is where counting stopped, and the run's length is no epoch
+    keys.setdefault("load_best_model_at_end", False)
     keys["format"] = FORMAT
 
 
