@@ -352,13 +352,13 @@ class RunKeys(TypedDict, total=False):
     """
     eval_steps: float | None
     """Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: at the start,
-    at the end, and [up to nine times between](monitoring.md#evaluations) without a snapshot.
+    at the end, and [up to nine times between](monitoring.md#evaluations).
     """
     max_eval_samples: int | None
     """Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all."""
     load_best_model_at_end: bool
-    """`zoray export` and `eval`, and `serve` of a finished run, take the evaluated step with the best held-out loss
-    or reward, and not the last one. Needs `eval_steps`.
+    """`zoray export`, `predict` and `eval`, and `serve` of a finished run, take [the best evaluated
+    step](results.md#which-step-is-taken); `false`: the last one.
     """
     save_steps: float | None
     """Steps between snapshots that are kept, counted as in `max_steps`; below 1, a share of `max_steps`. Default:
@@ -377,7 +377,7 @@ class RunKeys(TypedDict, total=False):
     run_name: str | None
     """Default: the file's name and four random digits."""
     metrics_port: int
-    """Port of `/metrics` and `/status`; 0: any free one."""
+    """Port of the run's page, `/metrics` and `/status`; 0: any free one."""
     report_to: str | Sequence[str]
     """Experiment trackers: one, a list, or `all` that are installed."""
     format: Literal[10]

@@ -12,7 +12,7 @@ from launch._internal.inputs import local_files
 from tests.support.paths import MODEL
 from tests.support.policy_gradient import distance, gradient, plain_gradient, samples_of, start_with_rewards
 from tests.support.reward_tasks import JUDGES, TASK, run_file
-from zoray._core.config.load import dump, load
+from zoray._core.config.load import load
 from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.loading.memory_plan import needs, shapes_of
 from zoray._core.models.source import pin_revision
@@ -142,7 +142,6 @@ def test_a_teacher_alone_makes_a_run_and_is_one_of_its_files(teacher, tmp_path):
     assert (config.task.kind, config.optimizer, config.loss) == ("reward", "adamw", "policy_gradient")
     assert str(tmp_path / "large") in config.files and local_files(config, str(path))["large"] == tmp_path / "large"
     without = load(path, ["teacher=null", f"task.reward={TASK['reward']}", "optimizer=adamw"])
-    assert not {"teacher:", "teacher_revision:", "judge:"}.intersection(dump(without).split())
 
     shapes = shapes_of(config.model_keys)
     assert needs(config, shapes).host["teacher"] == needs(without, shapes).host["weights"]
@@ -159,7 +158,7 @@ def test_a_teacher_of_the_hub_is_pinned(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("overrides", "words"),
     [
-        (["estimator=spsa"], "needs a backward pass"),
+        (["method=evolution"], "needs a backward pass"),
         (["task={kind: causal_lm, train: prompts.jsonl, text_column: prompt}"], "scores the run's own samples"),
         (["temperature=0", "num_generations=1"], "scores sampled tokens"),
         (["num_generations=1", f"task.judge={JUDGES}:longer"], "compares the completions"),

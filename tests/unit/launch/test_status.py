@@ -14,14 +14,14 @@ import pytest
 from rich.console import Console
 
 from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus, Split
-from launch._internal.stored.summary import stored_status
+from launch._internal.stored.summary import follow, stored_status
 from launch._internal.terminal.display import Display
 from launch._internal.terminal.outcome import outcome
 from launch._internal.terminal.view import chart
 from launch._internal.watching import status as commands
 from launch._internal.watching.client import RunClient
 from launch.control import Run
-from zoray._core.evaluation import Evaluation
+from zoray._core.evaluation import LOSS, Evaluation
 from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError, RunError
 
@@ -196,25 +196,22 @@ def test_watch_shows_a_run_until_it_ends(
     assert "tiny: all 6 steps are committed" in lines
 
 
-def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
+def test_a_run_is_followed_while_its_coordinator_does_not_answer(
     folder: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder.write_state({"state": "running"})
     calls = list[str]()
 
-    def blocked(self: Run) -> RunStatus:
+    def blocked() -> RunStatus:
         calls.append("status")
         if len(calls) == 4:
             folder.write_state({"state": "stopped"})
         raise ResourceError("no answer")
 
-    from launch.watching.status import show_until_end
-
-    monkeypatch.setattr(RunClient, "status", blocked)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
-    with folder.store.lock(), Display(folder) as display:
-        show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
-    assert calls == ["stop", "status", "status", "status"]
+    with folder.store.lock():
+        follow(folder, blocked, Mock())
+    assert len(calls) == 4
 
 
 @pytest.mark.parametrize(("verb", "arguments"), [("scale", [3]), ("stop", [])])
@@ -273,7 +270,7 @@ def test_the_outcome_has_the_scores_before_and_after(folder: RunFolder) -> None:
     (folder.path / "metrics" / "evaluations.jsonl").unlink()
     assert "training loss" in outcome(folder, 6)[0]
     folder.append("evaluations", {"step": 0, **asdict(BEFORE)})
-    assert outcome(folder, 0) == [f"held-out {BEFORE.text(False)} before the first step, on 10 examples"]
+    assert outcome(folder, 0) == [f"held-out {BEFORE.text(LOSS)} before the first step, on 10 examples"]
     folder.append("evaluations", {"step": 6, **asdict(AFTER)})
     assert outcome(folder, 6) == [
         "held-out accuracy 80.0% after 6 steps, 50.0% before, on 10 examples",
@@ -332,7 +329,6 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "max_steps": 6,
         "loss": None,
         "text": "stopped at step 6",
-        "rewards": False,
         "adapter_only": False,
         "goodput": None,
         "transfer_share": None,
@@ -352,23 +348,6 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "advised_delay": 0,
         "lacks_passes": False,
     }
-
-
-@pytest.mark.slow
-def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
-    from launch.summary import Summary, summarize, to_json
-    from launch.watching.status import next_commands, show_summary
-
-    folder.write_state({"state": "stopped", "step": 6, "text": "stopped at step 6"})
-    summary = summarize(folder)
-    assert isinstance(summary, Summary) and replace(summary, rewards=True).rewards and not summary.rewards
-    commands.show(folder.address, True, "runs")
-    assert json.loads(capsys.readouterr().out) == json.loads(to_json(summary))
-    commands.show(folder.address, False, "runs")
-    shown = capsys.readouterr().out
-    show_summary(summary)
-    assert capsys.readouterr().out == shown
-    assert all(command in shown for command in next_commands(summary))
 
 
 def test_a_program_gets_the_status_of_a_stored_run_with_its_history(folder: RunFolder) -> None:

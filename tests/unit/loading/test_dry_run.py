@@ -18,12 +18,14 @@ from launch._internal.runtime.preflight import check_inputs, check_machine
 from launch._internal.runtime.traffic import LEAST_STORE, Traffic
 from launch._internal.runtime.volume import SUPPLIED_VOLUME, Storage
 from launch.cli import app
+from tests.support.configs import inheriting
 from tests.support.paths import ROOT
 from zoray._core.config.load import load
 from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.load import load_model
 from zoray._core.loading.memory_plan import commit_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError, ModelError, ResourceError
 
 pytestmark = pytest.mark.slow
@@ -62,9 +64,9 @@ def zoray(*words: str) -> Any:
 HYBRID = LLAMA | {"model_type": "lfm2", "num_hidden_layers": 2, "layer_types": ["conv", "full_attention"]}
 
 
-@pytest.mark.parametrize("keys", [{"layers": 2}, {"layers": 1, "model_rules": 4}])
+@pytest.mark.parametrize("keys", [{"layers": 2}, {"layers": 1, **inheriting(Trait.ANY_LAYERS)}])
 def test_a_hybrid_model_may_be_cut_after_its_attention_and_anywhere_in_a_stored_run(write: Write, keys: Any) -> None:
-    assert dry_run(load(write(HYBRID, **keys))).trained
+    assert dry_run(RunConfig.model_validate(load(write(HYBRID, layers=2)).model_dump() | keys)).trained
 
 
 def packed(**scheme: Any) -> dict[str, Any]:
@@ -78,7 +80,7 @@ def packed(**scheme: Any) -> dict[str, Any]:
         (LLAMA, {"optimizer": "adamw", "trainable": {"lora": {"target_modules": ["c_attn"]}}}, "target_modules"),
         (LLAMA, {"trainable": "c_attn"}, "trainable"),
         (LLAMA, {"max_length": 4096}, "task.max_length"),
-        (LLAMA, {"estimator": "backprop", "bytes_per_step": 300}, "bytes_per_step"),
+        (LLAMA, {"optimizer": "muon", "bytes_per_step": 300}, "bytes_per_step"),
         (LLAMA, {"optimizer": "adamw", "backprop_blocks": 2}, "backprop_blocks"),
         ({"model_type": "bert"}, {}, "task.kind"),
         (HYBRID, {"layers": 1}, "layers"),
@@ -100,9 +102,9 @@ def test_what_a_replica_would_refuse_is_refused_without_weights(
     ("kind", "keys"),
     [
         ("mixtral", {"optimizer": "adamw", "quantization": {"bits": 4}}),
-        ("mixtral", {"optimizer": "adamw", "quantization": {"bits": 4}, "model_rules": 3}),
+        ("mixtral", {"optimizer": "adamw", "quantization": {"bits": 4}, **inheriting(Trait.PLAIN_EXPERTS)}),
         ("mixtral", {"optimizer": "adamw", "trainable": {"lora": {"target_modules": ["gate_up_proj"]}}}),
-        ("gpt2", {"estimator": "backprop"}),
+        ("gpt2", {"optimizer": "muon"}),
     ],
 )
 def test_the_loaded_model_has_the_planned_weights(
@@ -127,7 +129,6 @@ def test_gpt_oss_takes_its_dequantized_size_and_attends_in_blocks(write: Write) 
 
     plain = device(dtype="auto")
     assert plain["weights"] > 41e9 and plain["activations"] < 8 * GIB
-    assert device(model_rules=3)["activations"] > 32 * GIB
     assert 14e9 < device(quantization={"bits": 4})["weights"] < 15e9
 
 

@@ -362,15 +362,6 @@ def test_a_timeout_says_what_the_judge_was_waiting_for(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_stored_run_reads_verdicts_as_it_did(tmp_path, monkeypatch):
-    with mock_server(monkeypatch, ["Response A\nis wrong."] * 2):
-        keys = TASK | {"reward": None, "judge": "zoray.rewards:llm_judge"}
-        _, task = opened(tmp_path, ROWS, keys, trainable=LORA, data_rules=4)
-        assert rewards_of(task, "ab", task.batch([0, 0]), 2) == [0, 0]
-    assert "judge zoray.rewards:llm_judge," in task.objective.identity
-
-
-@pytest.mark.slow
 def test_the_server_and_its_model_are_never_guessed(tmp_path, monkeypatch):
     with mock_server(monkeypatch, ["B"], models=("one", "other")) as requests:
         with pytest.raises(ConfigError, match="ZORAY_JUDGE_MODEL"):

@@ -228,7 +228,7 @@ def test_completions_are_sampled_with_the_same_seeds_for_both_signs(tmp_path: Pa
 
 def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> None:
     _, task = opened(tmp_path, [{"prompt": "a film", "answers": ["b"]}], TASK)
-    assert ["the column 'answers' of the data" in text for text in task.warnings] == [True]
+    assert sum("the column 'answers' of the data" in text for text in task.warnings) == 1
 
 
 @pytest.mark.slow
@@ -334,13 +334,14 @@ def test_an_adapter_never_has_the_name_of_an_earlier_one(monkeypatch: pytest.Mon
 
     def call(self: VllmServer, path: str, body: Any) -> str:
         loaded.extend([body["lora_name"]] if path == "/v1/load_lora_adapter" else [])
-        return '{"choices": [{"text": "a"}], "usage": {"completion_tokens": 1}}'
+        return "{}"
 
     monkeypatch.setattr(VllmServer, "_call", call)
     server = VllmServer.__new__(VllmServer)
-    server._names, server.sampling = count(), {}
+    server._names = count()
     for _ in range(2):
-        server.generate([Path("0"), Path("1")], [(0, [1], 0), (1, [1], 0)])
+        with server.loaded([Path("0"), Path("1")]):
+            pass
     assert len(loaded) == len(set(loaded)) == 4
 
 
