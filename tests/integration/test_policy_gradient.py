@@ -38,9 +38,9 @@ def test_the_table_the_metrics_and_the_terminal_describe_the_completions(alone):
     assert f"{REWARDS[1]} 0.100" in shown and f"{rows[-1]['entropy']:.2f}" in shown
 
 
-def test_a_run_without_any_signal_is_warned(inputs, launch):
+def test_a_run_without_any_signal_fails(inputs, launch):
     ran = launch(policy_config(inputs, task=task(inputs, "same")))
-    assert ran.finish.reason == "done" and ran.logged("no signal", "num_generations")
+    assert ran.finish.reason == "numerics" and "num_generations" in ran.finish.advice
 
 
 @pytest.mark.release

@@ -1,6 +1,7 @@
 """All of the data are trained: long rows, the rest of a text, every sheet, and a whole epoch."""
 
 import json
+import math
 import shutil
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from typer.testing import CliRunner
 
 from launch.cli import app
 from tests.support.chats import assistant, user
+from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
 from zoray._core.config.load import dump, load
@@ -185,6 +187,17 @@ def test_a_long_row_does_not_multiply_the_memory_of_a_pass():
     assert (config.memory.kind, config.memory.max_tokens) == ("streamed", 4096)
     assert pass_bytes(config, shapes) / 4096 == pass_bytes(usual, shapes) / (512 * usual.plan.rows)
     assert of_texts("completions", [" the" * 4000], memory={"max_tokens": 9000}).memory.max_tokens == 9000
+
+
+@pytest.mark.parametrize(
+    "recipe", [{"optimizer": "adamw"}, {"optimizer": None, "method": "curvature", "directions": 2}]
+)
+def test_a_run_trains_a_long_row_in_a_split_batch(recipe, tmp_path, tiny_model):
+    wide = tiny_model("llama", tmp_path / "wide", max_position_embeddings=2048)
+    config = of_texts("completions", [*SHORT[:3], " the" * 1400], model=str(wide), **recipe)
+    assert config.task.max_length > 1400 and config.memory.max_tokens and opened(config)._train.cut == 0
+    run = LocalRun(config)
+    assert all(math.isfinite(step.loss) for step in run.steps())
 
 
 def test_a_row_that_does_not_fit_into_memory_is_refused_before_the_run_begins(monkeypatch):
