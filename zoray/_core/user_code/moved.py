@@ -1,13 +1,17 @@
-"""Loads a stored pickle although Zoray's private modules have moved since it was written.
+"""Loads a stored pickle although Zoray has changed since it was written.
 
-A pickle names a class by the module that defines it, even if the user's code has imported it from `zoray`.
+A pickle names a class by the private module that defines it, even if the user's code has imported it from `zoray`. And
+it holds a script's `TaskSection` with the keys and the validators that its base had then.
 """
 
 from __future__ import annotations
 
 import pickle
 import re
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import fields
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -25,6 +29,8 @@ class Unpickler(pickle.Unpickler):
         """Return a class or a function, wherever Zoray has it today."""
         if name in ("subimport", "import_with_old_names") and module.startswith(("cloudpickle.", "zoray.")):
             return _import  # a pickled module is a call of one of these with its name
+        if name == "_class_setstate" and module.startswith("cloudpickle."):
+            return partial(_fill_class, super().find_class(module, name))
         try:
             return super().find_class(module, name)
         except (ImportError, AttributeError):
@@ -32,6 +38,28 @@ class Unpickler(pickle.Unpickler):
             if home is None:
                 raise
             return super().find_class(home, name)
+
+
+def _fill_class(set_state: Callable[[type, Any], object], cls: Any, state: tuple[dict[str, Any], object]) -> None:
+    """Give an empty class its pickled attributes. A section of the configuration keeps what it has just inherited."""
+    if not any(_is_ours(base.__module__) and hasattr(base, "__pydantic_fields__") for base in cls.__mro__):
+        set_state(cls, state)
+        return
+    keys, private, decorators = cls.__pydantic_fields__, cls.__private_attributes__, cls.__pydantic_decorators__
+    set_state(cls, state)
+    attributes = state[0]
+    own = {*attributes, *attributes.get("__annotations__", ())}
+
+    def merged(inherited: dict[str, Any], pickled: dict[str, Any]) -> dict[str, Any]:
+        return inherited | {name: value for name, value in pickled.items() if name in own}
+
+    # A key that the base has lost, or that comes from a plain class, is still in the run's config.yaml.
+    cls.__pydantic_fields__ = merged(cls.__pydantic_fields__ | keys, cls.__pydantic_fields__)
+    cls.__private_attributes__ = merged(cls.__private_attributes__ | private, cls.__private_attributes__)
+    for kind in (field.name for field in fields(decorators)):
+        setattr(decorators, kind, merged(getattr(decorators, kind), getattr(cls.__pydantic_decorators__, kind)))
+    cls.__pydantic_decorators__ = decorators
+    cls.model_rebuild(force=True)
 
 
 def _import(module: str) -> ModuleType:

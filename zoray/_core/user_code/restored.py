@@ -8,6 +8,7 @@ from __future__ import annotations
 import __future__
 
 import ast
+import io
 import logging
 import os
 import pickle
@@ -19,6 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TypedDict
 
+from zoray._core.user_code.moved import Unpickler
 from zoray._core.user_code.pickles import STUB, Entry, loading, names_read_by, read_pickle, read_stub, stub_path
 from zoray._core.user_code.second_import import Guard, append_to_logs, assigned_names, guarded_by
 from zoray._core.user_code.variables import instructions
@@ -142,7 +144,7 @@ class RestoringLoader(SourceFileLoader):
                 )
                 for name, content in self._original["early"].items():
                     with suppress(Exception):  # its class may be defined further down
-                        setattr(module, name, pickle.loads(content))
+                        setattr(module, name, Unpickler(io.BytesIO(content)).load())
             for harm in guard.repeated[:1]:
                 _log.warning("%s makes what no pickle can hold, so each process of the run may %s.", line, harm)
             if guard.prevented:
