@@ -34,6 +34,8 @@ class Comparison:
         self.digests = {site: facts["data"] for site, facts in self._recorded.items()}
         if header and not self._sites:
             self.digests[""] = header["identity"]["data"]
+        noise = {site: facts.get("privacy") for site, facts in self._recorded.items()}
+        self._noise = noise or {"": header.get("privacy") if header else None}
         self._replies: dict[str, HandshakeReply] = {}  # the first of each site
         self._sites_by_key = defaultdict[str, set[str]](set)
 
@@ -55,6 +57,10 @@ class Comparison:
     def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
         """Take in the handshake of a replica with this configuration, or raise a `ZorayError` if it differs."""
         site = config.site or ""
+        if (noise := self._noise.get(site)) and noise["key"] != reply.header.get("privacy", {}).get("key"):
+            what = "privacy.key is not the key that the run began with. Only that one knows what the run has spent."
+            advice = "resume with the run's own key; another key needs a new run"
+            raise LedgerError(what, where=f"{who}, privacy.key", advice=advice).free_of_data()
         check_training_data(config, reply.identity.data, self.digests.get(site, ""))
         earliest = next(iter(self._replies.values()), reply).identity
         earliest.check(replace(reply.identity, data=earliest.data), who)

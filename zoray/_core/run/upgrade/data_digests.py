@@ -40,10 +40,15 @@ def record_digest(header: Header, store: RunStore, site: str, digest: str) -> li
     former = header.get("former_data", {}).get(site)
     if former is None or not store.create(_path(site), digest.encode()) or digest == former:
         return []
+    # A private run has only a keyed name of its data, which each release derives otherwise. A release that has recorded
+    # the key has also bound it to the rows, so the key refuses edited ones.
+    if "privacy" in (header["sites"][site] if site else header):
+        return []
     return [
         f"the training data{f' of site {site}' * bool(site)} have another checksum than under Zoray "
         f"{header['identity']['version']}, which began the run. This release may read the same files otherwise, so it "
-        "cannot tell whether they were edited. The run goes on with them as they are now"
+        "cannot tell whether they were edited. The run goes on with them as they are now. If they are the wrong ones, "
+        f"stop it, restore them, and delete {store.locate(_path(site))}"
     ]
 
 
