@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from launch._internal.compat.summary import summarize
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
 from launch._internal.results.migrate import migrate
 from launch._internal.results.verify import verify
+from launch._internal.stored.summary import stored_status
 from launch._internal.terminal.outcome import outcome
 from tests.support.commands import ZORAY
 from tests.support.paths import MODEL
@@ -66,7 +66,7 @@ def test_a_ledger_that_today_reproduces_is_carried_over(old, name, tmp_path, cap
     assert held_out_loss(new, capsys) == pytest.approx(run.last("evaluations")["loss"], abs=1e-2)
     assert list(new.rows("steps")) == list(run.rows("steps"))
     assert f"{run.last('evaluations')['loss']:.4f}" in outcome(new, 4)[0]
-    assert (summarize(new).state, summarize(new).step) == ("done", 4)
+    assert (stored_status(new).state, stored_status(new).progress.step) == ("done", 4)
     with pytest.raises(RunError, match="no migration"):
         migrate(str(new.path))
     with pytest.raises(RunError, match=new.name):
@@ -128,7 +128,7 @@ def test_damage_is_named_and_never_carried_over(old, capsys):
     ledger.write_bytes(ledger.read_bytes()[:-10])
     new = migrate(str(run.path))
     assert re.search(r"damaged.* step 3", capsys.readouterr().out)
-    assert (summarize(new).state, summarize(new).step, new.last("steps")["step"]) == ("stopped", 3, 2)
+    assert (stored_status(new).state, stored_status(new).progress.step, new.last("steps")["step"]) == ("stopped", 3, 2)
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_other_commands_advise_the_migration(old):
     run = old("signs")
     with pytest.raises(RunError, match="zoray migrate"):
         verify(str(run.path), "runs")
-    assert "zoray migrate" in summarize(run).text
+    assert "zoray migrate" in stored_status(run).text
 
 
 def test_old_settings_are_translated_or_named():
@@ -172,7 +172,7 @@ def test_old_settings_are_translated_or_named():
     }
     document.data["optimizer"]["normalize"] = "loss_deviation"
     document.data["task"]["prompt_column"] = "the question"
-    data, lost = translate(document)
+    data, lost = translate(document, None)
     config = RunConfig.model_validate(data)
     assert (config.method, config.trainable, config.task.prompt) == ("fzoo", "full", "{the_question}")
     assert (config.per_direction_batch_size, config.replicas, config.memory.offload) == (6, 64, "cpu")
@@ -180,4 +180,4 @@ def test_old_settings_are_translated_or_named():
     assert {text.split()[0] for text in lost} == {*named, "microbatches:"}
     document.data["trainable"] = {"prefix": {"num_virtual_tokens": 5}}
     with pytest.raises(RunError, match=r"(?s)prefix.*d59b0b2"):
-        translate(document)
+        translate(document, None)

@@ -1,35 +1,153 @@
-"""A run that today's code resumes loses no checkpoint, and gets no key that its release does not know."""
+"""What the door for stored runs makes of them, and what a resume leaves in their folders."""
 
 import json
-import shutil
-from pathlib import Path
+import re
+import subprocess
 
 import pytest
+import yaml
 
+from launch._internal.results.compact import compact
+from launch._internal.results.copy import copy
+from launch._internal.results.delete import delete
+from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
+from launch._internal.results.stored import open_run
 from launch._internal.training.train import resume
-from tests.support.paths import MODEL
+from tests.compatibility.stored import RUNS, exported, longer, runnable, verified
+from tests.support.commands import ZORAY
 from tests.support.without_ray import without_ray
-from zoray._core.config.load import dump
+from zoray._core import FORMAT
+from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
-from zoray.errors import ZorayError
+from zoray.errors import ConfigError, LedgerError, RunError, ZorayError
 
-HERE = Path(__file__).parent
-STORED = {path.parent.name: path.parent for path in sorted(HERE.glob("0.*/v*/config.yaml"))}
-COMPACTED = [name for name, path in STORED.items() if (path / "ledger" / "floor").exists()]
+pytestmark = pytest.mark.slow
+
+OTHER_CHECKSUM = "another checksum"
+CHANGED = "training data .* have changed"
 
 
-@pytest.fixture
-def runs(tmp_path, monkeypatch):
-    monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
-    for release in sorted(HERE.glob("0.*")):  # later runs read the data of earlier ones
-        shutil.copytree(release, tmp_path / "runs", dirs_exist_ok=True)
-    for config in tmp_path.glob("runs/*/config*.yaml"):
-        config.write_text(config.read_text().replace('"@MODEL@"', json.dumps(str(MODEL))))
-    return tmp_path / "runs"
+def go_on(run, *overrides):
+    """Resume a run, and return what that adds to its log."""
+    log = run / "log.txt"
+    before = log.read_text() if log.exists() else ""
+    with without_ray():
+        resume(str(run), list(overrides))
+    return log.read_text().removeprefix(before)
+
+
+def edit(data):
+    data.write_text(data.read_text().replace("the", "a", 1))
+
+
+def test_each_stored_run_is_written_in_todays_format_with_the_same_keys(runs):
+    for name in runnable(RUNS):
+        folder = RunFolder(runs / name)
+        config = load(folder.config_path, stored=True)
+        assert config == folder.config(), name
+        folder.write_config(config)
+        written = yaml.safe_load(folder.config_path.read_text())
+        assert written["format"] == FORMAT and not {"data_rules", "model_rules"} & written.keys(), name
+        assert fixed_keys(load(folder.config_path, stored=True)) == fixed_keys(config), name
+        open_run(name, str(runs))[2].close()  # it compares the keys with the ledger's
+
+
+def test_a_stored_configuration_has_the_values_that_its_release_left_out(runs):
+    def stored(name, *overrides):
+        return load(runs / name / "config.yaml", overrides, stored=True)
+
+    assert stored("v3-fp4").quantization.type == "fp4"
+    assert stored("v3-private").privacy.parts == 1
+    assert stored("v8-chats").task.split_by == "row" != stored("v9-classifier").task.split_by
+    assert [stored(name).task.examples for name in ("core-label-words", "v6-head", "v9-label-words")] == [4, 4, 4]
+    assert (stored("v9-no-recipe").method, stored("v9-no-recipe", "max_steps=9").max_steps) == ("curvature", 9)
+    with pytest.raises(ConfigError, match="data_rules"):
+        load(runs / "v9-no-recipe" / "config.yaml")
+
+
+def test_classes_keep_their_order(runs, tmp_path, capsys):
+    classes = ["Zebra", "apple", "Éclair"]
+    run = runs / "v8-classes"
+    assert RunFolder(run).config().task.labels == classes
+    with open_run("v9-classifier", str(runs))[2] as ledger:  # the same classes in today's order
+        assert list(ledger.header["labels"]["id2label"].values()) == ["apple", "Zebra", "Éclair"]
+    go_on(run, longer(run.name))
+    capsys.readouterr()
+    evaluate(str(run), None, True, "runs")
+    assert [each["name"] for each in json.loads(capsys.readouterr().out)["classes"]] == classes
+    export(str(run), str(tmp_path / "export"), None, False, "runs")
+    assert list(json.loads((tmp_path / "export" / "config.json").read_text())["id2label"].values()) == classes
+
+
+@pytest.mark.every(2)
+@pytest.mark.parametrize("name", ["v9-no-recipe", "cores-in-layers"])
+def test_the_first_resume_records_the_data_and_later_ones_refuse_others(runs, name):
+    run = runs / name
+    ledger = (run / "ledger" / "commits.bin").read_bytes()
+    assert OTHER_CHECKSUM not in go_on(run, longer(name, 1))
+    assert (run / "ledger" / "commits.bin").read_bytes().startswith(ledger)
+    edit(run / RunFolder(run).config().task.train)
+    with pytest.raises(LedgerError, match=CHANGED):
+        go_on(run, longer(name, 2))
+
+
+def test_other_data_at_the_first_resume_get_one_warning_with_a_way_back(runs):
+    run = runs / "v9-no-recipe"
+    data = runs / "data" / "text.jsonl"
+    original = data.read_text()
+    edit(data)
+    record = run / "data" / "digest"
+    assert re.search(f"{OTHER_CHECKSUM}.*{re.escape(str(record))}", go_on(run, longer(run.name, 1)))
+    assert OTHER_CHECKSUM not in go_on(run, longer(run.name, 2))
+    data.write_text(original)
+    record.unlink()
+    assert OTHER_CHECKSUM not in go_on(run, longer(run.name, 3))
+
+
+@pytest.mark.release
+def test_each_site_has_its_own_record(runs, capsys):
+    def resume_sites(steps):
+        command = [*ZORAY, "resume", "v3-sites", longer("v3-sites", steps)]
+        done = subprocess.run(command, cwd=runs, capture_output=True, text=True, timeout=300)
+        return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+    edit(runs / "data" / "text-eval.jsonl")
+    status, said = resume_sites(1)
+    assert status == 0 and "data of site south have" in said and "data of site north have" not in said, said
+    digests = verified(runs / "v3-sites", capsys)
+    assert digests[3] == RUNS["v3-sites"]["digest"] != digests[4]
+    edit(runs / "data" / "text.jsonl")
+    status, said = resume_sites(2)
+    assert status != 0 and "sites.north.train" in said and OTHER_CHECKSUM not in said, said
+
+
+def test_a_resumed_run_is_copied_compacted_and_deleted(runs, tmp_path, capsys):
+    run = runs / "v3-adamw"
+    go_on(run, longer(run.name))
+    digests = verified(run, capsys)
+    other = tmp_path / "elsewhere" / run.name
+    copy(str(run), str(other), "runs")
+    assert verified(other, capsys) == digests
+    delete(str(run), True, "runs")
+    assert not run.exists()
+
+    compact(str(other), None, True, "runs")
+    with open_run(str(other), "runs")[2] as ledger:
+        assert ledger.floor_step == 5
+    assert verified(other, capsys)[5] == digests[5]
+    edit(runs / "data" / "text.jsonl")
+    with pytest.raises(LedgerError, match=CHANGED):
+        go_on(other, longer(run.name, 3))
+
+
+@pytest.mark.parametrize("name", ["core-label-words", pytest.param("v8-classes", marks=pytest.mark.release)])
+def test_a_copy_of_a_run_that_was_not_resumed_has_the_same_bits(runs, name, tmp_path):
+    other = tmp_path / "elsewhere" / name
+    copy(name, str(other), str(runs))
+    assert exported(other, tmp_path / "export") == RUNS[name]["tensors"]
 
 
 def can_export(folder, step, target):
@@ -40,75 +158,34 @@ def can_export(folder, step, target):
     return True
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", COMPACTED)
+@pytest.mark.every(4)
+@pytest.mark.parametrize("name", ["v5-compacted", "v6-continued", "v8-owned", "v8-pipeline"])
 def test_a_compacted_run_keeps_the_steps_that_its_limit_promises(runs, name, tmp_path):
     folder = RunFolder.find(name, str(runs))
     end = folder.config().max_steps + 6
     keys = ["eval_steps=2", "save_steps=2", "save_total_limit=3", "compact=true", "replicas=1", "memory={}"]
-    with without_ray():
-        resume(folder.address, [f"max_steps={end}", *keys])
+    go_on(folder.path, f"max_steps={end}", *keys)
     losses = {row["step"]: row["loss"] for row in folder.rows("evaluations") if row["step"]}
     best = min(losses, key=losses.get)
     promised = list(dict.fromkeys([best, end, end - 2, end - 4]))[:3]
     assert [step for step in range(1, end + 1) if can_export(folder, step, tmp_path / str(step))] == sorted(promised)
 
 
-def unknown_keys(config, release):
-    """Return the keys that are written for a run, and that a release does not have."""
-    known = json.loads((HERE / release / "api.json").read_text())["config"]
-
-    def names(keys, prefix=""):
-        for name, value in keys.items():
-            yield prefix + name
-            if prefix + name == "sites":
-                yield from (f"sites.{inner}" for site in value.values() for inner in site)
-            elif isinstance(value, dict) and any(other.startswith(f"{prefix}{name}.") for other in known):
-                yield from names(value, f"{prefix}{name}.")
-
-    written = names(config.model_dump(mode="json"))
-    return [name for name in written if name not in known and f"{name} (kind: {config.task.kind})" not in known]
-
-
-@pytest.mark.slow
-def test_a_stored_run_is_written_again_with_the_keys_of_its_release(runs, tmp_path):
-    for name, path in STORED.items():
-        config = RunFolder.find(name, str(runs)).config()
-        assert unknown_keys(config, path.parent.name) == [], name
-        (tmp_path / "again.yaml").write_text(dump(config))
-        assert fixed_keys(load(tmp_path / "again.yaml", stored=True)) == fixed_keys(config), name
-
-
-TASKS = [
-    {"kind": "causal_lm"},
-    {"kind": "classification"},
-    {"kind": "classification", "prompt": "{text}", "label_words": {0: "a", 1: "b"}},
-    {"kind": "multiple_choice", "prompt": "{text}", "choices": ["a", "b"], "answer": "a"},
-    {"kind": "generation", "prompt": "{text}", "answer": "answer"},
-    {"kind": "reward", "prompt": "{text}", "reward": "zoray.rewards:exact"},
-]
-SECTIONS = [
-    {"trainable": {"subspace": {}}},
-    {"optimizer": "adamw", "trainable": {"lora": {"r": 4}}, "quantization": {"bits": 4}},
-    {"optimizer": "adamw", "batch_size": 64, "privacy": {"epsilon": 8, "key": "key"}},
-]
-
-
-def configure(task=TASKS[0], **keys):
-    usual = {"model": "model", "max_steps": 4, "learning_rate": 0.01, "task": {"train": "rows.jsonl", **task}}
-    return RunConfig.model_validate(usual | keys)
-
-
-def test_a_key_that_is_not_set_is_not_written():
-    """0.3.0 is the first release with `data_rules`, which every run has. A new key goes into `ONLY_IF_SET`."""
-    for config in (*(configure(task, method="mezo") for task in TASKS), *(configure(**keys) for keys in SECTIONS)):
-        assert unknown_keys(config, "0.3.0") == []
-        assert RunConfig.model_validate(config.model_dump(mode="json")) == config
-
-
-def test_a_key_that_is_set_is_written():
-    task = {"kind": "classification", "eval_share": 0.1, "class_weight": "balanced"}
-    config = configure(task, method="mezo", compact=True, save_total_limit=2)
-    assert set(unknown_keys(config, "0.3.0")) == {"task.eval_share", "task.class_weight", "compact", "save_total_limit"}
-    one_part = configure(optimizer="adamw", batch_size=512, privacy={"epsilon": 8, "key": "key", "parts": 1})
-    assert RunConfig.model_validate(one_part.model_dump(mode="json")).privacy.parts == 1  # the default is 4
+@pytest.mark.parametrize("place", ["config.yaml", "ledger"])
+def test_a_later_format_is_refused_in_words(runs, place):
+    run = runs / "v9-no-recipe"
+    folder = RunFolder(run)
+    folder.write_config(folder.config())
+    if place == "ledger":
+        with folder.open_ledger() as ledger:
+            header = ledger.header | {"format": FORMAT + 1}
+        (folder.ledger / "commits.bin").unlink()
+        Ledger.create(folder.ledger, header).close()
+    else:
+        keys = yaml.safe_load(folder.config_path.read_text()) | {"format": FORMAT + 1, "a_later_key": 1}
+        folder.config_path.write_text(yaml.safe_dump(keys))
+    before = {path: path.read_bytes() for path in (folder.config_path, folder.ledger / "commits.bin")}
+    for verb in (lambda: open_run(str(run), "runs"), lambda: go_on(run, "max_steps=9")):
+        with pytest.raises(RunError, match=f"(?si)format {FORMAT + 1}.*upgrade"):
+            verb()
+    assert {path: path.read_bytes() for path in before} == before

@@ -1,0 +1,55 @@
+model: "@MODEL@"
+revision: null
+model_rules: 7
+dtype: float32
+layers: null
+quantization: null
+trust_remote_code: false
+trainable: head
+task:
+  kind: classification
+  train: ../data/labels.jsonl
+  eval: ../data/labels-eval.jsonl
+  other_forms: []
+  max_length: 128
+  functions_dir: null
+  template: null
+  prompt: '{sentence} It is'
+  label_words:
+    '0': not
+    '1': a
+  label_column: label
+  examples: null
+data_rules: 7
+objective: loss
+method: bold_driver
+learning_rate: null
+lr_scheduler_type: constant
+weight_decay: 0.0
+epsilon: 0.001
+seed: 0
+max_steps: 4
+expected_examples: null
+directions: 512
+per_direction_batch_size: 256
+directions_per_pass: 64
+replicas: 1
+threads_per_replica: 1
+gpus_per_replica: 0.0
+memory:
+  kind: resident
+  shards: 1
+  offload: none
+  nvme_path: null
+  max_tokens: null
+coordinator_node: head
+check_share: null
+eval_steps: null
+max_eval_samples: 200
+load_best_model_at_end: false
+save_steps: null
+snapshot_dir: null
+output_dir: ..
+run_name: v9-label-words
+metrics_port: 0
+report_to: none

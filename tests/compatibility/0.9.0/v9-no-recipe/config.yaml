@@ -1,0 +1,58 @@
+model: "@MODEL@"
+revision: null
+model_rules: 7
+dtype: float32
+layers: null
+quantization: null
+trust_remote_code: false
+trainable:
+  lora:
+    r: 2
+    lora_alpha: 8
+    target_modules:
+    - c_attn
+task:
+  kind: causal_lm
+  train: ../data/text.jsonl
+  eval: ../data/text-eval.jsonl
+  other_forms: []
+  max_length: 32
+  functions_dir: null
+  text_column: text
+  prompt: null
+  chat: false
+  chat_template: null
+  chat_template_kwargs: null
+data_rules: 7
+objective: loss
+method: curvature
+learning_rate: null
+lr_scheduler_type: constant
+weight_decay: 0.0
+epsilon: 0.001
+seed: 0
+max_steps: 4
+expected_examples: null
+directions: 4
+per_direction_batch_size: 4
+directions_per_pass: 2
+replicas: 1
+threads_per_replica: 1
+gpus_per_replica: 0.0
+memory:
+  kind: resident
+  shards: 1
+  offload: none
+  nvme_path: null
+  max_tokens: null
+coordinator_node: head
+check_share: null
+eval_steps: null
+max_eval_samples: 200
+load_best_model_at_end: false
+save_steps: null
+snapshot_dir: null
+output_dir: ..
+run_name: v9-no-recipe
+metrics_port: 0
+report_to: none

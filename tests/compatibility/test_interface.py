@@ -1,0 +1,36 @@
+"""The interface of the last release is still there, but for what is listed here."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.compatibility.interface import gone, interface
+
+pytestmark = pytest.mark.slow
+
+RELEASED = Path(__file__).with_name("0.9.0") / "api.json"
+
+GONE_ON_PURPOSE = {"key data_rules", "key model_rules", "command zoray log", "command zoray download"}
+
+NOT_IN_ITS_MANUAL = {
+    "name zoray.Replica.optimizer_state",
+    "name zoray.Replica.prepared_sketcher",
+    "name zoray.Replica.proof",
+    "name zoray.Replica.prove",
+    "name zoray.Replica.recorded_base_digest",
+    "name zoray.Replica.sketcher",
+    "name zoray.Task.beginning",
+    "name zoray.TaskSection.unrecorded",
+    "parameter zoray.Task.count_also_trained(only_if_quick)",
+}
+"""The record has every member of a public class, and the release has promised only those that its manual shows."""
+
+
+def test_nothing_else_of_the_interface_is_gone():
+    assert set(gone(json.loads(RELEASED.read_text()), interface())) == GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL
+
+
+def test_a_removed_key_is_noticed():
+    now = interface()
+    assert list(gone(now, {**now, "config": [key for key in now["config"] if key != "seed"]})) == ["key seed"]
