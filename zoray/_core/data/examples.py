@@ -116,11 +116,6 @@ class Examples:
             values = self._read(number, part.values_at(column), part.values[column])
             yield from (values[start:end] for start, end in pairwise(offsets.tolist()))
 
-    @property
-    def is_here(self) -> bool:
-        """Return whether this machine has all parts, as it does if it has made them."""
-        return all((self._cache.folder / part.name).exists() for part in self._index.parts)
-
     def lists(self, name: str, examples: Iterable[int]) -> list[torch.Tensor]:
         """Return the integers of some examples in a column, int32."""
         rows = {}

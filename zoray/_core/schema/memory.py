@@ -67,8 +67,8 @@ class MemoryConfig(Section):
     )
     max_tokens: int | None = key(
         None,
-        "A batch with more tokens, padding included, is split. By default only [long completions](reward.md#memory) "
-        "are, and without shards a batch that runs out of memory.",
+        "A batch with more tokens, padding included, is split. It is filled in for long rows. Otherwise only [long "
+        "completions](reward.md#memory) are split, and without shards a batch that runs out of memory.",
         ge=1,
     )
 

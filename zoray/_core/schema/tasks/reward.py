@@ -76,7 +76,11 @@ class RewardTask(PromptTask):
     kind: Literal["reward"] = key(..., "What kind of task.", fixed=True)
     prompt: str = key("{prompt}", "What the model is asked, with columns in braces.", fixed=True)
     max_length: int = key(
-        512, "Longest prompt with its completion, in tokens. With tools or an environment: 2,048.", fixed=True, ge=3
+        512,
+        "Longest prompt with its completion, in tokens. The default rises to cover the longest prompt. With tools or "
+        "an environment: 2,048.",
+        fixed=True,
+        ge=3,
     )
     reward: str | list[str] | None = key(
         None,
