@@ -202,7 +202,8 @@ class Run:
             `majority_accuracy`.
 
         Example:
-            >>> scores = run.evaluate(task={"eval": rows[:4]})
+            >>> others = [{"prompt": f"{number} plus one is", "completion": f" {number + 1}."} for number in range(4)]
+            >>> scores = run.evaluate(task={"eval": others})
             >>> scores["step"], scores["count"]
             (4, 4)
         """
