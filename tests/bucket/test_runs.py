@@ -171,7 +171,7 @@ def test_a_copy_serves_every_command_and_comes_back_the_same(runs, tmp_path, mon
     local = built.folder.address
     remote = f"{runs}/tiny"
     command("copy", local, "--to", remote)
-    for verb in ("status", "watch", "log", "eval", "resume"):
+    for verb in ("status", "watch", "ledger", "eval", "resume"):
         assert command(verb, remote) == command(verb, local).replace(local, remote), verb
     uploaded = RunFolder.find(remote, runs).config().model  # `eval` has downloaded it, so it is checked too
     assert command("verify", remote) == command("verify", local).replace(built.config.model, uploaded).replace(

@@ -114,7 +114,7 @@ def test_sites_come_and_go_and_nothing_of_their_rows_leaves_them(cluster: Cluste
     cluster.reach("a", cluster.steps("a") + 2, run)
     run.terminate()
     assert run.wait(TIMEOUT) == 130, cluster.output("resume")
-    present = [json.loads(line)["sites"] for line in cluster.run("log", "a", "--json").splitlines()]
+    present = [json.loads(line)["sites"] for line in cluster.run("ledger", "a", "--json").splitlines()]
     assert present[11] == present[-1] == list(SITES) and "west" not in present[12]
     cluster.run("verify", "a")
 

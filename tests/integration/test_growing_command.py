@@ -31,7 +31,7 @@ def output(folder: Path, *words: str) -> str:
 
 def advised(folder: Path, run: str) -> list[str]:
     """Return the words of the command that `log --schedule` prints."""
-    return shlex.split(output(folder, "log", run, "--schedule").splitlines()[-1])[1:]
+    return shlex.split(output(folder, "ledger", run, "--schedule").splitlines()[-1])[1:]
 
 
 @contextmanager
@@ -81,6 +81,6 @@ def test_a_run_of_the_last_release_goes_on_with_a_growing_batch(workplace: Path)
     with until_batch(12, run, workplace, "resume", "v3-adamw", "grow=replicas", "replicas=3", "max_steps=100000"):
         pass
     assert ledger.read_bytes().startswith(before)
-    assert ": 12}" in output(workplace, "log", "v3-adamw", "--schedule")
+    assert ": 12}" in output(workplace, "ledger", "v3-adamw", "--schedule")
     assert "skipped or repeated" in output(workplace, "verify", "v3-adamw")
     assert "batch: 12 examples, in 3 passes" in output(workplace, "status", "v3-adamw")
