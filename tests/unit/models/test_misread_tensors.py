@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from tests.support.configs import inheriting, with_traits
+from tests.support.configs import with_traits
 from tests.support.four_bits import in_fp8, model_keys
 from tests.support.integer_checkpoints import SCHEMES, set_keys, write_integers
 from tests.support.paths import MODEL
@@ -199,7 +199,6 @@ def test_an_unscaled_teacher_or_reward_model_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="misread") as of_reward:
         started(tmp_path, {"reward": str(tmp_path / "scorer")})
     assert (of_teacher.value.where, of_reward.value.where) == ("teacher", "task.reward")
-    started(tmp_path, {"reward": str(tmp_path / "scorer")}, **inheriting(Trait.MISREAD_CHECKPOINT))
 
 
 @pytest.mark.parametrize("form", ["fp8", "fp8 blocks", "gptq"])

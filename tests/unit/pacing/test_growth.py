@@ -40,7 +40,7 @@ SITES = {"north": {"train": "rows.jsonl"}, "south": {"train": "fewer.jsonl"}}
 SIZES = {0: 4, 2: 8, 3: 2, 4: 7, 5: 4}
 """Up, down, to no multiple of a pass, and back."""
 
-SPSA = {"directions": SIZES, "directions_per_pass": 2, "per_direction_batch_size": 2}
+SPSA = {"method": "curvature", "directions": SIZES, "directions_per_pass": 2, "per_direction_batch_size": 2}
 ADAMW = {"optimizer": "adamw", "batch_size": SIZES, "per_pass_batch_size": 2}
 MUON = ADAMW | {"optimizer": "muon", "bytes_per_step": 4000}
 ROBUST = {"batch_size": {0: 8, 2: 16, 3: 6, 4: 11, 5: 8}}
@@ -56,7 +56,8 @@ KINDS: dict[str, dict[str, Any]] = {
     "hybrid": MUON | {"backprop_blocks": 1, "lower_blocks": "spsa"},
     "dpo": ADAMW | {"task": PAIRS | DATA, "loss": "dpo"},
     "policy gradient": ADAMW | {"task": REWARD | DATA},
-    "spsa with a reward": SPSA | {"task": REWARD | DATA | {"samples": 1}, "trainable": {"lora": {"r": 1}}},
+    "spsa with a reward": SPSA
+    | {"method": "evolution", "task": REWARD | DATA | {"samples": 1}, "trainable": {"lora": {"r": 1}}},
     "median": ADAMW | ROBUST | {"aggregation": "median"},
     "trimmed mean": MUON | ROBUST | {"aggregation": "trimmed_mean"},
     "sites": ADAMW | {"task": TEXT, "sites": SITES},
@@ -203,7 +204,7 @@ def test_a_run_follows_its_schedule(kind: str) -> None:
     [
         ADAMW | {"batch_size": {0: 10, 2: 7, 5: 48}, "per_pass_batch_size": 8},
         ADAMW | {"batch_size": {0: 20, 2: 39}, "per_pass_batch_size": 8, "aggregation": "trimmed_mean"},
-        {"directions": {0: 2, 2: 1, 5: 7}, "per_direction_batch_size": 5},
+        {"method": "curvature", "directions": {0: 2, 2: 1, 5: 7}, "per_direction_batch_size": 5},
     ],
     ids=["adamw", "a robust mean with one pass left", "spsa"],
 )

@@ -285,7 +285,7 @@ def test_one_chat_among_plain_rows_does_not_show_in_the_header(project):
 def test_bases_from_a_file_get_a_warning(project):
     assert redaction_for(load(project / "run.yaml")).caveats() == []
     (project / "bases.safetensors").touch()
-    spsa = ["optimizer=null", "batch_size=null", "learning_rate=0.01"]
+    spsa = ["optimizer=null", "method=mezo", "batch_size=null", "learning_rate=0.01"]
     config = load(project / "run.yaml", [*spsa, "trainable={subspace: {file: bases.safetensors}}"])
     (warning,) = redaction_for(config).caveats()
     assert "bases.safetensors" in warning and "public" in warning

@@ -25,7 +25,7 @@ from zoray._core.privacy.randomness import Secret
 from zoray._core.records import Step
 from zoray.errors import ConfigError, DataError
 
-SPSA = {"optimizer": None, "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
+SPSA = {"optimizer": None, "method": "mezo", "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
 
 
 def configure(folder, privacy=(), task=(), kind="classification", **keys):

@@ -20,7 +20,13 @@ from zoray._core.privacy.randomness import Secret
 from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import DataError
 
-SPSA = {"optimizer": None, "batch_size": None, "per_direction_batch_size": 1000, "learning_rate": 0.01}
+SPSA = {
+    "optimizer": None,
+    "method": "mezo",
+    "batch_size": None,
+    "per_direction_batch_size": 1000,
+    "learning_rate": 0.01,
+}
 
 
 @pytest.fixture(autouse=True)

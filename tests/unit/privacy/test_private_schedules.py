@@ -97,7 +97,13 @@ def test_a_replica_refuses_a_size_that_its_configuration_does_not_give(folder):
 @pytest.mark.slow
 @pytest.mark.usefixtures("_no_accountant")
 def test_directions_follow_a_schedule_on_samples_of_one_size(folder):
-    keys = {"optimizer": None, "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 4}
+    keys = {
+        "optimizer": None,
+        "method": "mezo",
+        "batch_size": None,
+        "learning_rate": 0.01,
+        "per_direction_batch_size": 4,
+    }
     config = configure(folder, {"parts": 2}, directions={0: 2, 1: 6}, max_steps=3, **keys)
     commits = list(LocalRun(config).steps())
     assert [np.count_nonzero(commit.coefficients) > 2 for commit in commits] == [False, True, True]

@@ -122,7 +122,8 @@ def test_thinking_is_as_the_template_has_it_in_training_and_in_serving(name, tmp
 
 def test_thinking_is_off_on_request(tmp_path):
     task = recording(tmp_path, real("qwen3"), chat_template_kwargs={"enable_thinking": False})
-    assert "</think>" in task.generator.tokenizer.decode(task.batch([0])["prompt_ids"][0]) and not task.warnings
+    assert "</think>" in task.generator.tokenizer.decode(task.batch([0])["prompt_ids"][0])
+    assert not [text for text in task.warnings if "held-out" not in text]
     assert recorded(task, ["<think>a</think>b"], end="<|im_end|>")["answers"] == ["b"]
 
 

@@ -122,7 +122,7 @@ def test_the_base_model_is_loaded_if_the_adapter_needs_it(
 ) -> None:
     keys: dict[str, Any] = {
         "no digest": {"digest": False},
-        "drawn adapters": {"traits": (Trait.LIBRARY_INITIALIZATION,)},
+        "drawn adapters": {"traits": (Trait.LIBRARY_INITIALIZATION, Trait.DIGEST_BY_INDEX)},
         "trained head": {"kind": "classification"},
     }.get(case, {})
     if case == "token rows":

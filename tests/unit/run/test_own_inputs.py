@@ -40,7 +40,7 @@ KEYS = {
     "full": {"trainable": "full"},
     "lora": {"trainable": "lora"},
     "calibrated": {"trainable": "calibrated"},
-    "head": {"trainable": "head", "kind": "classification", "task": WORDS},
+    "head": {"trainable": "head", "kind": "classification", "task": WORDS | {"examples": 4}},
     "subspace": {"trainable": "subspace"},
     "scales": {"trainable": "scales", "quantization": {"bits": 4}},
     "continued": ADAMW,

@@ -25,6 +25,7 @@ from zoray._core.replica import base_digest
 from zoray._core.schema.traits import Trait
 from zoray.errors import DataError, LedgerError, ModelError, RunError
 
+DRAWN = (Trait.LIBRARY_INITIALIZATION, Trait.DIGEST_BY_INDEX)  # no run has the first without the second
 LORA = {"lora": {"r": 2}}
 
 
@@ -64,7 +65,7 @@ def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
     runs = [
         build_run(tmp_path / "head", kind="classification", base=base, trainable=LORA, max_steps=2),
         build_run(tmp_path / "sketches", "llama", estimator="backprop", trainable=LORA, dtype="bfloat16", max_steps=2),
-        build_run(tmp_path / "old", "llama", trainable=LORA, traits=(Trait.LIBRARY_INITIALIZATION,), max_steps=2),
+        build_run(tmp_path / "old", "llama", trainable=LORA, traits=DRAWN, max_steps=2),
     ]
     code = (
         "import sys\nfrom launch._internal.results.verify import verify\nfor run in sys.argv[1:]: verify(run, 'runs')"
@@ -78,12 +79,10 @@ def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
 @pytest.mark.parametrize("fused", [False, True])
 def test_old_adapters_of_either_kernel_are_found(tmp_path: Path, fused: bool, capsys: Any) -> None:
     with UniformKernel(fused):
-        model = load_model(
-            model_config(make_model("gpt2", tmp_path), trainable=LORA, **inheriting(Trait.LIBRARY_INITIALIZATION))
-        )
+        model = load_model(model_config(make_model("gpt2", tmp_path), trainable=LORA, **inheriting(*DRAWN)))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("zoray._core.loading.load.load_model", lambda *_, **__: model)
-        run = build_run(tmp_path, trainable=LORA, traits=(Trait.LIBRARY_INITIALIZATION,), max_steps=1)
+        run = build_run(tmp_path, trainable=LORA, traits=DRAWN, max_steps=1)
     verify("tiny", run.output_dir)
     assert f"{run.digests[1]:016x} as on the replicas" in capsys.readouterr().out
 

@@ -237,7 +237,7 @@ def test_a_run_keeps_the_delay_that_it_began_with(begun, edited, tmp_path):
     built = build_run(tmp_path, "llama", delay=begun, max_steps=1, **ADAMW)
     folder, config, ledger = stored.open_run(built.name, built.output_dir)
     other = folder.config([f"delay={edited}"])
-    assert ("delay" in fixed_keys(config)) == bool(begun)
+    assert fixed_keys(config)["delay"] == begun
     assert [key for key, *_ in changed(config, other)] == ["delay"]
     with pytest.raises(LedgerError, match="delay"):
         check_header(ledger.header, identify(built.replica, "", other), other, "here")

@@ -25,6 +25,7 @@ from zoray._core.trainables import head_start
 
 ADAMW = {"optimizer": "adamw"}
 CALIBRATED = {"trainable": "calibrated"}
+ALIKE = {"score_trained_rows": True}  # to a tiny model's tokenizer, the held-out rows are training rows
 
 
 def started(folder, *traits, **keys):
@@ -71,7 +72,9 @@ def test_a_stored_run_keeps_the_seeded_head(tmp_path):
 def test_a_checkpoints_own_head_and_its_defaults_are_left_alone(tmp_path):
     base = str(make_model("bert", tmp_path, head="classification", num_labels=3))
     for keys in (ADAMW, CALIBRATED):
-        new, old = (started(tmp_path, *traits, rows=160, model=base, **keys) for traits in ([], [Trait.SEEDED_HEAD]))
+        new, old = (
+            started(tmp_path, *traits, rows=160, model=base, task=ALIKE, **keys) for traits in ([], [Trait.SEEDED_HEAD])
+        )
         assert not new.config.warmup
         assert new.trainable_file == old.trainable_file and new.replica.base_digest() == old.replica.base_digest()
 
@@ -125,7 +128,7 @@ def test_hidden_data_start_at_zero_and_are_checked_with_the_seeded_head(tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["bert", "roberta"])
 def test_an_encoders_adapter_is_exported_with_its_frozen_hidden_layer(model, tmp_path):
-    path = table_run(tmp_path, model=str(make_model(model, tmp_path)), **ADAMW)
+    path = table_run(tmp_path, model=str(make_model(model, tmp_path)), task=ALIKE, **ADAMW)
     trained = [name for name, weight in LocalRun(load(path)).model.named_parameters() if weight.requires_grad]
     assert len([name for name in trained if ".lora_" not in name]) == 2
     with without_ray():

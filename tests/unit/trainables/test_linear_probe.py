@@ -153,7 +153,7 @@ def test_prompts_begin_with_few_shot_examples(examples: int | None, tmp_path: Pa
     config = run.config.model_copy(update={"task": run.config.task.model_copy(update={"max_length": 512})})
     prompt = prompt_with_examples(config, tokenizer)
     *rows, template = prompt.split("\n\n")
-    assert template == "{text}" and len(rows) == (0 if examples == 0 else 4)
+    assert template == "{text}" and len(rows) == (4 if examples else 0)
     assert [row.split()[-1] for row in rows] == ["bad", "good"] * (len(rows) // 2), "no row has the third label"
     read = load_task(config, tokenizer).batch([0])["input_ids"][0]
     prefix = tokenizer(prompt.removesuffix("{text}"))["input_ids"]
@@ -166,7 +166,8 @@ def test_prompts_begin_with_few_shot_examples(examples: int | None, tmp_path: Pa
 def test_a_sorted_file_gives_examples_of_each_label(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zoray._core.data.encoders.choices._ROWS", 5)
     run = probe_run(
-        tmp_path, task={"prompt": "{text}", "label_words": {"bad": "bad", "good": "good"}, "max_length": 128}
+        tmp_path,
+        task={"prompt": "{text}", "label_words": {"bad": "bad", "good": "good"}, "max_length": 128, "examples": 4},
     )
     rows = [{"text": f"a film {'of' * (i % 3)}", "label": label} for label in ("good", "bad") for i in range(10)]
     (tmp_path / "sorted.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -181,7 +182,7 @@ def test_a_sorted_file_gives_examples_of_each_label(tmp_path: Path, monkeypatch:
 @pytest.mark.slow
 def test_a_prompt_that_is_too_long_keeps_its_examples(tmp_path: Path) -> None:
     """All prompts begin alike, whatever their length."""
-    run = probe_run(tmp_path, task={"prompt": "{text}", "label_words": WORDS["label_words"]})
+    run = probe_run(tmp_path, task={"prompt": "{text}", "label_words": WORDS["label_words"], "examples": 4})
     long, train = {"text": "a dull film " * 200, "label": "bad"}, tmp_path / "long.jsonl"
     train.write_text(Path(run.config.task.train).read_text() + json.dumps(long) + "\n")
     config = run.config.model_copy(
