@@ -85,7 +85,7 @@ def test_a_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
 
 def test_a_stored_run_keeps_the_quantized_layers_of_its_head(tmp_path: Path) -> None:
     base = str(make_model("bert", tmp_path, head="classification"))
-    config = load(write_config(tmp_path, kind="classification", base=base, trainable="lora", quantization={"bits": 4}))
+    config = load(write_config(tmp_path, kind="classification", base=base, trainable="head", quantization={"bits": 4}))
     new, stored = (
         set(quantized_layers(load_model(each, num_labels=2)))
         for each in (config, with_traits(config, Trait.QUANTIZED_HEAD))

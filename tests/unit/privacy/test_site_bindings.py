@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from safetensors.torch import load_file, save_file
 
+from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.private_runs import configure, curator_of, notes, write_rows
@@ -14,6 +15,7 @@ from zoray._core.data.load import load_task
 from zoray._core.lookup.registry import TASKS
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
+from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError, DataError
 
 SITE = "north"
@@ -191,3 +193,10 @@ def test_a_key_with_terms_in_an_older_form_keeps_its_charges(folder, site, monke
         refusal(asking(folder, marks("17 is")), monkeypatch)
     else:
         assert curator_of(asking(folder, marks("17 is"), site)).budget.terms == budget.terms
+
+
+def test_a_trait_that_changes_the_tokens_is_bound(folder, monkeypatch):
+    config = asking(folder)
+    name = curator_of(config).data_name
+    assert "double_bos" in refusal(with_traits(config, Trait.DOUBLE_BOS), monkeypatch)
+    assert curator_of(with_traits(config, Trait.SEEDED_HEAD)).data_name == name

@@ -119,8 +119,8 @@ def test_a_block_that_lists_its_parts_has_an_adapter_in_each() -> None:
 def test_slopes_have_the_same_size_in_any_model(model: str, dtype: str, tmp_path: Path) -> None:
     base = str(make_model(model, tmp_path, initializer_range=0.3, init_std=0.3))
     run = LocalRun(load(write_config(tmp_path, base=base, dtype=dtype, **SHORT)))
-    batches = [run.task.batch([row]) for row in range(24)]
-    probes = run.replica.run_pass(0, range(24), batches, run.config.epsilon)
+    batches = [run.task.batch([row]) for row in range(24)] * 10  # the size of fewer slopes varies by a third
+    probes = run.replica.run_pass(0, range(len(batches)), batches, run.config.epsilon)
     tokens = torch.tensor([(batch["labels"][:, 1:] >= 0).sum() for batch in batches])
     assert 50 < (torch.tensor([probe.slope for probe in probes]).square() * tokens).mean().sqrt() < 200
 

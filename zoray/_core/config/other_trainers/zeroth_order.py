@@ -21,6 +21,7 @@ from zoray._core.config.other_trainers.source import (
 )
 from zoray._core.config.yaml12 import Keys
 from zoray._core.methods import METHODS
+from zoray._core.schema.defaults import has_spsa_trainable
 
 _DIRECTIONS = {"mezo": 1, "fzoo": 8}
 """The number of directions that a method's own code takes by default."""
@@ -67,7 +68,15 @@ def _trainer(value: Any, source: GivenKeys) -> Advice:
 def _epsilon(value: Any, source: GivenKeys) -> Advice:
     if _is_qzo(source):
         return Advice({}, _RELATIVE, "differs")
-    return Advice({"epsilon": value} | ({} if "method" in source.data else _method(source)))
+    if "method" in source.data:
+        return Advice({"epsilon": value})
+    if source.get("learning_rate", "lr", "alpha") is not None:
+        return Advice({"epsilon": value} | _method(source))
+    if not source.spsa_method or source.get("find_rate") or has_spsa_trainable(source.data):
+        return Advice({"epsilon": value})
+    # MeZO has no default rate, and these two have one.
+    is_evolution = source.spsa_method == "evolution" or source.method.generates
+    return Advice({"epsilon": value, "method": "evolution" if is_evolution else "curvature"})
 
 
 def _population(value: Any, source: GivenKeys) -> Advice:
