@@ -173,7 +173,7 @@ def test_each_way_out_of_an_error_of_the_schema_gives_a_run(run, wrong, folder):
     [
         (ADAMW, {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}, 8, 4),
         (ADAMW, {"micro_batch_size": 2, "gradient_accumulation_steps": 2, "num_processes": 3}, 12, 2),
-        (SPSA, {"per_device_train_batch_size": 4, "optim": "adamw_torch"}, 4, 4),
+        (PLAIN, {"per_device_train_batch_size": 4, "optim": "adamw_torch"}, 4, 4),
         (GRPO, {"per_device_train_batch_size": 16, "gradient_accumulation_steps": 4, "num_generations": 8}, 8, 8),
         (GRPO, {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 8, "num_generations": 16}, 2, 2),
         (GRPO, {"per_device_train_batch_size": 8, "gradient_accumulation_steps": 8, "num_processes": 4}, 32, 8),

@@ -314,7 +314,8 @@ def test_a_summary_loads_no_stored_class_and_replay_only_with_trust():
         def direction(self, gradient, moments, count):
             return gradient.sign()
 
-    folder = without_its_pickles(config_of(optimizer=Sign, learning_rate=1e-3, task={"kind": Own, "train": ROWS}))
+    task = {"kind": Own, "train": ROWS, "max_length": 16}  # or the rows would be measured, and it reads none
+    folder = without_its_pickles(config_of(optimizer=Sign, learning_rate=1e-3, task=task))
     status = stored_status(folder)
     assert (status.state, status.progress.max_steps, status.progress.metric) == ("stopped", 2, Own.metric)
     assert zoray.open(folder.name).status().state == "stopped"
