@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from datetime import timedelta
 
-from pydantic import ByteSize
 from rich.console import Console
 
 from zoray._upload_names import with_submitted_names
@@ -21,6 +20,8 @@ def plain_console(*, stderr: bool = False) -> Console:
 
 def size(count: float) -> str:
     """Format a number of bytes, as in 1.5 MiB."""
+    from pydantic import ByteSize  # slow, and every command imports this module
+
     return ByteSize(round(count)).human_readable(separator=" ")
 
 
