@@ -65,10 +65,11 @@ def main() -> None:
             for then in TASKS if task == TASKS[0] else [task]:
                 keys = [f"from_adapter={adapter}", f"max_steps={EPOCH}", "seed=1"]
                 baseline = start(args.data, folder, then, [*keys, f"learning_rate={first.config.peak_rate}"])
-                values = {"before": baseline.evaluate().loss, "baseline": final_loss(baseline)}
+                before, undone = baseline.evaluate().loss, final_loss(baseline)
                 for tried in args.keys or [""]:
-                    values[tried or "ours"] = final_loss(start(args.data, folder, then, [*keys, *tried.split()]))
-                figures.append(Figure(f"{task}, then {then}", origin, **values))
+                    ours = final_loss(start(args.data, folder, then, [*keys, *tried.split()]))
+                    name = f"{task}, then {then} {tried}".strip()
+                    figures.append(Figure(name, origin, before=before, baseline=undone, ours=ours))
     record(__file__, figures, is_trial=bool(args.keys))
 
 

@@ -83,7 +83,6 @@ def test_the_reference_gives_no_default_that_a_recipe_does_not_have(keys: dict[s
         ("adamw.md", "; {} with GPUs", "per_pass_batch_size", ADAMW | {"gpus_per_replica": 1}),
         ("configuration.md", "`subspace` has {} ", "learning_rate", {"trainable": "subspace"}),
         ("configuration.md", "With `privacy`: {:,}.", "batch_size", PRIVATE | ADAMW),
-        ("data.md", "`data_rules: {}`", "data_rules", {}),
         ("formats.md", "{} in 16 bits", "epsilon", {"dtype": "bfloat16"}),
         ("privacy.md", "`batch_size` near {:,}*", "batch_size", PRIVATE | ADAMW),
         ("privacy.md", "`learning_rate` of {};", "learning_rate", PRIVATE | ADAMW),

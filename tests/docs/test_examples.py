@@ -27,7 +27,7 @@ IN_A_MEMBER = {"zoray.TaskSection": "zoray.TaskSection.columns"}
 def taught_names() -> set[str]:
     """Return the names of the reference, and those that any page uses of `zoray.rewards` and of a `zoray.Run`."""
     manual = "\n".join(page.read_text("utf-8") for page in PAGES)
-    rewards = re.findall(r"\bzoray\.rewards[.:](\w+)", manual)
+    rewards = re.findall(r"\bzoray\.rewards[.:]([a-z]\w*)", manual)  # a constant has no docstring
     members = {*api.run_members(), *re.findall(r"\brun\.(\w+)\(", manual)}
     public = [name for name in dir(zoray) if name not in ("__version__", "errors")]
     return {

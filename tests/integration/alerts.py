@@ -20,6 +20,7 @@ def stalled(last: str, seconds: str, steps: str, committed: str, longest: str = 
         "zoray_step_duration_seconds_sum": seconds,
         "zoray_step_duration_seconds_count": steps,
         "zoray_committed_steps": committed,
+        "zoray_progress_steps": committed,
         "zoray_max_steps": longest,
     }
 

@@ -26,7 +26,8 @@ def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
 def test_the_metrics_count_slopes_and_bytes(inputs, launch):
     ran = launch(inputs.config(replicas=1, **{**BACKPROP, "max_steps": 2}))
     row = ran.folder.last("steps")
-    assert 3000 < row["directions"] < 4000 and row["gradient_rms"] > 0 and row["tokens"] == 8 * 16
+    assert 3000 < row["directions"] < 4000 and row["gradient_rms"] > 0
+    assert 7 * 16 < row["tokens"] <= 8 * 16  # the last sequence of the text is shorter
     assert 2 * 4 * row["directions"] < row["received"] < 2 * 4 * 4000
     total = ran.coordinator.exporter.registry.get_sample_value("zoray_directions_total", {"run": ran.folder.name})
     assert total == 2 * row["directions"]

@@ -118,11 +118,11 @@ class Stated:
         return [prompt + answer for answer in answers]
 
     def packed_documents(self, documents: list[Tokens]) -> list[Tokens]:
-        """Join documents and split them into full sequences, each of which begins with BOS if the documents do."""
+        """Join documents and split them into sequences, each of which begins with BOS if the documents do."""
         rest = sum(documents[1:], documents[0])
         bos = rest[: bool(self._family.bos)]
         sequences = []
-        while len(rest := rest if rest[: len(bos)] == bos else bos + rest) >= self._max_length:
+        while len(rest := rest if rest[: len(bos)] == bos else bos + rest) > 1:  # one token has no target
             sequences.append(rest[: self._max_length])
             rest = rest[self._max_length :]
         return sequences

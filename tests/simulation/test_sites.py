@@ -30,6 +30,7 @@ class World:
     def __init__(self, replicas: str, seed: int = 0, **keys) -> None:
         sites = {site: {"train": "x", "eval": "y"} for site in SITES}
         keys |= {"model": "m", "task": {"kind": "causal_lm"}, "sites": sites, "max_steps": STEPS, "directions": 4}
+        keys.setdefault("method", "curvature")
         header = {"sites": {site: {"rows": rows} for rows, site in enumerate(SITES, start=1)}}
         self.state = initial_state(protocol_settings(RunConfig.model_validate(keys), 0, header), 0, bytes(32))
         self.rng = random.Random(seed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from functools import cache
 
-from zoray._core import __version__
+from zoray._core import FORMAT, __version__
 from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig
 from zoray._core.transport.records import HandshakeReply
@@ -17,6 +17,7 @@ _SITE_DATA = "rows"
 _DATA = hashlib.sha256(" ".join(_SITE_DATA for _ in SITES).encode()).hexdigest()
 
 HEADER = {
+    "format": FORMAT,
     "mathematics": {"dtype": "float32"},
     "identity": {"base": "base", "layout": "layout", "data": _DATA, "proof": {}, "objective": "loss"},
     "sites": {site: {"rows": 1, "data": _SITE_DATA, "tokens_per_example": 1.0} for site in SITES},

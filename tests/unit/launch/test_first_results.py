@@ -64,6 +64,7 @@ def test_a_status_names_the_steps_of_its_scores():
 def test_the_advice_to_train_longer_works(schedule, zoray, tmp_path):
     keys = ADAMW | {"max_steps": 1, "learning_rate": 1e-6, "lr_scheduler_type": schedule}
     keys["model"] = str(make_model("gpt2", tmp_path, head="classification", num_labels=3))  # no probe replaces it
+    keys["task"] = {"score_trained_rows": True}  # to its tokenizer, the held-out rows are training rows
     summary = zoray("status", train(zoray, tmp_path, **keys).address).out
     command = re.search(r"to train longer.*?`zoray (.*?)`", summary, re.S)[1]
     with without_ray():

@@ -148,4 +148,4 @@ def test_the_commands_that_a_conversion_or_a_refusal_advises_work_for_the_run(ki
         if error is not None:
             (verb,) = [match[0] for match in COMMAND.findall(error.advice)] or [verb]
             assert re.search("task.eval=PATH", error.advice), error
-            assert zoray(verb, "r", "task.eval=rows.jsonl").exception is None
+            assert zoray(verb, "r", "task.eval=rows.jsonl", "task.score_trained_rows=true").exception is None
