@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -319,3 +320,16 @@ def test_a_stored_run_keeps_the_names_of_its_sums(folder):
     keygen(folder)
     assert name() != name(seed=5)
     assert name("as it began") == name("as it began", seed=5) not in (name(), name("another run"))
+
+
+@pytest.mark.slow
+def test_a_part_with_a_larger_clip_norm_is_not_noised_under_the_same_name(folder):
+    def parts(clip):
+        config = configure(folder, {"clip": clip, "parts": 2}).model_dump() | {"inherited": {"noise_keys": "the same"}}
+        return curator_of(RunConfig.model_validate(config)).draw(SimpleNamespace(step=0, digest=lambda: 0), 0).parts
+
+    keygen(folder)
+    large, small = parts(100.0), parts(1.0)
+    assert large.name == small.name and large.begin(0)
+    large.put(0, np.ones(3))
+    assert large.read(0, 3).tolist() == [1, 1, 1] and small.read(0, 3) is None

@@ -128,15 +128,17 @@ class Curator:
         """Return the release of the replica's step. Other weights, as after a rollback, get another one."""
         keys = fixed_keys(self._config)
         keys.pop("privacy.parts", None)  # they only divide the work
+        written = json.dumps(keys, sort_keys=True)
         # Under another name, a sum that a stored run has paid for would be paid for again.
         inherited = self._config.inherited and self._config.inherited.noise_keys
-        run = (inherited or json.dumps(keys, sort_keys=True), base_digest)
+        run = (inherited or written, base_digest)
         sample_size = self.budget.account.request.terms.size_at(replica.step)
         # Where a run ends decides the size of its last step, and is not always a fixed key.
         resized = () if sample_size == self.budget.terms.batch_size else (sample_size,)
         secret = self.budget.secret.derive("sum", *run, replica.step, replica.digest(), *resized)
         run_name = self.budget.secret.derive("run", *run).name()
-        parts = Parts(self.budget.account.files, secret.name(), run_name, replica.step, self._privacy.parts)
+        settings = self.budget.secret.derive("settings", written).name()
+        parts = Parts(self.budget.account.files, secret.name(), run_name, settings, replica.step, self._privacy.parts)
         return Draw(secret, sample_size, parts)
 
     def charge(self, replica: Replica, draw: Draw) -> bytes | None:

@@ -25,11 +25,14 @@ class Parts:
 
     Attributes:
         run: A name that all replicas of the run have, whatever their weights.
+        settings: A name of the keys with which the parts are computed. Runs with `inherited.noise_keys` may share a
+            sum's name, and the noise for one clip norm must not be added to parts that have a larger one.
     """
 
     files: SiteFiles
     name: str
     run: str
+    settings: str
     step: int
     count: int
 
@@ -89,7 +92,7 @@ class Parts:
         return self.files.store.has(self.files.path(f"{SUMS}/{self.name}"))
 
     def _file(self, part: int) -> str:
-        return f"{self.name}-{part}-of-{self.count}"
+        return f"{self.name}-{self.settings}-{part}-of-{self.count}"
 
     def _receipt(self, part: int) -> str:
         return f"{self.run}-{self.step}-{part}"
