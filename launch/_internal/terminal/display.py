@@ -78,17 +78,17 @@ class Display:
 
     def show(self, status: RunStatus) -> None:
         """Show where the run is."""
-        has_ended = status.text is not None
         for logged in self._new_lines():
+            is_the_end = status.text is not None and status.text in logged.text  # the outcome tells that
             if logged.level == "WARNING":
                 self._warn(logged.text)
-            elif self._live is None and not has_ended and not self._is_shown_as_phase(logged.text, status.progress):
+            elif self._live is None and not is_the_end and not self._is_shown_as_phase(logged.text, status.progress):
                 self.console.print(logged.text)
             self._recent.append(logged)
         if self._live is not None:
             log = [Text(logged.text, "dim") for logged in self._recent]
             self._live.update(Group(view(status, self.console.width), *log))
-        elif not has_ended:
+        elif status.text is None:
             self._print_progress(status)
 
     def show_warnings(self) -> None:
