@@ -13,7 +13,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 from filelock import FileLock
@@ -68,7 +67,7 @@ def offer(link_name: str, arguments: Sequence[str], result: str | None) -> None:
             path = result and str(folder / RESULT / result)
             command = [sys.executable, "-P", "-m", "zoray", *arguments, *([path] if path else [])]
             status = run_within_memory(command, folder / OUTPUT)
-            total = write_index(folder, status, path, int(os.environ.get(PIECE_VARIABLE, "0")))
+            total = write_index(folder, status, path, int(os.environ[PIECE_VARIABLE]))
             link.symlink_to(folder)
             print(READY, flush=True)
             time.sleep(_LEAST_WAIT + total / _SLOWEST_LINK)
@@ -93,15 +92,12 @@ def run_within_memory(command: Sequence[str], output: Path) -> int:
 
 
 def write_index(folder: Path, status: int, path: str | None, piece_bytes: int) -> int:
-    """Describe the files of a reply, split them unless `piece_bytes` is 0, and return their total size."""
+    """Describe the files of a reply, split them into pieces, and return their total size."""
     results = [] if status else filter(Path.is_file, sorted((folder / RESULT).rglob("*")))
     sent = [folder / OUTPUT, *results]
     files = {str(file.relative_to(folder)): (file.stat().st_size, digest_of(file)) for file in sent}
-    index: dict[str, Any] = {"status": status, "path": path, "files": files}
-    if piece_bytes:
-        index["pieces"] = {
-            name: split(folder / name, folder, str(number), piece_bytes) for number, name in enumerate(files)
-        }
+    pieces = {name: split(folder / name, folder, str(number), piece_bytes) for number, name in enumerate(files)}
+    index = {"status": status, "path": path, "files": files, "pieces": pieces}
     (folder / INDEX).write_text(json.dumps(index))
     return sum(length for length, _ in files.values())
 
