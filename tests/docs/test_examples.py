@@ -20,8 +20,8 @@ from tests.support.judge_server import mock_server
 from tests.support.manual import PAGES
 from tests.support.sandbox import allow_code
 
-IN_A_MEMBER = {"zoray.TaskSection": "zoray.TaskSection.columns"}
-"""Classes whose example is in a member's docstring, because docs/configuration.md prints their own."""
+IN_A_MEMBER = {"zoray.TaskSection": "zoray.TaskSection.columns", "zoray.config": "zoray.config.load"}
+"""Names whose example is in a member's docstring. docs/configuration.md prints that of a `TaskSection`."""
 
 
 def taught_names() -> set[str]:
