@@ -315,7 +315,7 @@ class SpsaRecipes(Recipes):
             return math.inf  # the added noise outweighs that of the directions
         if config.trainable_rule.is_linear_probe:
             return 0.0  # curvature limits its steps, so one of any size counts as one
-        return CRITICAL_DIRECTIONS
+        return math.inf if Trait.LINEAR_PROGRESS in config.traits else CRITICAL_DIRECTIONS
 
     @classmethod
     def check(cls, config: RunConfig) -> None:

@@ -12,6 +12,7 @@ from tests.support.paths import MODEL
 from tests.support.prompts import opened
 from tests.support.reward_tasks import TASK, rewards_of
 from tests.support.run_builder import build_run
+from zoray._core.pacing.pace import Pacing
 from zoray._core.run.usage.code import code_of
 from zoray._core.schema.traits import Trait
 
@@ -85,3 +86,12 @@ def test_the_base_model_has_the_runs_kind_of_digest(tmp_path, by_index):
         recorded = int(ledger.header["identity"]["base"], 16)
     assert recorded == first.base_digest(by_index) != first.base_digest(not by_index)
     verify(run.name, run.output_dir)
+
+
+def test_more_directions_count_in_full_only_in_such_a_run():
+    def progress(*traits):
+        keys = {"method": "curvature", "directions": {0: 2, 1: 4}, "directions_per_pass": 2, **inheriting(*traits)}
+        pacing = Pacing.of(task_config({"train": "t", **COMPLETIONS}, **keys))
+        return pacing.stride(1, None).end(1 / (1 + pacing.assumed_noise_scale / 2), 2).progress
+
+    assert 2.9 < progress() < progress(Trait.LINEAR_PROGRESS) == 3

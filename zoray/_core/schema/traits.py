@@ -76,6 +76,9 @@ class Trait(StrEnum):
     REPEATED_PROMPT = auto()
     """Choices that all begin with their prompt get it once more."""
 
+    # How steps and answers are counted.
+    LINEAR_PROGRESS = auto()
+    """A step of SPSA with twice the first directions counts as two, however many they are."""
     SPACED_WORDS = auto()
     """The built-in comparisons of answers split words at spaces, and drop all punctuation."""
 
@@ -90,7 +93,7 @@ class InheritedConfig(Section):
     """What a run keeps of the release that began it (docs/operations.md)."""
 
     traits: list[Annotated[Trait, Strict(False)]] = key(
-        [], "Facts about its first weights and its prompts.", fixed=True
+        [], "Facts about its first weights, its prompts and its length.", fixed=True
     )
     noise_keys: str | None = key(
         None, "The text from which a private run's samples and noise derive, beside its secret key.", fixed=True

@@ -36,7 +36,7 @@ _DATA_TRAITS = {
     2: (Trait.UNRECORDED_CHATS, Trait.SEPARATE_CHOICES, Trait.STRIPPED_COMPLETIONS, Trait.SPACED_WORDS),
     3: (Trait.SPACED_ANSWERS, Trait.REPEATED_FRAMES, Trait.WHOLE_PRIVATE_HEAD),
     4: (Trait.REPEATED_PROMPT,),
-    5: (Trait.UNWHITENED_PROBE,),
+    5: (Trait.UNWHITENED_PROBE, Trait.LINEAR_PROGRESS),
 }
 """The traits of runs, by the last `data_rules` that had them."""
 
