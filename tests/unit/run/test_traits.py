@@ -90,8 +90,8 @@ def test_the_base_model_has_the_runs_kind_of_digest(tmp_path, by_index):
 
 def test_more_directions_count_in_full_only_in_such_a_run():
     def progress(*traits):
-        keys = {"method": "curvature", "directions": {0: 2, 1: 4}, "directions_per_pass": 2, **inheriting(*traits)}
-        pacing = Pacing.of(task_config({"train": "t", **COMPLETIONS}, **keys))
+        keys = {"method": "curvature", "directions": {0: 2, 1: 4}, "directions_per_pass": 2, "max_steps": 9}
+        pacing = Pacing.of(task_config({"train": "t", **COMPLETIONS}, **keys, **inheriting(*traits)))
         return pacing.stride(1, None).end(1 / (1 + pacing.assumed_noise_scale / 2), 2).progress
 
     assert 2.9 < progress() < progress(Trait.LINEAR_PROGRESS) == 3
