@@ -169,7 +169,7 @@ def _has_loss(row: dict[str, Any]) -> bool:
 
 
 def _may_be_best(row: dict[str, Any]) -> bool:
-    """Leave out the evaluations that release 0.9.0 has marked as not kept: compaction may have passed them."""
+    """Leave out the evaluations that are marked as `glance`: they have no snapshot, and may be compacted away."""
     return _has_loss(row) and not row.get("glance")
 
 
