@@ -147,7 +147,7 @@ def inputs(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     for name in ("train", "eval"):
         rows = [
-            {"text": f"<|endoftext|> {name} {n} it is so", "a": "up", "b": "xy"[n % 2], "label": n % 2}
+            {"text": f"<|endoftext|> {name} {n} it is so", "a": "up", "b": name + "xy"[n % 2], "label": n % 2}
             for n in range(12)
         ]
         Path(f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))

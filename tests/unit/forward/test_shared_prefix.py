@@ -138,6 +138,7 @@ def test_rows_that_are_padded_on_the_left_run_separately(tmp_path):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_family_follows_a_tree_or_keeps_its_rows_apart(family, tmp_path, caplog):
     task = {**TEXT, "prompt": "the film is a film: {text[:4]}", "max_length": 32}
+    task["score_trained_rows"] = True  # to the tiny tokenizer of Qwen3.5, all prompts are the same
     keys = {"model": make_family(family, tmp_path), "trainable": {"lora": {"target_modules": "all-linear"}}}
     run = LocalRun(load(write(tmp_path, task, **ADAMW | keys)))
     tree, separate = (measured(worker).values for worker in (run.worker, as_stored(run)))

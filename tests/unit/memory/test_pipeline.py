@@ -206,6 +206,8 @@ def test_each_family_gives_a_resident_replicas_commits_or_is_refused(method, tmp
     keys = METHODS[method] | (
         {} if method == "calibrated" else {"trainable": {"lora": {"target_modules": "all-linear"}}}
     )
+    if method == "evolution":
+        keys["method"] = method
     families = [family for family in FAMILIES if (family, method) != ("Mamba", "calibrated")]  # it has no such layers
     cases = {family: keys | {"base": make_family(family, tmp_path / family)} for family in families}
     for family in ("Qwen3.5", "Qwen3.5-MoE") if method == "calibrated" else ():  # their tokenizer drops the label words

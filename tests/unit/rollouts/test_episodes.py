@@ -180,7 +180,7 @@ SCORED = {"reward": f"{FUNCTIONS}:messages", "tools": TOOLS[:1]}
         ({**SCORED, "chat_template": template(only="m.role != 'tool'")}, "step"),
         ({**SCORED, "chat": False}, "task.chat"),
         ({**SCORED, "max_length": 80}, "task.max_length"),
-        ({**SCORED, "optimizer": None}, "SPSA"),
+        ({**SCORED, "optimizer": None, "method": "evolution"}, "SPSA"),
         ({"environment": f"{FUNCTIONS}:add"}, "task.environment"),
         ({"environment": f"{FUNCTIONS}:WithoutReset"}, "reset"),
         ({"environment": f"{FUNCTIONS}:WithoutReward"}, "get_reward"),

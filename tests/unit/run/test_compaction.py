@@ -118,7 +118,7 @@ def test_a_compacted_run_is_evaluated_at_its_last_step_and_its_best(trained, tmp
     best = ["load_best_model_at_end=true", "eval_steps=2"]
 
     def evaluations():
-        return [evaluate(folder.address, None, "runs", keys) for keys in ([], best)]
+        return [evaluate(folder.address, None, "runs", keys) for keys in (["load_best_model_at_end=false"], best)]
 
     before = evaluations()
     compact(folder.address, None, True, "runs")
