@@ -15,6 +15,7 @@ from tests.support.directions import commit_of
 from tests.support.memory import batch_of, load
 from tests.support.snapshots import save
 from tests.support.tiny_models import TinyModel
+from zoray._core.forward import linear
 from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.memory.disk import is_on_disk, loading_to_disk
 from zoray._core.memory.streamed import Streamed
@@ -63,6 +64,19 @@ def test_streamed_replica_computes_the_same(
     assert all(is_on_disk(parameter) is on_disk for parameter in model.parameters() if not parameter.requires_grad)
     assert_same_run(resident, Replica(model, 7, memory=Streamed), classes="classes" in keys)
     assert not on_disk or list(disk.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trainable", ["full", {"lora": {"r": 2, "target_modules": ["down_proj"]}}])
+def test_large_layers_take_the_fast_product_wherever_they_are(tiny_model, tmp_path, monkeypatch, trainable):
+    folder = tiny_model("llama", tmp_path, hidden_size=128, intermediate_size=512)
+    resident = Replica(load(folder, trainable=trainable), 7)
+    assert_same_run(resident, Replica(load(folder, trainable=trainable), 7, memory=Streamed))
+    shapes = []
+    monkeypatch.setattr(linear, "_prefers_onednn", lambda rows, weight: shapes.append(tuple(weight.shape)))
+    resident.probe(3, 0, batch_of(0), 1e-3)
+    blocks = len(resident.model.get_decoder().layers)
+    assert (shapes.count((512, 128)), shapes.count((128, 512))) == (2 * blocks, blocks)
 
 
 def test_only_layers_in_use_are_on_the_device(tiny_model: TinyModel, tmp_path: Path) -> None:

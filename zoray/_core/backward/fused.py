@@ -22,12 +22,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray._core.backward.taps import Taps, is_linear
+from zoray._core.backward.taps import Taps
 from zoray._core.directions import shape_of
 from zoray._core.forward.adapters import is_lora_linear
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.linear import FEW_ROWS, linear
-from zoray._core.forward.modules import is_conv1d, linear_weight
+from zoray._core.forward.modules import is_conv1d, is_linear, linear_weight
 from zoray._core.system import pulse
 from zoray._core.system.devices import merges
 

@@ -24,12 +24,12 @@ from torch.utils.checkpoint import checkpoint
 
 from zoray._core.backward.fused import FusedLayers
 from zoray._core.backward.store_check import check_store
-from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
+from zoray._core.backward.taps import TappedLinear, Taps, tapped_parameters, unpack_on_device
 from zoray._core.directions import Directions, SketchLayout, shape_of
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.modules import is_linear, replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.packed_weights import formats_of
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart

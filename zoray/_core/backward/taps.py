@@ -114,11 +114,6 @@ def project(values: torch.Tensor, basis: Basis) -> torch.Tensor:
     return values.to(dtype) @ basis.to(dtype).t()
 
 
-def is_linear(module: nn.Module) -> bool:
-    """Return whether a module computes x W^T + bias and nothing else."""
-    return "forward" not in module.__dict__ and (type(module).forward is nn.Linear.forward or is_conv1d(module))
-
-
 class TappedLinear:
     """The forward of a linear layer whose backward pass adds to the sketch of its weight."""
 

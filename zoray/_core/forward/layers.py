@@ -20,6 +20,7 @@ from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 
 from zoray._core.directions import ParamSpec, shape_of
+from zoray._core.forward.linear import add_linear, linear
 from zoray._core.forward.modules import is_conv1d
 from zoray._core.forward.packed_weights import formats_of
 from zoray._core.forward.rows import RowsInFront, RowsUnclear
@@ -91,7 +92,7 @@ class LinearLayer(Layer):
         depth, width = matrix.shape
         flat = x.reshape(-1, depth)
         if a is None:
-            out = torch.mm(flat, matrix)
+            out = linear(flat, matrix.t())
             if base is not None:
                 out.view(len(base), -1, width).add_(base[:, None])
         else:
@@ -99,8 +100,7 @@ class LinearLayer(Layer):
             # The dot product x.b of each token, as b @ rows^T: on CPUs, rows @ b takes ten times as long.
             along = torch.bmm(b.unsqueeze(1), rows.mT).mT
             out = along * a.unsqueeze(1) if base is None else torch.addcmul(base.unsqueeze(1), along, a.unsqueeze(1))
-            # addmm_ adds x W^T onto the rank-1 term, which saves a separate addition over the whole output.
-            out = out.view(-1, width).addmm_(flat, matrix)
+            out = add_linear(out.view(-1, width), flat, matrix.t())
         return out.view(*x.shape[:-1], width)
 
     def _fused(self, x: torch.Tensor, matrix: torch.Tensor, base: Any, a: Any, b: Any) -> torch.Tensor:
@@ -130,9 +130,10 @@ class LinearLayer(Layer):
         def outputs(part: slice) -> torch.Tensor:
             out = x.new_zeros(1, 1) if base is None else base[:, part]
             out = out.expand(len(x), -1) if len(out) == 1 else in_slot @ out
-            if along is not None:
-                out = torch.addmm(out, along, a[:, part])
-            return torch.addmm(out, x, matrix[:, part].to(x.dtype))
+            weight = matrix[:, part].to(x.dtype).t()
+            if along is None:
+                return linear(x, weight).add_(out)
+            return add_linear(torch.addmm(out, along, a[:, part]), x, weight)
 
         return outputs
 

@@ -5,10 +5,16 @@ The choice depends on shapes and on the kind of CPU alone. Timing the forms woul
 
 from __future__ import annotations
 
-from functools import cache
+import math
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
 
 import torch
+from torch import nn
 from torch.nn import functional
+
+from zoray._core.forward.modules import is_linear, linear_shape, linear_weight
 
 SMALL_MATRIX = 1 << 16
 """Number of weights below which another form takes longer to set up than it saves."""
@@ -23,7 +29,7 @@ FEW_ROWS = 32
 def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
     """Return x W^T + bias, for x of shape (rows, in)."""
     rows = x.shape[0]
-    if not (rows and x.is_cpu and x.dtype == torch.float32 and weight.numel() >= SMALL_MATRIX):
+    if not _has_a_choice(x, weight):
         return functional.linear(x, weight, bias)
     if _prefers_onednn(rows, weight):
         product: torch.Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, bias, "none", [], "")
@@ -34,6 +40,34 @@ def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = No
         product = torch.mm(weight, x.t().contiguous()).t().contiguous()
         return product if bias is None else product.add_(bias)
     return functional.linear(x, weight, bias)
+
+
+def add_linear(outputs: torch.Tensor, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+    """Add x W^T to the outputs (rows, out), in place, and return them."""
+    if _has_a_choice(x, weight) and _prefers_onednn(len(x), weight):
+        return outputs.add_(linear(x, weight))
+    return outputs.addmm_(x, weight.t())
+
+
+def linear_forwards(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
+    """Return a forward without gradients for each plain linear layer that `linear` may compute faster on a CPU."""
+    layers: list[Any] = [layer for layer in model.modules() if is_linear(layer)]
+    return {
+        layer: partial(_forward, layer)
+        for layer in layers
+        if layer._parameters.get("weight") is not None
+        and layer.weight.dtype == torch.float32
+        and math.prod(linear_shape(layer) or (0,)) >= SMALL_MATRIX
+    }
+
+
+def _forward(layer: Any, input: torch.Tensor) -> torch.Tensor:  # the name is nn.Linear's
+    outputs = linear(input.reshape(-1, input.shape[-1]), linear_weight(layer), layer._parameters.get("bias"))
+    return outputs.view(*input.shape[:-1], outputs.shape[1])
+
+
+def _has_a_choice(x: torch.Tensor, weight: torch.Tensor) -> bool:
+    return bool(len(x) and x.is_cpu and x.dtype == torch.float32 and weight.numel() >= SMALL_MATRIX)
 
 
 def _prefers_onednn(rows: int, weight: torch.Tensor) -> bool:

@@ -28,6 +28,7 @@ from torch.utils.checkpoint import checkpoint
 
 from zoray._core.forward.batch import IGNORED, TEMPERATURE, Batch, are_tokens
 from zoray._core.forward.frozen_head import FrozenLogits
+from zoray._core.forward.linear import linear
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.token_rows import Logits, TokenRows
@@ -175,7 +176,8 @@ def _outputs_of(head: nn.Linear) -> Callable[[torch.Tensor, torch.Tensor], Logit
     bias = head._parameters.get("bias")
 
     def outputs(x: torch.Tensor, part: slice) -> torch.Tensor:
-        return functional.linear(x, head.weight[part].to(x.dtype), None if bias is None else bias[part].to(x.dtype))
+        product = functional.linear if torch.is_grad_enabled() else linear
+        return product(x, head.weight[part].to(x.dtype), None if bias is None else bias[part].to(x.dtype))
 
     return lambda x, row: partial(outputs, x)
 

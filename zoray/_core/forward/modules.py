@@ -37,6 +37,11 @@ def is_conv1d(module: nn.Module) -> bool:
     return library is not None and type(module).forward is library.Conv1D.forward
 
 
+def is_linear(module: nn.Module) -> bool:
+    """Return whether a module computes x W^T + bias and nothing else."""
+    return "forward" not in module.__dict__ and (type(module).forward is nn.Linear.forward or is_conv1d(module))
+
+
 def linear_weight(module: Any) -> torch.Tensor:
     """Return a linear layer's weight as (out, in), detached: a weight store may empty the parameter itself."""
     weight: torch.Tensor = module._parameters["weight"].detach()

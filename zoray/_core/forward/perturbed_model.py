@@ -13,6 +13,7 @@ from zoray._core.directions import Directions
 from zoray._core.forward.adapters import lora_forwards
 from zoray._core.forward.compiled import CompiledForward
 from zoray._core.forward.layers import Layer, make_layer
+from zoray._core.forward.linear import linear_forwards
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.slots import Point, Slots
 from zoray._core.memory.base import gathered
@@ -43,6 +44,7 @@ class PerturbedModel:
         self.layers: dict[nn.Module, Layer] = {}
         self.compiled: CompiledForward | None = None
         self._adapters = lora_forwards(model)
+        self._products = linear_forwards(model)
         for name, module in model.named_modules():
             used = [p for p in (*_own_parameters(module), *indirect.get(module, ())) if p in self.specs]
             if used:
@@ -59,12 +61,16 @@ class PerturbedModel:
                 return f"{layer.name or 'the model'} ({type(layer.module).__name__}) needs copies of its weights"
         return None
 
+    def products(self, device: torch.device) -> Mapping[nn.Module, Callable[..., Any]]:
+        """Return the forwards of linear layers that are faster on a device than their own, without gradients."""
+        return self._products if device.type == "cpu" else {}
+
     @contextmanager
     def perturbed(
         self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
     ) -> Iterator[None]:
         """Run the model at other points during the block, as compiled code if there is any and it may be used."""
-        forwards: dict[nn.Module, Callable[..., Any]] = {**self._adapters, **self.layers}
+        forwards: dict[nn.Module, Callable[..., Any]] = {**self.products(device), **self._adapters, **self.layers}
         if self.compiled and compiled:
             forwards = {**self.layers, self.model: self.compiled}
         with self.slots.reserved():

@@ -178,7 +178,7 @@ class Prober:
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses at the unperturbed weights, with the objective's other metrics, such as accuracy."""
         tree = tree_if_it_pays(self.run, batch) if self.shares_prefixes else None
-        with torch.no_grad():
+        with torch.no_grad(), replaced_forwards(self.model.products(batch_device(batch))):
             return self.objective.evaluate(self.model.model, batch, partial(tree or self.run, batch))
 
     def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:

@@ -21,10 +21,9 @@ from safetensors.torch import save
 from torch import nn
 from torch.nn import functional
 
-from zoray._core.backward.taps import is_linear
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.linear import SMALL_MATRIX
-from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.modules import is_linear, replaced_forwards
 from zoray._core.models.heads import output_parameters
 from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.tasks.base import TaskSection
