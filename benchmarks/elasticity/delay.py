@@ -1,19 +1,20 @@
 """What `delay` costs in learning.
 
-    python -m benchmarks.elasticity.delay FOLDER DATA [--parts e2e reward sst2 trec] [options]
+    python -m benchmarks.elasticity.delay FOLDER DATA [--parts adamw-trec calibrated-e2e ...] [--steps N] [options]
 
-- `e2e`: `adamw` on E2E, 300 steps of 4 rows. DATA is the folder of data sets.
+- `adamw-TASK`, `calibrated-TASK`: a recipe at its default rate, with five seeds. DATA is the folder of data sets.
+  `trec` and `sst2` train MiniLM with a new head, at the default batch. `e2e` trains DistilGPT2, at a quarter of the
+  default batch to save time. A step of AdamW is one pass. All but AdamW on MiniLM compute in bfloat16, as GPUs do.
+- `e2e`: `adamw` on E2E with SmolLM2, in steps of 4 rows, with one seed.
 - `reward`: the job of `make quickstart-reward` on one replica, with three seeds.
   Run configs/quickstart/prepare.py first.
-- `sst2`, `trec`: SPSA with `trainable: calibrated` at its defaults, on DistilGPT2 with label words, and with three
-  seeds. SST-2 has 120 steps, which read its rows about once. TREC has 30 steps.
 
 Runs with and without a delay read the same examples with the same keys, and are evaluated once, at their end. Each
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the
 work. The figures compare all runs that FOLDER has.
 
-The short run is `--parts e2e --steps 96 --dtype bfloat16`. Its gap seems due to its length and not to its dtype: from
-step 48 to 96, a delay raises the training loss by 0.018 in float32, and by 0.022 in bfloat16.
+The short run of SmolLM2 is `--parts e2e --steps 96 --dtype bfloat16`. Its gap seems due to its length and not to its
+dtype: from step 48 to 96, a delay raises the training loss by 0.018 in float32, and by 0.022 in bfloat16.
 """
 
 from __future__ import annotations
@@ -22,28 +23,55 @@ import argparse
 import fcntl
 import json
 import math
+import os
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
 import torch
 
-from benchmarks.spsa.zeroth_order import TASKS
 from benchmarks.support import learning_tasks
-from benchmarks.support.common import MODEL, ROOT
+from benchmarks.support.common import ALL_HELD_OUT, MODEL, ROOT
 from benchmarks.support.figures import Figure, current_origin, record
 from tests.support.local_run import LocalRun
 from zoray._core.config.load import RunFile, load
 from zoray._core.evaluation import Evaluation
 from zoray._core.schema import RunConfig
 
-STEPS = {"e2e": 300, "reward": 36, "sst2": 120, "trec": 30}
-SEEDS = {"e2e": [0], "reward": [0, 1, 2], "sst2": [0, 1, 2], "trec": [0, 1, 2]}
-CALIBRATED = ("sst2", "trec")
-_SMALL_MODEL = "distilbert/distilgpt2"
+_MINILM = ["model=sentence-transformers/all-MiniLM-L6-v2", "task.kind=classification"]
+_TASKS = {
+    "trec": [*_MINILM, ALL_HELD_OUT],
+    "sst2": [*_MINILM, "task.text_column=sentence"],
+    "e2e": ["model=distilbert/distilgpt2", "task.kind=causal_lm", "task.prompt={facts}\nText:"],
+}
+_ADAMW = ["optimizer=adamw", "per_pass_batch_size=16"]
+_CALIBRATED = ["trainable=calibrated", "directions_per_pass=8"]
+
+
+class Part(NamedTuple):
+    """The defaults of the options for one kind of run, and the keys of its recipe."""
+
+    recipe: Sequence[str] = ()
+    dtype: str = "float32"
+    steps: int = 300
+    held_out: int = 200
+    seeds: int = 5
+
+
+PARTS = {
+    "adamw-trec": Part(_ADAMW, held_out=500),
+    "adamw-sst2": Part(_ADAMW, held_out=872),
+    "adamw-e2e": Part(["optimizer=adamw", "batch_size=4", "per_pass_batch_size=4"], "bfloat16"),
+    "calibrated-trec": Part(_CALIBRATED, "bfloat16", held_out=500),
+    "calibrated-sst2": Part(_CALIBRATED, "bfloat16", held_out=872),
+    "calibrated-e2e": Part([*_CALIBRATED, "directions=16"], "bfloat16"),
+    "e2e": Part(seeds=1),
+    "reward": Part(steps=36, seeds=3),
+}
 
 
 class Run(NamedTuple):
@@ -60,27 +88,31 @@ class Run(NamedTuple):
         """Return its configuration."""
         keys = [f"dtype={self.dtype}", f"max_steps={self.steps}", f"max_eval_samples={self.held_out}"]
         keys += [f"delay={self.delay}", f"seed={self.seed}"]
-        if self.part in CALIBRATED:
-            files = (data / self.part).resolve()
+        if recipe := PARTS[self.part].recipe:
+            task = self.part.partition("-")[2]
+            files = (data / task).resolve()
             keys += [f"task.train={files / 'train.jsonl'}", f"task.eval={files / 'validation.jsonl'}"]
-            keys += [f"model={_SMALL_MODEL}", "trainable=calibrated"]
-            return RunFile(None, [*TASKS[self.part].keys, *keys]).complete()
+            return RunFile(None, [*_TASKS[task], *recipe, *keys]).complete()
         keys.append("per_pass_batch_size=4")
         if self.part == "e2e":
             return learning_tasks.configure(data, "e2e", ["optimizer=adamw", "batch_size=4", *keys])
         return load(ROOT / "configs" / "quickstart" / "one-word.yaml", [f"model={MODEL}", *keys])
 
 
-def train(run: Run, data: Path) -> dict[str, Any]:
+def train(run: Run, folder: Path, data: Path) -> dict[str, Any]:
     """Return the held-out loss of each batch and of all, and the training loss of each step."""
     origin = current_origin()
     started = time.process_time()
-    local = LocalRun(run.config(data))
+    # A head's probe and a calibration depend neither on the delay nor on the steps.
+    start = folder / f"{run.part}-{run.dtype}-{run.seed}.start"
+    local = LocalRun(run.config(data), trainable_file=start.read_bytes() if start.exists() else None)
+    if local.trainable_file:
+        write_whole(start, local.trainable_file)
     losses = []
     for commit in local.steps():
         losses.append(commit.loss)
-        if len(losses) % 10 == 0:
-            print(f"{run}: loss {fmean(losses[-10:]):.4f} up to step {len(losses)}", flush=True)
+        if len(losses) % 50 == 0:
+            print(f"{run}: loss {fmean(losses[-50:]):.4f} up to step {len(losses)}", flush=True)
     batches = map(local.batches.of_evaluation, range(local.task.eval_batches))
     result = Evaluation.total(map(local.worker.evaluate, batches))
     seconds = time.process_time() - started
@@ -98,9 +130,14 @@ def train_once(run: Run, folder: Path, data: Path) -> None:
         except BlockingIOError:
             return
         if not path.exists():
-            draft = path.with_suffix(".draft")
-            draft.write_text(json.dumps(train(run, data)))
-            draft.rename(path)
+            write_whole(path, json.dumps(train(run, folder, data)).encode())
+
+
+def write_whole(path: Path, content: bytes) -> None:
+    """Write a file of which another process sees all or nothing."""
+    draft = path.with_suffix(f".{os.getpid()}")
+    draft.write_bytes(content)
+    draft.rename(path)
 
 
 def figures(folder: Path) -> Iterator[Figure]:
@@ -119,7 +156,7 @@ def figures(folder: Path) -> Iterator[Figure]:
         samples = gaps if len(pairs) > 1 else of_batches  # with one seed, only the held-out batches tell an error
         error = stdev(samples) / math.sqrt(len(samples)) if len(samples) > 1 else math.nan
         accuracy, baseline_accuracy = (
-            fmean(result["accuracy"] for result in side) if run.part in CALIBRATED else None
+            fmean(result["accuracy"] for result in side) if run.part.endswith(("trec", "sst2")) else None
             for side in zip(*pairs, strict=True)
         )
         yield Figure(
@@ -139,22 +176,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--parts", nargs="*", choices=STEPS, default=list(STEPS), help="none only records the figures")
+    parser.add_argument("--parts", nargs="*", choices=PARTS, default=list(PARTS), help="none only records the figures")
     parser.add_argument("--delays", nargs="+", type=int, choices=(0, 1, 2), default=[0, 1])
-    parser.add_argument("--seeds", nargs="+", type=int, help=f"default: {SEEDS}")
-    parser.add_argument("--steps", type=int, help=f"default: {STEPS}")
-    parser.add_argument("--held-out", type=int, default=200, help="number of held-out rows")
-    parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32")
+    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--steps", type=int)
+    parser.add_argument("--held-out", type=int, help="number of held-out rows")
+    parser.add_argument("--dtype", choices=("float32", "bfloat16"))
     parser.add_argument("--print", action="store_true", help="print the figures, and leave RESULTS.md as it is")
     args = parser.parse_args()
     torch.set_num_threads(1)
     args.folder.mkdir(parents=True, exist_ok=True)
-    for part in args.parts:
-        for seed in args.seeds or SEEDS[part]:
-            for delay in args.delays:
-                run = Run(part, args.dtype, args.steps or STEPS[part], args.held_out, delay, seed)
-                train_once(run, args.folder, args.data)
-    record(__file__, figures(args.folder), is_trial=args.print or args.held_out != parser.get_default("held_out"))
+    for name in args.parts:
+        part = PARTS[name]
+        for seed, delay in product(args.seeds or range(part.seeds), args.delays):
+            sizes = args.steps or part.steps, args.held_out or part.held_out
+            train_once(Run(name, args.dtype or part.dtype, *sizes, delay, seed), args.folder, args.data)
+    record(__file__, figures(args.folder), is_trial=args.print or args.held_out is not None)
 
 
 if __name__ == "__main__":
