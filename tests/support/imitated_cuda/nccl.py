@@ -78,8 +78,8 @@ def install():
     distributed.init_process_group = lambda backend, device_id, **kwargs: init_process_group("gloo", **kwargs)
     distributed.get_backend = lambda group=None: "gloo" if group in _of_gloo else "nccl"
     distributed.new_group = noted_group
-    distributed.send = _on_host(distributed.send, writes=False)
-    distributed.recv = _on_host(distributed.recv, writes=True)
+    distributed.isend = _on_host(distributed.isend, writes=False)
+    distributed.irecv = _on_host(distributed.irecv, writes=True)
     distributed.all_gather_object = gather_objects
     for name in _COLLECTIVES:
         setattr(distributed, name, _imitated(getattr(distributed, name)))

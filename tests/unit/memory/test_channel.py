@@ -8,9 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.support.sharded import outputs, start
 from zoray._core.memory.pipeline import channel
 from zoray._core.memory.pipeline.channel import Channel, OutOfStep
 from zoray._core.memory.pipeline.cuts import MESSAGES_UNDER_WAY
+from zoray._core.memory.process_group import Rendezvous
 
 
 @pytest.fixture
@@ -33,7 +35,10 @@ def link(monkeypatch):
         asked[own_rank].put((tensor, done))
         done.wait()
 
-    monkeypatch.setattr(channel, "distributed", SimpleNamespace(send=send, recv=recv))
+    def deferred(transfer):
+        return lambda *arguments: SimpleNamespace(wait=lambda _: transfer(*arguments))
+
+    monkeypatch.setattr(channel, "distributed", SimpleNamespace(isend=deferred(send), irecv=deferred(recv)))
     link.ends = [Channel(rank, torch.device("cpu")) for rank in range(2)]
     return link
 
@@ -90,3 +95,13 @@ def test_a_failed_transfer_is_raised_in_the_thread_that_computes(link):
     with pytest.raises(RuntimeError, match="closed"), link.ends[1].in_background([0]):
         for _ in range(1 + MESSAGES_UNDER_WAY):
             link.ends[1].send(0, torch.ones(2, 2))
+
+
+@pytest.mark.slow
+def test_on_gloo_a_sweep_outlasts_the_groups_timeout_and_not_a_neighbors_death():
+    rendezvous = Rendezvous("127.0.0.1")
+    upper, lower = outputs(
+        [start("-m", "tests.support.programs.long_sweep", rank, rendezvous.address) for rank in "01"]
+    )
+    assert "sweep done" in lower, lower
+    assert "received [0.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0]" in upper and "the neighbor has died" in upper, upper

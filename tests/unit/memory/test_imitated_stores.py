@@ -96,7 +96,7 @@ def test_a_pipeline_sends_beside_its_work_without_a_race(tmp_path):
     for shard in sound:
         assert not shard["faults"] and "PASS" in shard["swept"] and len(set(shard["digests"])) == 2
     for shard in broken:  # gloo reads a buffer that the device still fills
-        assert any(re.match("race: send .*copy_", fault) for fault in shard["faults"])
+        assert any(re.match("race: isend .*copy_", fault) for fault in shard["faults"])
 
 
 @pytest.mark.release

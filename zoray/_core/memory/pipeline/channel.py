@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
@@ -26,6 +27,9 @@ from zoray._core.system.devices import upload
 
 _END = "end"
 """The note of the last message within `in_background`."""
+
+_TIMEOUT = timedelta(days=365)
+"""In place of the group's timeout: a neighbor may send nothing until a sweep ends. The watchdog finds stalls."""
 
 _NOTHING = torch.empty(0, device="cpu")
 
@@ -214,22 +218,25 @@ class Channel:
         header = json.dumps([rows.shape, str(rows.dtype).removeprefix("torch."), copies, parcel.note]).encode()
         parts = [torch.tensor([len(header)], device="cpu"), torch.frombuffer(bytearray(header), dtype=torch.uint8)]
         for part in (*parts, _as_bytes(rows)) if rows.numel() else parts:
-            distributed.send(part, rank, self._group)
+            _wait(distributed.isend(part, rank, self._group))
         self._free.append(parcel.buffer)
 
     def _read(self, rank: int) -> _Parcel:
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        distributed.recv(size, rank, self._group)
+        self._fill(size, rank)
         header = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-        distributed.recv(header, rank, self._group)
+        self._fill(header, rank)
         shape, dtype, copies, note = json.loads(header.numpy().tobytes())
         buffer = self._take_buffer()
         buffer.wait_for_copy()
         rows = buffer.tensor(shape, getattr(torch, dtype))
         started = time.perf_counter()
         if rows.numel():
-            distributed.recv(_as_bytes(rows), rank, self._group)
+            self._fill(_as_bytes(rows), rank)
         return _Parcel(buffer, rows, note, copies, time.perf_counter() - started)
+
+    def _fill(self, tensor: torch.Tensor, rank: int) -> None:
+        _wait(distributed.irecv(tensor, rank, self._group))
 
     def _take_buffer(self) -> _Buffer:
         try:
@@ -251,6 +258,10 @@ def distinct_rows(rows: torch.Tensor) -> tuple[torch.Tensor, list[int]]:
         if copies[-1] == known < number:
             raw[known] = row
     return rows[: len(places)], copies
+
+
+def _wait(transfer: Any) -> None:
+    transfer.wait(_TIMEOUT)
 
 
 def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
