@@ -19,9 +19,6 @@ from zoray._core.transport.records import Pulse
 INTERVAL = 1.0
 """Seconds between two calls of `Watchdog.look`."""
 
-_LONGEST_PREPARATION = 3600.0
-"""Seconds of a request during which compiling counts as progress, and so does CPU time while a replica starts."""
-
 _BUSY_SHARE = 0.05
 _BUSY_LOOKS = 3
 """A process computes if it uses this share of a core, at this many looks in a row. An idle one has short bursts."""
@@ -73,7 +70,7 @@ class Watchdog:
         # Libraries load and prepare a model without a word. A hung GPU keeps a core busy too.
         is_start = request.name != "work"
         prepares = (is_start and computes and not _uses_gpu()) or any(map(_is_compiling, frames.values()))
-        may_prepare = now - request.began < _LONGEST_PREPARATION
+        may_prepare = now - request.began < pulse.LONGEST_PREPARATION
         if pulse.count() != self._count or pulse.is_waiting() or (is_start and loads) or (prepares and may_prepare):
             self._count = pulse.count()
             self._beats += 1

@@ -52,7 +52,7 @@ def test_compiling_counts_for_a_limited_time_and_running_compiled_code_does_not(
     def backend(graph, inputs):
         seen.append(advances(dog))
         with monkeypatch.context() as patch:
-            patch.setattr(watchdog, "_LONGEST_PREPARATION", 0.0)
+            patch.setattr(pulse, "LONGEST_PREPARATION", 0.0)
             seen.append(advances(dog))
         return lambda *tensors: seen.append(advances(dog)) or graph(*tensors)
 

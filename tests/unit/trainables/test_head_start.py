@@ -21,6 +21,7 @@ from zoray._core.loading.load import load_model
 from zoray._core.models.new_head import new_head
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.traits import Trait
+from zoray._core.system import pulse
 from zoray._core.trainables import head_start
 
 ADAMW = {"optimizer": "adamw"}
@@ -164,3 +165,20 @@ def test_all_stores_give_the_same_run(kind, keys, tmp_path):
     file, losses = trained("placed", memory={"kind": kind} if kind == "streamed" else {"kind": kind, "shards": 2})
     expected_file, expected_losses = trained("resident")
     assert file == expected_file and losses == pytest.approx(expected_losses, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_the_probes_work_on_the_cpu_counts_as_progress(tmp_path, monkeypatch):
+    """Beside a GPU, the watchdog ignores the CPU's time."""
+    waits, counts = [], []
+
+    def note(module, name, seen, look):
+        original = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *args, **named: seen.append(look()) or original(*args, **named))
+
+    note(torch.linalg, "svd", waits, pulse.is_waiting)
+    note(torch.linalg, "matrix_norm", waits, pulse.is_waiting)
+    note(torch.autograd, "grad", counts, pulse.count)
+    started(tmp_path, **ADAMW)
+    assert len(waits) >= 2 and all(waits) and not pulse.is_waiting()
+    assert len(set(counts)) == len(counts) > 1

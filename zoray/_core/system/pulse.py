@@ -11,6 +11,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+LONGEST_PREPARATION = 3600.0
+"""Seconds for which work that cannot call `advance` counts as progress, such as compiling, or loading on a CPU."""
+
 _count = 0
 _last_piece = -math.inf
 _waits_until = 0.0

@@ -21,6 +21,7 @@ from zoray._core.data.base import Task
 from zoray._core.forward.batch import Batch, join_batches
 from zoray._core.forward.model_loss import has_multiple_labels
 from zoray._core.memory.sweeps import Sweeps
+from zoray._core.system import pulse
 from zoray._core.trainables.linear_probe import (
     EXAMPLES_PREFIX,
     PrefixCache,
@@ -79,10 +80,11 @@ def probe_tensors(model: nn.Module, task: Task, batches: Sequence[Batch], store:
     if not examples["hidden"].isfinite().all():
         what = "The model's hidden states are not finite on some training examples."
         raise ModelError(what, where="dtype", advice="Set dtype to bfloat16 or float32, or check the model's weights.")
-    statistics = feature_statistics(examples["hidden"])
-    features = standardized(examples["hidden"], **statistics)
-    whitening, penalty = _whiten(features, len(words), has_multiple_labels(model))
-    examples["hidden"] = features @ whitening.t()
+    with pulse.waiting(pulse.LONGEST_PREPARATION):  # two SVDs. Beside a GPU, the CPU's time does not count as progress
+        statistics = feature_statistics(examples["hidden"])
+        features = standardized(examples["hidden"], **statistics)
+        whitening, penalty = _whiten(features, len(words), has_multiple_labels(model))
+        examples["hidden"] = features @ whitening.t()
     tensors = {"words": words, **statistics, "whitening": whitening, "penalty": penalty}
     tensors |= {EXAMPLES_PREFIX + name: tensor for name, tensor in examples.items()}
     if prefix is not None:
@@ -106,6 +108,7 @@ def solve(
     solver = torch.optim.LBFGS([weight], max_iter=_ITERATIONS, history_size=10, line_search_fn="strong_wolfe")
 
     def penalized_loss() -> torch.Tensor:
+        pulse.advance()
         outputs = logits + features @ weight.t()
         if is_multi_label:
             losses = functional.binary_cross_entropy_with_logits(outputs, labels, reduction="none")
