@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
@@ -173,13 +173,19 @@ def _data_files(path: Path, held_out: bool) -> list[Path]:
     return sorted(files | {folder / name for folder in folders for name in _DATASET_FILES if (folder / name).is_file()})
 
 
-def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
-    """Return the configuration with the paths of model, data and functions inside `folder` relative to it."""
+def paths_relative_to(folder: Path, config: RunConfig, but: Collection[str] = ()) -> RunConfig:
+    """Return the configuration with the paths of model, data and functions inside `folder` relative to it.
+
+    Args:
+        but: Paths that stay as they are.
+    """
 
     def moved(path: Paths | None) -> Paths | None:
         if isinstance(path, list):
             return [str(moved(element)) for element in path]
-        return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
+        if not path or path in but or not Path(path).is_relative_to(folder):
+            return path
+        return str(Path(path).relative_to(folder))
 
     def moved_model(model: str) -> str:
         path = str(moved(model))

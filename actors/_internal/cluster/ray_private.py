@@ -7,11 +7,13 @@ Any release of Ray may remove them, so each is optional: `find` warns of a missi
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import socket
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Any
 
 from zoray._core.lookup.borrowed import find, replacing, warn_of_missing
@@ -23,6 +25,9 @@ _AGENT_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_li
 
 _HEAD_TIMEOUT = 30.0
 """Seconds without a reply after which Ray's head counts as gone."""
+
+_NEVER_PACKED = (".git", ".venv", "venv", "__pycache__")
+"""What newer versions of Ray leave out of every working directory."""
 
 _SLOWER = "Ray starts more slowly"
 _NO_NOTES = "replicas cannot tell their progress, and slow work needs a longer stall_timeout"
@@ -197,6 +202,24 @@ def without_raylet_messages() -> AbstractContextManager[object]:
     and Ray's logs keep the rest. `log_to_driver` does not cover them.
     """
     return replacing("ray._private.worker:listen_error_messages", _do_nothing, "Ray prints its own reports of faults")
+
+
+def packed_paths(folder: Path, excludes: Collection[str]) -> set[Path]:
+    """Return what Ray's client uploads of a working directory, or nothing if Ray does not tell.
+
+    It leaves out the patterns `excludes`, and those of each .gitignore and .rayignore.
+    """
+    loss = "inputs within --working-dir may be uploaded twice"
+    walk = find("ray._private.runtime_env.packaging:_dir_travel", loss)
+    matcher = find("ray._private.runtime_env.packaging:_get_excludes", loss)
+    packed: set[Path] = set()
+    if walk and matcher:
+        options: dict[str, Any] = {"logger": logging.Logger("unheard", logging.ERROR)}
+        if "include_gitignore" in inspect.signature(walk).parameters:
+            options["include_gitignore"] = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
+        with suppress(OSError, ValueError):  # the upload itself says what cannot be read
+            walk(folder, [matcher(folder, [*_NEVER_PACKED, *excludes])], packed.add, **options)
+    return packed
 
 
 def logs_folder() -> str:

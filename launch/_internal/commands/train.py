@@ -38,6 +38,9 @@ def train(
     """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
     from launch._internal.runtime.cluster import importing_ahead
 
+    if any(word.partition("=")[0] == "--address" for word in overrides or ()):
+        advice = "start a run on a cluster with `zoray submit`, which takes the same arguments"
+        raise ConfigError("`zoray train` does not go through Ray's dashboard.", where="--address", advice=advice)
     with importing_ahead():  # beside this command's own imports
         from actors._internal.supervision.kubernetes_job import warn_if_unscheduled
         from launch._internal.training import repeat, train

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import shutil
 import sys
 import tempfile
@@ -14,11 +15,12 @@ from pathlib import Path
 from typing import IO, Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
+from actors._internal.cluster.ray_private import packed_paths
 from launch._internal.inputs import Input, inputs_of, with_inputs_at
 from launch._internal.jobs.job_client import INPUTS_PACKAGE, JobServer
 from launch._internal.jobs.progress import transfer_progress
 from launch._internal.policy import policy_of
-from launch._internal.policy.uploads import is_private_file
+from launch._internal.policy.uploads import is_private_file, local_matches
 from launch._internal.terminal.console import size
 from zoray._core import __version__
 from zoray._core.config.no_secrets import refuse_secrets_in_code
@@ -49,6 +51,18 @@ def describe_paths(paths: Sequence[str]) -> dict[str, Any]:
     return {"version": __version__, "sizes": sizes, "digests": digests}
 
 
+def left_out_of(folder: Path, config: RunConfig, runtime_env: dict[str, Any]) -> set[str]:
+    """Return the paths of a run that would not arrive whole with Ray's upload of a working directory."""
+    packed = packed_paths(folder, runtime_env.get("excludes") or ())
+    inputs = inputs_of(config)
+    within = (source for source in inputs if source.path.is_relative_to(folder))
+    left_out = {source.written for source in within if not packed.issuperset(source.files)}
+    if hidden := set(config.files).difference(source.written for source in inputs):
+        arriving = {place for path in packed if path.is_file() for place in (path.resolve(), *path.parents)}
+        left_out.update(path for path in hidden if not arriving.issuperset(local_matches([path], folder)))
+    return left_out
+
+
 def upload_inputs(
     server: JobServer, config: RunConfig, runtime_env: dict[str, Any], root: Path
 ) -> tuple[RunConfig, list[str]]:
@@ -74,8 +88,10 @@ def upload_inputs(
     _report_what_stays(config, local, staying, different)
     if not missing:
         return config, []
-    places = {source.written: str(Path("/", UPLOAD, name_in_upload(source.path, root))) for source in missing}
-    files = {name_in_upload(file, root): file for source in missing for file in source.files}
+    # A later job takes a relative name from its working directory, which may have only a part of such a folder.
+    start = None if "working_dir" in runtime_env and os.path.isdir(runtime_env["working_dir"]) else root
+    places = {source.written: str(Path("/", UPLOAD, name_in_upload(source.path, start))) for source in missing}
+    files = {name_in_upload(file, start): file for source in missing for file in source.files}
     named = [path for source in missing for path in (source.files if source.is_code else [source.path])]
     names = ", ".join(dict.fromkeys(str(path.relative_to(root) if root in path.parents else path) for path in named))
     uri = upload_files(server, files, names, set(policy_of(config).hidden_data(root)))

@@ -14,12 +14,13 @@ from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
+from actors._internal.cluster.ray_private import packed_paths
 from launch._internal.inputs import inputs_of, paths_relative_to, with_inputs_in_bucket
 from launch._internal.jobs import environment
 from launch._internal.jobs.advice import WORKING_DIR_KEY
 from launch._internal.jobs.code_update import code_at_head, upload_code
 from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, JobServer, entrypoint
-from launch._internal.jobs.package import upload_inputs
+from launch._internal.jobs.package import left_out_of, upload_inputs
 from launch._internal.jobs.remote import print_output
 from launch._internal.jobs.room import room_notes
 from launch._internal.jobs.run_code import RunCode, names_code, report_changes
@@ -33,6 +34,7 @@ from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import is_uri
+from zoray._core.user_code.copies import imported_files
 from zoray.errors import ConfigError, RunError, shorten
 
 _HIDDEN_KEY = "zoray_hidden_data"
@@ -99,7 +101,8 @@ def send_inputs(
     policy = policy_of(config)
     hidden = policy.hidden_data(root)
     if working_dir is not None:
-        config, hidden = policy.for_working_dir(paths_relative_to(root, config), root)
+        moved = paths_relative_to(root, config, but=left_out_of(root, config, runtime_env))
+        config, hidden = policy.for_working_dir(moved, root)
     runtime_env = _with_uploads(runtime_env, working_dir, hidden)
     config, packages = upload_inputs(server, config, runtime_env, root)
     if packages:
@@ -186,7 +189,10 @@ def _with_code(
         except ConfigError as error:
             print(f"warning: the run gets only its Python modules from {project}. {error.what}", file=sys.stderr)
         else:
-            return ["job", "resume", f"--code={original.relative_to(project)}"], with_project
+            packed = packed_paths(Path(project), with_project.get("excludes") or ())
+            if packed.issuperset(imported_files(original, code.modules)):
+                return ["job", "resume", f"--code={original.relative_to(project)}"], with_project
+            runtime_env = with_project
     if not changed:
         return ["resume"], runtime_env
     place, package = upload_code(server, code, original, set(hidden))

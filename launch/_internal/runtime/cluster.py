@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -33,6 +34,7 @@ from actors._internal.cluster.ray_private import (
 )
 from actors._internal.worker.fork_server import server_for_children
 from launch._internal.runtime.watchdog import Overdue, time_limit
+from zoray._core.system import direct_http
 from zoray._core.system.devices import free_host_bytes
 from zoray._masking import has_login
 from zoray.errors import ModelError, ResourceError, reason
@@ -55,6 +57,7 @@ _HANG_TIMEOUT = 300.0
 _LONGEST_SOCKET = 103 if sys.platform == "darwin" else 107
 """Bytes in the path of a Unix socket."""
 
+_DASHBOARD_TIMEOUT = 10.0
 _WATCH_INTERVAL = 1.0
 _KILL_TIMEOUT = 5.0
 
@@ -101,9 +104,9 @@ def connect(config: RunConfig | None = None) -> bool:
     address = os.environ.get("RAY_ADDRESS")
     if address and has_login(address):  # Ray would print it
         raise ResourceError("The address has a login, which Ray does not take.", where="RAY_ADDRESS", advice="omit it")
-    if address and address.startswith(("http://", "https://")):
+    if address and _is_dashboard(address):
         raise ResourceError(
-            "RAY_ADDRESS names Ray's job server, but this command joins the cluster itself.",
+            "RAY_ADDRESS names Ray's dashboard and job server, but this command joins the cluster itself.",
             where=f"RAY_ADDRESS={address}",
             advice="use `zoray submit`; on the head set RAY_ADDRESS=auto; or unset it to run on this machine alone",
         )
@@ -132,6 +135,20 @@ def connect(config: RunConfig | None = None) -> bool:
         raise _no_ray(address, error) from error
     atexit.register(ray.shutdown)  # before Ray's own hook, which first sleeps for logs that nobody prints
     return not address
+
+
+def _is_dashboard(address: str) -> bool:
+    """Return whether an address is that of Ray's dashboard. On its port, `ray.init` would wait for minutes."""
+    if address.startswith(("http://", "https://")):
+        return True
+    if not re.fullmatch(r"[^/]+:\d+/?", address):
+        return False
+    try:
+        reply = direct_http.request("GET", f"http://{address.rstrip('/')}/api/version", timeout=_DASHBOARD_TIMEOUT)
+    except OSError as error:  # the port that Ray's nodes join speaks no HTTP/1
+        refusal = getattr(error, "response", None)
+        return refusal is not None and "aiohttp" in refusal.headers.get("Server", "")  # it demands a token
+    return "ray_version" in reply.text
 
 
 def local_store_bytes(config: RunConfig) -> int:

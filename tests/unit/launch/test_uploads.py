@@ -236,6 +236,56 @@ def test_the_advice_to_resume_has_the_working_directory(head):
     assert advice.split()[3:] == ["--working-dir", ".", "--address", ADDRESS] and head.package is None
 
 
+@pytest.mark.parametrize(
+    ("ignore_file", "pattern", "sent"),
+    [
+        (".gitignore", "*.jsonl", {"data/it's $a.jsonl"}),
+        (".rayignore", "data/", {"data/it's $a.jsonl"}),
+        ("model/.gitignore", "*.safetensors", {"model/config.json", "model/model.safetensors"}),
+        (".gitignore", "helper.py", {"scores.py", "helper.py"}),
+        (".gitignore", "unused.py\n.env", set()),
+    ],
+)
+def test_inputs_that_ray_leaves_out_of_a_working_directory_are_uploaded(ignore_file, pattern, sent, head, monkeypatch):
+    project = Path.cwd()
+    Path("model/model.safetensors").write_text("weights")
+    Path(ignore_file).write_text(pattern)
+    submit("run.yaml", [*WITH_CODE, f"output_dir={project.parent}/runs"], ADDRESS, working_dir=Path("."))
+    if not sent:
+        assert head.package is None
+        return
+    assert {as_submitted(f"/{UPLOAD}/{name}") for name in head.names} == {str(project / name) for name in sent}
+    unpack(head, project.parent / "py_modules_files/first", monkeypatch)
+    job = project.parent / "runtime_resources/working_dir_files/_ray_pkg_0"
+    shutil.copytree(project, job, ignore=shutil.ignore_patterns(pattern.rstrip("/")))
+    monkeypatch.chdir(job)
+    started = []
+    monkeypatch.setattr("launch._internal.commands.train.train", lambda path: started.append(load(path)))
+    on_head.train("a", json.dumps(sent_keys(head)))
+    folder = RunFolder.create(started[0], "")
+    in_job.keep_uploads(started[0], folder)
+    for config in (started[0], folder.config()):  # the stored run does not take the part that the job's folder has
+        assert (
+            Path(config.model, "model.safetensors").exists() and Path(config.task.functions_dir, "helper.py").exists()
+        )
+        assert Path(config.task.train, "it's $a.jsonl").exists()
+
+
+def test_an_ignored_module_reaches_a_resumed_run_beside_its_working_directory(failed, head):
+    resume("a", [], ADDRESS, working_dir=Path("."))
+    Path(".gitignore").write_text("helper.py")
+    Path("helper.py").write_text("LIMIT = 2")
+    resume("a", [], ADDRESS)
+    assert head.package.read(f"{UPLOAD}/helper.py") == b"LIMIT = 2" and head.jobs[-1][2]["working_dir"] == os.getcwd()
+
+
+def test_private_data_that_are_ignored_stay_here_and_keep_their_path(head, capsys):
+    Path(".rayignore").write_text("*.jsonl")
+    submit("run.yaml", [*PRIVATE, "privacy.key=/on/the/cluster"], ADDRESS, working_dir=Path("."))
+    assert head.package is None and sent_keys(head)["task"]["train"] == os.path.abspath("data")
+    assert "stays here" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("token", [None, "hf_of_the_head"])
 def test_a_head_without_a_token_says_how_to_send_one(token, monkeypatch):
     def refuse(*_):

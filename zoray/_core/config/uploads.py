@@ -33,9 +33,9 @@ def within_upload(path: str) -> str | None:
     return None if match is None else match[1] or "."
 
 
-def name_in_upload(path: Path, root: Path) -> str:
-    """Return what an absolute path of this machine is called in an upload that begins at the folder `root`."""
-    parts = (path.relative_to(root) if path.is_relative_to(root) else path).parts
+def name_in_upload(path: Path, root: Path | None) -> str:
+    """Return what an absolute path of this machine is called in an upload. Below the folder `root` it is relative."""
+    parts = (path.relative_to(root) if root and path.is_relative_to(root) else path).parts
     return str(Path(*(ESCAPE + part.strip("/") if part[0] in f"/.{ESCAPE}" else part for part in parts)))
 
 
