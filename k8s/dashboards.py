@@ -158,7 +158,7 @@ def run_table(title: str, labels: str, columns: dict[str, tuple[str, str]]) -> t
 
     Args:
         title: of the panel.
-        labels: an expression whose labels are the first columns.
+        labels: an expression whose labels are columns. Those that name the run come first, and the others last.
         columns: the unit and the expression of each further column, by its heading.
     """
     panel = table.Panel().title(title).datasource(SOURCE).unit("none").span(24).height(9)
@@ -166,7 +166,8 @@ def run_table(title: str, labels: str, columns: dict[str, tuple[str, str]]) -> t
     for target in targets(*(("__auto", expression) for expression in expressions)):
         panel.with_target(target.instant().format(PromQueryFormat.TABLE))
     headings = {f"Value #{name}": heading for name, heading in zip(ascii_uppercase[1:], columns, strict=False)}
-    tidy = {"excludeByName": {"Time": True, "Value #A": True}, "renameByName": headings}
+    order = {name: place for place, name in enumerate(["run", "namespace", "cluster", *headings])}
+    tidy = {"excludeByName": {"Time": True, "Value #A": True}, "indexByName": order, "renameByName": headings}
     panel.with_transformation(models.DataTransformerConfig(id_val="merge", options={}))
     panel.with_transformation(models.DataTransformerConfig(id_val="organize", options=tidy))
     for heading, (unit, _) in columns.items():
@@ -192,7 +193,8 @@ def board(uid: str, rows: Rows, collapsed: Rows, several_runs: bool) -> dashboar
     """A dashboard with open rows, then collapsed ones, and a link to the other dashboard."""
     builder = dashboard.Dashboard(TITLES[uid]).uid(uid).tags(["zoray"]).refresh("10s").time("now-1h", "now")
     builder.tooltip(models.DashboardCursorSync.CROSSHAIR)
-    builder.with_variable(dashboard.DatasourceVariable("datasource").type("prometheus"))
+    default = models.VariableOption(text="default", value="default")  # or Grafana takes the first by name
+    builder.with_variable(dashboard.DatasourceVariable("datasource").type("prometheus").current(default))
     builder.with_variable(label_variable("cluster", "", several=True))
     builder.with_variable(label_variable("namespace", 'cluster=~"$cluster"', several=True))
     builder.with_variable(label_variable("run", 'cluster=~"$cluster",namespace=~"$namespace"', several_runs))
@@ -207,7 +209,8 @@ def board(uid: str, rows: Rows, collapsed: Rows, several_runs: bool) -> dashboar
         builder.with_row(row)
     (other,) = TITLES.keys() - {uid}
     link = dashboard.DashboardLink(TITLES[other]).type(models.DashboardLinkType.LINK).icon("dashboard")
-    return builder.link(link.url(f"/d/{other}?${{datasource:queryparam}}").keep_time(True))
+    kept = "&".join(f"${{{name}:queryparam}}" for name in ("datasource", "cluster", "namespace"))
+    return builder.link(link.url(f"/d/{other}?{kept}").keep_time(True))
 
 
 def as_json(builder: dashboard.Dashboard) -> dict[str, Any]:
@@ -481,7 +484,8 @@ def fleet() -> dict[str, Any]:
         "since the last commit": ("s", since_commit),
     }
     runs = run_table("Runs", latest("run_info", f"{EACH_RUN}, model, estimator, version"), columns)
-    url = "/d/zoray-run?var-run=${__value.raw}&${datasource:queryparam}&${__url_time_range}"
+    row = "var-run=${__value.raw}&var-namespace=${__data.fields.namespace}&var-cluster=${__data.fields.cluster}"
+    url = f"/d/zoray-run?{row}&${{datasource:queryparam}}&${{__url_time_range}}"
     runs.override_by_name("run", [models.DynamicConfigValue("links", [{"title": "Open this run", "url": url}])])
     rows: Rows = {
         "Overview": [

@@ -52,6 +52,19 @@ def test_panels_explain_themselves_and_the_dashboards_link_to_each_other() -> No
                 assert panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24
 
 
+def test_the_dashboards_begin_with_the_default_source_and_links_keep_what_tells_runs_apart() -> None:
+    fleet, run = (json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json")))
+    for board in (fleet, run):
+        assert board["templating"]["list"][0]["current"]["value"] == "default"
+        kept = re.findall(r"\$\{(\w+):queryparam\}", board["links"][0]["url"])
+        assert kept == ["datasource", "cluster", "namespace"]
+    (table,) = (panel for panel in fleet["panels"] if panel["type"] == "table")
+    (url,) = re.findall(r'"(/d/zoray-run[^"]*)"', json.dumps(table))
+    assert all(f"var-{label}=${{__data.fields.{label}}}" in url for label in ("cluster", "namespace"))
+    order = table["transformations"][-1]["options"]["indexByName"]
+    assert min(order, key=order.get) == "run"
+
+
 def test_the_monitor_scrapes_the_port_of_the_run() -> None:
     job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
     (head,) = job["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]["spec"]["containers"]
