@@ -40,8 +40,8 @@ RUN pip install --no-cache-dir --no-compile ${TORCH_INDEX:+--extra-index-url "$T
 COPY . /opt/zoray
 RUN pip install --no-cache-dir --no-deps --no-build-isolation /opt/zoray && rm -rf /opt/zoray/build
 
-# GKE puts the driver of its GPUs there.
-ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PYTHONUNBUFFERED=1
+# GKE puts the driver of its GPUs there, and sets neither path. Without nvidia-smi, all GPUs of a node have one name.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin PYTHONUNBUFFERED=1
 # By number, for runAsNonRoot to see that it is not root.
 USER 1000:1000
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 
@@ -13,6 +14,11 @@ _TIMEOUT = 20.0
 _UUID_LENGTH = len("GPU-8f3a1c2e")
 """Characters of a UUID that are kept. CUDA takes such a beginning for the whole."""
 
+_WITHOUT_UUID = (
+    "nvidia-smi does not tell this pod's GPUs apart from the others of its node, so one bad GPU would ban them all. "
+    "The image needs it on its PATH, which on GKE is /usr/local/nvidia/bin"
+)
+
 
 def own_gpu_names() -> list[str]:
     """Return the beginning of the UUID of each GPU that Ray has given this process, or else `gpu` and its number.
@@ -21,6 +27,8 @@ def own_gpu_names() -> list[str]:
     """
     ids = [str(gpu) for gpu in ray.get_gpu_ids()]
     uuids = _uuids() if any(gpu.isdecimal() for gpu in ids) else {}
+    if "KUBERNETES_SERVICE_HOST" in os.environ and any(gpu.isdecimal() and gpu not in uuids for gpu in ids):
+        logging.getLogger("zoray").warning(_WITHOUT_UUID)
     names = (uuids.get(gpu, f"gpu{gpu}") if gpu.isdecimal() else gpu for gpu in ids)
     return [name[:_UUID_LENGTH] for name in names]
 

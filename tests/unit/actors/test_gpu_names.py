@@ -21,11 +21,14 @@ OFF_THE_BUS = "Unable to determine the device handle for GPU0000:3B:00.0: Unknow
         (None, "", ["GPU-8f3a1c2e-0000-4000-8000-000000000000"], ["GPU-8f3a1c2e"]),
     ],
 )
-def test_a_gpu_has_its_uuid_if_the_driver_tells_which_it_is(listed, order, ids, names, tmp_path, monkeypatch):
+def test_a_gpu_has_its_uuid_if_the_driver_tells_which_it_is(listed, order, ids, names, tmp_path, monkeypatch, caplog):
     if listed is not None:
         (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho '{listed}'\n")
         (tmp_path / "nvidia-smi").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("CUDA_DEVICE_ORDER", order)
     monkeypatch.setattr(gpu_names.ray, "get_gpu_ids", lambda: ids)
-    assert gpu_names.own_gpu_names() == names
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    assert gpu_names.own_gpu_names() == names and not caplog.text
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "in a pod")
+    assert gpu_names.own_gpu_names() == names and ("PATH" in caplog.text) == names[0].startswith("gpu")
