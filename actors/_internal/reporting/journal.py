@@ -388,7 +388,7 @@ class Journal:
             self.warn(f"step {step}: the loss has risen, so the step size is multiplied by {factor} from here on")
         self._step_factor = update.step_factor
         if update.share_left_out and update.commit.applied:
-            share = f"{update.share_left_out:.0%}"
+            share = f"{max(0.01, update.share_left_out):.0%}"
             cause = "the usual causes are dtype float16, and too high a learning_rate"
             if self.progress.metric != LOSS:
                 cause = f"unless their completions had no {self.progress.metric.name}, {cause}"

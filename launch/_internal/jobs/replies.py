@@ -22,6 +22,7 @@ from launch._internal.jobs.offering import INDEX, OUTPUT, PIECE_VARIABLE, READY,
 from launch._internal.jobs.pieces import PIECE_BYTES, Piece, download
 from launch._internal.jobs.progress import transfer_progress
 from launch._internal.stored.result_files import require_replaceable
+from zoray._core.system.deleting import remove_dead_drafts, temporary_folder
 from zoray._core.system.files import create_file, flush_to_disk
 from zoray.errors import ResourceError, RunError, shorten
 
@@ -42,8 +43,8 @@ def fetch(server: JobServer, arguments: Sequence[str], runtime_env: dict[str, An
         require_replaceable(target, arguments[-1])
     with ExitStack() as cleanup:
         try:
-            beside = target and _staging_place(target)
-            staging = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".incoming-", dir=beside)))
+            beside = _staging_place(target) if target else Path(tempfile.gettempdir())
+            staging = cleanup.enter_context(temporary_folder(beside))
             index = _receive(server, arguments, runtime_env, target.name if target else None, staging)
             if target and not index["status"]:
                 _move(staging / RESULT / target.name, target)
@@ -65,6 +66,7 @@ def _staging_place(target: Path) -> Path:
     if not target.is_dir():
         target.parent.mkdir(parents=True, exist_ok=True)
         return target.parent
+    remove_dead_drafts(target)
     if names := sorted(os.listdir(target)):
         raise RunError(f"The folder is not empty: {shorten(names)}.", where=str(target), advice="name another one")
     return target

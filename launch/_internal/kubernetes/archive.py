@@ -6,11 +6,11 @@ import hashlib
 import os
 import shutil
 import tarfile
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from zoray._core.system.deleting import temporary_folder
 from zoray._core.system.files import create_file
 from zoray.errors import ResourceError
 
@@ -54,10 +54,10 @@ def receive(stream: IO[bytes], folder: Path) -> None:
         ResourceError: The stream ends early, or has anything but files within the folder.
         OSError: The folder cannot be written.
     """
-    with tempfile.TemporaryDirectory(prefix=".incoming-", dir=folder) as staging:
-        for name in _unpack(stream, Path(staging)):
+    with temporary_folder(folder) as staging:
+        for name in _unpack(stream, staging):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            Path(staging, name).replace(folder / name)
+            (staging / name).replace(folder / name)
 
 
 def _unpack(stream: IO[bytes], folder: Path) -> list[str]:

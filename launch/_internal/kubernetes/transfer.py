@@ -26,7 +26,7 @@ from launch._internal.policy.uploads import is_private_file
 from zoray._core.config.load import RunFile
 from zoray._core.config.no_secrets import refuse_secrets_in_code
 from zoray._core.schema import RunConfig
-from zoray._core.system.deleting import remove_empty
+from zoray._core.system.deleting import remove_dead_drafts, remove_empty
 from zoray._core.system.file_clients import as_pattern
 from zoray._core.system.files import is_uri
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
@@ -185,6 +185,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
     try:
         is_new = not to.exists()
         to.mkdir(parents=True, exist_ok=True)
+        remove_dead_drafts(to)
         if any(to.iterdir()):
             raise RunError(f"{to} is not empty.", where="--to", advice="name a new folder")
         try:

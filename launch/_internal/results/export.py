@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
@@ -33,6 +34,7 @@ from zoray._core.run.usage.tokenizer import exported_tokenizer, fit_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import MASK
 from zoray._core.system import files
+from zoray._core.system.deleting import remove_dead_drafts
 from zoray._core.trainables import make_trainable
 from zoray.errors import NumericsError, RunError, shorten
 
@@ -210,6 +212,8 @@ def _with_own_mask(prompt: str, config: RunConfig, tokenizer: Any) -> str:
 
 def _require_new(to: str) -> None:
     """Refuse a place that is not empty or cannot be written, before a replay that may take long."""
+    if not files.is_uri(to):
+        remove_dead_drafts(Path(to))
     names = files.list_names(to)
     if names:
         raise RunError(f"The folder to export to is not empty: {shorten(names)}.", where=to, advice="name another one")

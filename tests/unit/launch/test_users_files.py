@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
+from launch._internal.jobs.replies import _staging_place
 from launch._internal.training import repeat
 from launch._internal.watching.monitor import write_settings
 from launch.cli import app
@@ -154,6 +155,26 @@ def test_only_the_temporary_folders_of_dead_writers_are_cleared(tmp_path):
     with new_files(str(tmp_path)):
         pass
     assert os.listdir(tmp_path) == [LEFTOVER]
+
+
+def killed_export(folder):
+    """Leave in a folder what an export does that is killed while it writes."""
+    with new_files(str(folder)) as staging:
+        draft = folder / LEFTOVER / staging.name
+    draft.mkdir(parents=True)
+    (draft / "model.safetensors").write_text("half")
+
+
+@pytest.mark.slow
+def test_a_killed_export_does_not_block_its_folder(zoray, built, tmp_path):
+    killed_export(tmp_path / "out")
+    assert zoray("export", built.folder.address, "--to", str(tmp_path / "out")).status == 0
+    assert not list((tmp_path / "out").glob(".*"))
+
+
+def test_a_killed_download_of_an_export_does_not_block_its_folder(tmp_path):
+    killed_export(tmp_path)
+    assert _staging_place(tmp_path) == tmp_path and not os.listdir(tmp_path)
 
 
 def test_the_monitor_replaces_only_its_own_settings(tmp_path):

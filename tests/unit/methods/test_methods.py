@@ -176,6 +176,12 @@ def test_directions_without_a_finite_loss_are_left_out(method: str) -> None:
     assert not nothing.applied and nothing.method_state == first.method_state
 
 
+@pytest.mark.parametrize(("slopes", "share"), [([1.0, 2.0], 0.0), ([1.0, math.nan, 3.0, 4.0], 0.25)])
+def test_a_step_tells_the_share_that_it_leaves_out(slopes, share) -> None:
+    update = decide_commit(0, probes(slopes), directions=len(slopes), learning_rate=0.1, previous=bytes(32))
+    assert update.share_left_out == share
+
+
 def test_impossible_steps_are_refused_with_advice() -> None:
     with pytest.raises(ZorayError, match=r"3 directions.*0:0, 0:2"):
         commit(0, [*probes([1.0]), ProbeResult(0, 2, 1.0, 1.0)], learning_rate=0.1)

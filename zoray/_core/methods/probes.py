@@ -97,7 +97,7 @@ class StepUpdate:
         slopes: Slope of each direction, or NaN if a loss was not finite.
         noise_share: Fraction of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
         step_factor: Factor by which the method has shortened its steps because the loss rose.
-        share_left_out, outliers, signal_share: As in `StepGradient`.
+        share_left_out, outliers, signal_share: As in `StepGradient`. SPSA leaves out single directions.
         directions: Number of directions if there are too many to list, as with AdamW. `slopes` then has only one RMS.
         rate_factor: Factor by which a changed batch size and `find_rate` have multiplied the learning rate.
     """
@@ -143,10 +143,11 @@ def decide_commit(
     probes = _sorted(step, results, directions)
     slopes = [probe.slope if math.isfinite(probe.slope) and math.isfinite(probe.loss) else math.nan for probe in probes]
     finite = [probe for probe, slope in zip(probes, slopes, strict=True) if not math.isnan(slope)]
+    left_out = 1 - len(finite) / directions
     if not finite:
         # A null commit: it changes neither the weights nor the method's state.
         commit = make_commit(step, 0.0, 1.0, math.nan, [0] * directions, previous, state)
-        return StepUpdate(commit, tuple(slopes), step_factor=method.step_factor(state))
+        return StepUpdate(commit, tuple(slopes), step_factor=method.step_factor(state), share_left_out=left_out)
     loss = mean([probe.loss for probe in finite])
     noise = noise_share(finite)
     values = tuple(probe.slope for probe in finite)
@@ -163,7 +164,7 @@ def decide_commit(
         raise NumericsError(what, where="learning_rate", advice="lower it")
     commit = make_commit(step, eta, decay, float32(loss), coefficients, previous, new_state)
     found = method.found_factor(new_state)
-    return StepUpdate(commit, tuple(slopes), noise, method.step_factor(new_state), rate_factor=found)
+    return StepUpdate(commit, tuple(slopes), noise, method.step_factor(new_state), left_out, rate_factor=found)
 
 
 def commit(

@@ -122,17 +122,26 @@ def draft_in(folder: Path, prefix: str = ".new-") -> Iterator[Path]:
         draft.unlink(missing_ok=True)
 
 
-@contextmanager
-def temporary_folder(parent: Path) -> Iterator[Path]:
-    """Yield a folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
-    prefix = f".new-{os.uname().nodename}_"
-    for name in os.listdir(parent):
+def remove_dead_drafts(parent: Path) -> None:
+    """Delete each `temporary_folder` in a folder that a killed process of this machine has left."""
+    prefix = _drafts_prefix()
+    for name in os.listdir(parent) if os.path.isdir(parent) else ():
         pid = name.removeprefix(prefix).partition("_")[0]
-        if name.startswith(prefix) and pid.isdecimal() and not psutil.pid_exists(int(pid)):  # it was killed
-            if (parent / name / _DRAFTS).is_dir():
+        if name.startswith(prefix) and pid.isdecimal() and not psutil.pid_exists(int(pid)):
+            if os.path.isdir(parent / name / _DRAFTS):  # also false for another user's
                 shutil.rmtree(parent / name, ignore_errors=True)
             else:
                 remove_empty(parent / name)
-    with tempfile.TemporaryDirectory(prefix=f"{prefix}{os.getpid()}_", dir=parent) as outer:
+
+
+@contextmanager
+def temporary_folder(parent: Path) -> Iterator[Path]:
+    """Yield a folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
+    remove_dead_drafts(parent)
+    with tempfile.TemporaryDirectory(prefix=f"{_drafts_prefix()}{os.getpid()}_", dir=parent) as outer:
         Path(outer, _DRAFTS).mkdir()
         yield Path(outer, _DRAFTS)
+
+
+def _drafts_prefix() -> str:
+    return f".new-{os.uname().nodename}_"
