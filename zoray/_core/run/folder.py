@@ -340,7 +340,12 @@ class RunFolder:
 
     def read_state(self) -> dict[str, Any]:
         """Return what `write_state` wrote last, or empty if that is nothing, or damaged."""
-        return self.store.read_state()
+        try:
+            return self.store.read_state()
+        except LedgerError as error:  # a bucket keeps the state in its manifest
+            if not self._salvages or isinstance(error, StorageError):
+                raise
+            return {}
 
     def append(self, table: Table, row: Mapping[str, Any]) -> None:
         """Add a row, which has a `step`, to a table of metrics."""
