@@ -23,7 +23,8 @@ def folder(tmp_path):
         (tmp_path / name).write_text(re.sub("model: .*", f"model: {ROOT}/tests/model\nmax_steps: 4", text))
     write_data(tmp_path, "causal_lm")
     (tmp_path / "train.jsonl").rename(tmp_path / "texts.jsonl")
-    (tmp_path / "eval.jsonl").rename(tmp_path / "held-out.jsonl")
+    held_out = (tmp_path / "eval.jsonl").read_text().replace('"text": "', '"text": "and ')  # no trained row is scored
+    (tmp_path / "held-out.jsonl").write_text(held_out)
     return tmp_path
 
 

@@ -20,9 +20,9 @@ CHAT_TOKENIZER.add_tokens([AddedToken(token, special=True) for token in TOKENS])
 CHAT_TOKENIZER.add_tokens(["<tool_call>", "</tool_call>"])
 
 
-def task_of(folder, rows=({"prompt": "Go."},), optimizer="adamw", **keys):
+def task_of(folder, rows=({"prompt": "Go."},), optimizer="adamw", method=None, **keys):
     task = {"kind": "reward", "chat_template": TEMPLATE, "max_length": 2048, **keys}
-    return opened(folder, list(rows), task, CHAT_TOKENIZER, optimizer=optimizer, method=None)[1]
+    return opened(folder, list(rows), task, CHAT_TOKENIZER, optimizer=optimizer, method=method)[1]
 
 
 def call(name, **arguments):

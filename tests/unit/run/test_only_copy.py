@@ -356,7 +356,7 @@ BUGS = {
     "passes a divergence": (keeper, "highest_floor", lambda _: lambda ledger, stock, end: end),
     "forgets promises": (compaction, "Kept", lambda right: lambda *given: replace(right(*given), is_promised=False)),
     "needs moments": (stored, "load_weights", lambda _: lambda *_: False),
-    "needs commits": (stored, "open_salvaged", lambda _: lambda store, *_: store.open_ledger()),
+    "needs commits": (RunFolder, "salvaged_ledger", lambda _: lambda folder, *_: folder.open_ledger()),
 }
 
 

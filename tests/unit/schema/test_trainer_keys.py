@@ -148,7 +148,8 @@ def test_the_best_step_is_named_and_can_be_the_runs_model(load_best, tmp_path, c
     for step, loss in ((1, 0.5), (2, float("nan")), (3, last["loss"])):
         run.folder.append("evaluations", {**last, "step": step, "loss": loss, "loss_sum": loss * last["count"]})
     show_end(run.folder, stored_status(run.folder))
-    assert re.search("0.5000.*--step 1", capsys.readouterr().out, re.DOTALL)
+    said = capsys.readouterr().out
+    assert re.search("step is 1.*0.5000", said) and ("--step 1" in said) != load_best
     expected = 1 if load_best else 3
     export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
     assert f"{run.digests[expected]:016x}" in capsys.readouterr().out

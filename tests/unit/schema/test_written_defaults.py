@@ -146,10 +146,15 @@ def changes_by_writing(folder, keys):
     return changes
 
 
+def run_file(task, choice, setting):
+    length = {"max_length": 64} if "privacy" in SETTINGS[setting] else {}  # it must not follow from private rows
+    return {"model": "model", "task": task | length} | choice | SETTINGS[setting]
+
+
 def runs_of(folder, choice, settings):
     """Yield the run files with each task that the choice can train."""
     for (task_name, task), setting in product(TASKS.items(), settings):
-        keys = {"model": "model", "task": task} | choice | SETTINGS[setting]
+        keys = run_file(task, choice, setting)
         if "privacy" in keys and task_name in ("text", "pairs"):  # its data are not read
             keys["task"] = resolved(folder, {"model": "model", "task": task}).task.model_dump(exclude_defaults=True)
             keys |= {"loss": "dpo"} if task_name == "pairs" and "optimizer" in keys else {}
@@ -174,8 +179,7 @@ def runs_of(folder, choice, settings):
     ],
 )
 def test_each_key_of_a_recipe(recipe, task, setting, folder):
-    keys = {"model": "model", "task": TASKS[task]} | RECIPES[recipe] | SETTINGS[setting]
-    assert changes_by_writing(folder, keys) == {}
+    assert changes_by_writing(folder, run_file(TASKS[task], RECIPES[recipe], setting)) == {}
 
 
 @pytest.mark.release

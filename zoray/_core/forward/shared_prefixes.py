@@ -18,7 +18,7 @@ _KEYS_PER_TOKEN = 4096
 
 
 def passes_share_prefixes(config: RunConfig) -> bool:
-    """Return whether the passes of a new run use a tree where it pays, if its model can follow one.
+    """Return whether the passes of a run use a tree where it pays, if its model can follow one.
 
     Of SPSA's trainables, only `calibrated` is sure to be in linear layers, which take a tree for each direction.
     """
