@@ -443,6 +443,9 @@ class Coordinator:
             self.fleet.stalls.usual_step = usual_step(self.state)
         if self.ledger is not None:
             self._keeper.note(record, self.ledger)
+        useful_size = self.journal.progress.useful_batch_size
+        if record.pacing is not None and record.pacing.useful_size != useful_size:
+            self.events.put_nowait(messages.NoiseMeasured(useful_size))
         if self.grow == "noise" and not self._was_scaled:
             self._follow_noise()
         self.folder.store.note_status(self.status)
@@ -526,6 +529,8 @@ class Coordinator:
         end = read_end(ledger)
         config = self.config.model_copy(update={"grow": self.grow})
         of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers, is_quantized, trained)
+        if of_run.pacing is not None:  # so that a resume or a takeover keeps the batch
+            of_run = replace(of_run, pacing=replace(of_run.pacing, useful_size=self.journal.progress.useful_batch_size))
         self._summers = self.fleet.summers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)

@@ -90,7 +90,7 @@ def picture(folder: Path) -> Iterator[Figure]:
     (folder / "slow.py").write_text(SLOW_LOSS)
     keys = [*small_run(folder), "optimizer=adamw", "trainable={lora: {r: 2}}"]
     keys += ["loss=slow:Slow", f"task.functions_dir={folder}", "max_steps=100000", "lr_scheduler_type=constant"]
-    keys += ["batch_size=8", "per_pass_batch_size=4", "grow=replicas", "replicas=2"]
+    keys += ["batch_size=8", "per_pass_batch_size=4", "grow=replicas", "max_batch_size=32", "replicas=2"]
     happened: list[tuple[float, str]] = []
 
     def note(event: str) -> None:

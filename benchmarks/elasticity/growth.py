@@ -6,6 +6,9 @@ DATA is the folder of data sets. The baseline is the same run with a fixed batch
 The part `rules` compares AdaScale's gain with the square root of the batch, at a batch beyond the noise scale.
 
 The batch grows after a quarter of the run, and steps are counted from there; SPSA's from the start.
+
+The part `limit` trains one epoch with `grow: replicas` and 8 replicas, which would make the batch four times as large.
+The batch limits itself in one run, and has a `max_batch_size` that allows all of it in another.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from actors._internal.reporting.noise import NoiseWindow, useful_size_after
 from benchmarks.learning import reward
 from benchmarks.support import learning_tasks
 from benchmarks.support.common import SUPPORT, sized
@@ -28,7 +32,9 @@ from tests.support.local_run import LocalRun, run_steps
 from zoray._core.codecs.base import Codec, WrappingCodec
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
-from zoray._core.pacing.pace import Extent, Pacing
+from zoray._core.ledger.commits import Pace
+from zoray._core.methods.probes import StepUpdate
+from zoray._core.pacing.pace import Extent, Pacing, Stride
 from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, Worker
@@ -37,9 +43,12 @@ _SHORT = sized([], ["max_steps=8"])
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4", *_SHORT]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
 RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8", *_SHORT]
+LIMIT = [MINILM, "optimizer=adamw", "max_steps=null", "batch_size=16", "per_pass_batch_size=8", "delay=0", *_SHORT]
+LIMIT_REPLICAS = 8
+LIMIT_SEEDS = range(sized(4, 2))
 SPSA = ["model=distilbert/distilgpt2", "method=curvature", "task.template=sst2", "max_eval_samples=300"]
 SPSA_STEPS = sized(160, 16)
-PARTS = ["e2e", "rules", "reward", "spsa"]
+PARTS = ["e2e", "rules", "limit", "reward", "spsa"]
 
 
 class Outcome(NamedTuple):
@@ -110,6 +119,72 @@ class Family:
         return outcome
 
 
+class Following:
+    """The pacing of a run whose batch follows some replicas, within the limit that a coordinator would set."""
+
+    def __init__(self, pacing: Pacing, replicas: int) -> None:
+        self.max_steps = pacing.max_steps
+        self.largest = 0
+        self._pacing = pacing
+        self._replicas = replicas
+        self._noise = NoiseWindow()
+
+    def stride(self, step: int, last: Pace | None) -> Stride:
+        """Return a step's stride."""
+        stride = self._pacing.stride(step, last, self._replicas)
+        self.largest = max(self.largest, stride.extent.size)
+        return stride
+
+    def measure(self, update: StepUpdate) -> None:
+        """Take the noise that a step has measured into account."""
+        pacing = self._pacing
+        size = update.commit.pace.size if update.commit.pace else pacing.first.size
+        self._noise.add({"signal_share": update.signal_share, "passes": math.ceil(size / pacing.first.pass_width)})
+        columns = self._noise.columns(pacing.first, data_sets=1, shards=1)
+        self._pacing = replace(pacing, useful_size=useful_size_after(pacing, columns, pacing.useful_size))
+
+
+def limit(data: Path) -> list[Figure]:
+    """Train with a fixed batch, with one that limits itself, and with one that may grow as far as the replicas ask."""
+
+    def train(seed: int, keys: list[str]) -> dict[str, float]:
+        config = learning_tasks.configure(data, "trec-roberta", [*LIMIT, f"seed={seed}", *keys])
+        run = LocalRun(config)
+        following: Any = Following(Pacing.of(config), LIMIT_REPLICAS)
+        steps = 0
+        for update in run_steps([run.worker], run.committer, following, config.rate_at, config.weight_decay):
+            following.measure(update)
+            steps += 1
+        scores = run.evaluate()
+        outcome = {"loss": scores.loss, "accuracy": scores.accuracy, "steps": steps, "batch": following.largest}
+        print(f"seed {seed}, {keys}:", outcome, flush=True)
+        return outcome
+
+    sides = {"fixed": [], "own": ["grow=replicas"], "written": ["grow=replicas", "max_batch_size=64"]}
+    runs = {side: [train(seed, keys) for seed in LIMIT_SEEDS] for side, keys in sides.items()}
+
+    def mean(side: str, name: str) -> float:
+        return fmean(outcome[name] for outcome in runs[side])
+
+    def error(side: str, name: str) -> float:
+        """Return that of the difference to the fixed batch. Runs of one seed read the same examples."""
+        differences = [ours[name] - fixed[name] for ours, fixed in zip(runs[side], runs["fixed"], strict=True)]
+        return stdev(differences) / math.sqrt(len(differences))
+
+    return [
+        Figure(
+            f"limit-{side}",
+            loss=mean(side, "loss"),
+            loss_error=error(side, "loss"),
+            accuracy=mean(side, "accuracy"),
+            accuracy_error=error(side, "accuracy"),
+            steps=mean(side, "steps"),
+            batch=mean(side, "batch"),
+        )
+        for side in sides
+    ]
+
+
 def e2e(data: Path) -> list[Figure]:
     """Grow the batch 4 times."""
     family = Family(learning_tasks.configure(data, "e2e", E2E))
@@ -175,6 +250,7 @@ def main() -> None:
     parts = {
         "e2e": partial(e2e, args.data),
         "rules": partial(rules, args.data),
+        "limit": partial(limit, args.data),
         "reward": rewards,
         "spsa": partial(spsa, args.data),
     }

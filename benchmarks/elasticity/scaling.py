@@ -30,6 +30,7 @@ KEYS = [
     "loss=slow:Slow",
     "batch_size=4",
     "per_pass_batch_size=2",
+    "max_batch_size=1024",
     "max_steps=100000",
     f"replicas={FIRST_REPLICAS}",
 ]

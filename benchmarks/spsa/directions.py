@@ -50,7 +50,7 @@ class Runs:
     def steps(self, size: int, rate_factor: float = 1.0, replicas: int = 1) -> float:
         """Return the steps until `LOSS`, or infinity."""
         rate = f"learning_rate={RATE_PER_DIRECTION * size * rate_factor}"
-        pacing = replace(Pacing.of(self._configure(rate, f"directions={size}")), grow="replicas")
+        pacing = replace(Pacing.of(self._configure(rate, f"directions={size}")), grow="replicas", max_batch_size=10**6)
         grown = pacing.stride(1, None, workers=replicas).extent.size
         run = LocalRun(self._configure(rate, f"directions={{0: {size}, 1: {grown}}}"), trainable_file=self._file)
         interval = max(1, DIRECTIONS_PER_EVALUATION // grown)

@@ -104,6 +104,7 @@ class Zoray(Trainer):
         self._size_key = "directions" if on_shards else "batch_size"
         keys: dict[str, Any] = {"model": MODEL, "task": {"kind": "causal_lm", "train": DATA, "max_length": MAX_LENGTH}}
         keys |= {"replicas": MOST_MACHINES, "grow": "replicas", "max_steps": 100_000, "lr_scheduler_type": "constant"}
+        keys["max_batch_size"] = 4096  # the peers' batch has no limit
         if on_shards:
             keys |= {"trainable": "calibrated"}
             keys |= {"directions": 2 * _DIRECTIONS_PER_PASS, "directions_per_pass": _DIRECTIONS_PER_PASS}

@@ -14,4 +14,5 @@ max_steps: 40
 max_eval_samples: 64
 replicas: 1                         # `make quickstart-reward` adds a second one while it runs
 grow: replicas                      # the batch grows if a replica would have no pass
+max_batch_size: 16                  # so short a run would not grow without a limit of its own
 delay: 1                            # a replica begins the next step while another still samples

@@ -11,5 +11,5 @@ task:
   max_new_tokens: 8                # in each turn
   max_length: 128                  # of a whole episode
 optimizer: adamw                   # the recipe: LoRA on all linear layers
-grow: replicas                     # more replicas make a larger batch, and so a shorter run
+grow: replicas                     # in a long run, more replicas make a larger batch, and so fewer steps
 max_steps: 20

@@ -8,5 +8,5 @@ task:
   train: train.jsonl
   eval: eval.jsonl         # held out
 optimizer: adamw           # the recipe: LoRA on all linear layers, and the head
-grow: replicas             # more replicas make a larger batch, and so a shorter run
+grow: replicas             # in a long run, more replicas make a larger batch, and so fewer steps
 max_steps: 40

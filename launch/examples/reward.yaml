@@ -9,5 +9,5 @@ task:
   eval: eval.jsonl                 # held out
   max_new_tokens: 6
 optimizer: adamw                   # the recipe: LoRA on all linear layers
-grow: replicas                     # more replicas make a larger batch, and so a shorter run
+grow: replicas                     # in a long run, more replicas make a larger batch, and so fewer steps
 max_steps: 12

@@ -15,6 +15,6 @@ estimator: spsa                    # zeroth-order: replicas exchange one byte fo
 trainable: calibrated              # the recipe: LoRA whose A comes from the first examples, by the method grouped
 memory: {kind: zero3, shards: 2}   # a replica is two processes, each with half of every weight
 replicas: 1
-grow: replicas                     # more replicas make a larger batch, and so a shorter run
+grow: replicas                     # in a long run, more replicas make a larger batch, and so fewer steps
 max_steps: 30
 eval_steps: 10

@@ -130,7 +130,7 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, link
     there = ("--address", link.address)
     assert "run far" in cluster.run("submit", "run.yaml", "run_name=far", *there)
     until(lambda: cluster.steps("far") >= 2, "step 2")
-    assert "of 4 replicas" in cluster.run("scale", "far", "4", *there)  # a step has fewer passes
+    assert "a step has work for" in cluster.run("scale", "far", "4", *there)
     jobs = JobServer(cluster.http)
     until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 4, "the status on the dashboard")
     cluster.run("scale", "far", "4", "--grow", *there)  # there is room for two, and they have a pass each as it is

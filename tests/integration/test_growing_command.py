@@ -52,7 +52,7 @@ def until_batch(batch: int, run: RunFolder, folder: Path, *words: str) -> Iterat
 
 @pytest.mark.release
 def test_a_run_that_was_scaled_and_resumed_is_repeated_by_its_schedule(workplace: Path) -> None:
-    one_pass = ("directions_per_pass=4", "replicas=1", "max_steps=100000")
+    one_pass = ("directions_per_pass=4", "replicas=1", "max_steps=100000", "max_batch_size=16")
     run = RunFolder(workplace / "runs" / "a")
     with until_batch(16, run, workplace, "train", "run.yaml", *one_pass):
         assert "16 examples a step" in output(workplace, "scale", "a", "2", "--grow")

@@ -86,6 +86,13 @@ def test_the_batch_goes_up_and_down_with_the_user_and_snapshots_go_by_progress()
     assert simulation.happened["snapshots"] > len(sizes) // 5
 
 
+@pytest.mark.release
+def test_a_batch_that_limits_itself_stays_at_its_limit_through_takeovers():
+    problem = growing(max_steps=300, grow="replicas", max_batch_size=None)
+    simulation = equally_fast(GrowingSimulation(0, problem, Faults(replicas=6, takeover_every=300.0))).run()
+    assert set(simulation.sizes[1:]) == {4} and simulation.happened["takeovers"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "name", "bug"),

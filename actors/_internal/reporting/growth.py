@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
-from actors._internal.reporting.status import RECENT, Progress, counted
+from actors._internal.reporting.noise import NoiseWindow, describe_noise, in_examples, useful_size_after
+from actors._internal.reporting.status import Progress, counted
 from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import Pacing, progress_at
 from zoray._core.schema.rules import StepShape
@@ -31,9 +31,6 @@ _POOR_YIELD = 2 / 3
 _GOOD_YIELD = 0.8
 """The same ratio for the batch that such a run is advised to have."""
 
-_COSTLY_SHARE = 0.5
-"""Share of the noise scale from which on a batch has a price. There, an example teaches two thirds of what it can."""
-
 _FEW_STEPS = ((8, 2), (32, 5))
 """Numbers of steps below which a run is warned, if each stands for at least 2 or 5 steps of the first size."""
 
@@ -42,18 +39,6 @@ _ENOUGH_STEPS = 20
 
 _MUCH_OF_THE_RUN = 0.25
 """Share of a run that must still be ahead for few steps to matter."""
-
-_COUNTLESS = 2000
-"""Number of useful replicas from which on no number is given."""
-
-_LEAST_STEPS = 5
-_LEAST_WEIGHT = 10
-"""An estimate needs 5 steps, and 10 if they have only two passes."""
-
-_ERRORS_FOR_ESTIMATE = 3.0
-"""Standard errors by which the signal must stand out. Every step looks anew, so 2 would often be met by chance."""
-
-_ERRORS_FOR_BOUND = 2.0
 
 
 class Growth:
@@ -109,6 +94,12 @@ class Growth:
         if self._measures_noise and first.measures_noise:
             self._noise.add(row)
             row |= self._noise.columns(first, len(record.passes), _shards(record))
+            if useful_size := useful_size_after(record.pacing, row, progress.useful_batch_size):
+                row["useful_batch_size"] = useful_size
+        if record.pacing.grow and record.pacing.max_batch_size is None:
+            limit = record.pacing.limit(row["progress"], size)
+            row["batch_limit"] = first.examples * max(size, limit.size) // first.size
+            row["is_limited_by_noise"] = limit.is_by_noise
         return with_batch_of(progress, row)
 
     def remarks(self, record: StepRecord, progress: Progress) -> tuple[list[str], list[str]]:
@@ -121,7 +112,8 @@ class Growth:
             self._size = pace.size
             self._size_since = record.step
         lines = list(self._change(record.step, record.pacing, pace, progress))
-        if pace.size <= record.pacing.first.size:
+        has_limited_itself = record.pacing.max_batch_size is None and pace.size > record.pacing.scheduled(record.step)
+        if pace.size <= record.pacing.first.size or has_limited_itself:
             return lines, []
         warnings = []  # each is given once: its numbers change from step to step, so the journal would repeat it
         if not self._has_warned_of_yield and (text := _poor_yield(record, record.pacing, pace, progress)):
@@ -158,7 +150,6 @@ def with_pace(progress: Progress, last: Pace | None) -> Progress:
 
 def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
     """Return the progress with the batch and the noise scale that a row of the table of steps has, if any."""
-    replicas = row.get("useful_replicas")
     return replace(
         progress,
         batch_size=int(row.get("batch_size", 0)),
@@ -167,10 +158,19 @@ def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
         passes=int(row.get("passes", 0)),
         examples_per_second=row.get("examples_per_second", 0.0),
         noise_scale=row.get("noise_scale"),
-        useful_replicas=None if replicas is None else int(replicas),
+        useful_replicas=_whole(row.get("useful_replicas")),
+        least_useful_replicas=_whole(row.get("least_useful_replicas")),
+        most_useful_replicas=_whole(row.get("most_useful_replicas")),
+        useful_batch_size=int(row.get("useful_batch_size", 0)),
+        batch_limit=int(row.get("batch_limit", 0)),
+        is_limited_by_noise=bool(row.get("is_limited_by_noise")),
         noise_is_lower_bound=bool(row.get("noise_is_lower_bound")),
         sites=int(row.get("sites", 0)),
     )
+
+
+def _whole(number: float | None) -> int | None:
+    return None if number is None else int(number)
 
 
 def _forwards(shape: StepShape) -> int:
@@ -183,78 +183,6 @@ def _forwards(shape: StepShape) -> int:
 def _shards(record: StepRecord) -> float:
     """Return the mean number of a replica's processes. Each of them runs one pass at a time."""
     return record.processes / record.replicas if record.replicas else 1.0
-
-
-# The noise scale. It only informs the user: a step's gain rests on a running mean of its own, in the ledger.
-
-
-class Sample(NamedTuple):
-    """A step's share of signal in a pass. Its weight is the number of its passes, less one."""
-
-    share: float
-    weight: int
-
-
-class NoiseScale(NamedTuple):
-    """The number of passes whose mean has as much noise as signal."""
-
-    passes: float
-    is_lower_bound: bool
-
-
-def estimate(samples: Sequence[Sample]) -> NoiseScale | None:
-    """Return the noise scale of some steps, a lower bound if they show no signal, or None if they are too few."""
-    shares = [sample.share for sample in samples]
-    weights = [sample.weight for sample in samples]
-    if len(samples) < _LEAST_STEPS or sum(weights) < _LEAST_WEIGHT:
-        return None
-    mean = fmean(shares, weights)
-    error = math.sqrt(fmean([(share - mean) ** 2 for share in shares], weights) / (len(samples) - 1))
-    if mean > _ERRORS_FOR_ESTIMATE * error:
-        return NoiseScale((1 - mean) / mean, is_lower_bound=False)
-    # If most passes have no gradient, as with equal rewards, all shares may be 0. That is no proof of endless noise.
-    highest = max(max(0.0, mean) + _ERRORS_FOR_BOUND * error, 1 / sum(weights))
-    return NoiseScale((1 - highest) / highest, is_lower_bound=True)
-
-
-class NoiseWindow:
-    """The samples of the recent steps that have two passes or more. It begins with these rows of the table of steps."""
-
-    def __init__(self, rows: Iterable[Mapping[str, float]] = ()) -> None:
-        self._samples: deque[Sample] = deque(maxlen=RECENT)
-        for row in rows:
-            self.add(row)
-
-    def add(self, row: Mapping[str, float]) -> None:
-        """Add a step, by its row."""
-        share = row.get("signal_share", math.nan)
-        weight = int(row.get("passes", 0)) - 1
-        if math.isfinite(share) and weight > 0:
-            self._samples.append(Sample(min(1.0, max(share, -1 / weight)), weight))
-
-    def columns(self, first: StepShape, data_sets: int, shards: float) -> dict[str, float]:
-        """Return the noise scale of one data set, in examples and in replicas, or nothing while it is not known.
-
-        Args:
-            first: Shape of the run's first step.
-            shards: Number of passes that a replica runs at a time.
-        """
-        measured = estimate(self._samples)
-        if measured is None:
-            return {}
-        scale = measured._replace(passes=measured.passes / max(1, data_sets))
-        if scale.is_lower_bound and scale.passes / shards < 2:  # "at least 1" says nothing
-            return {}
-        replicas = _two_digits(scale.passes / shards)
-        return {
-            "noise_scale": max(1.0, _two_digits(scale.passes * first.examples * first.pass_width / first.size)),
-            "useful_replicas": max(1, int(replicas) if scale.is_lower_bound else round(replicas)),
-            "noise_is_lower_bound": scale.is_lower_bound,
-        }
-
-
-def _two_digits(value: float) -> float:
-    return float(f"{value:.2g}")
 
 
 # The steps ahead.
@@ -309,25 +237,12 @@ def _known_noise(progress: Progress) -> float:
     return math.inf if progress.noise_scale is None or progress.noise_is_lower_bound else progress.noise_scale
 
 
-def _examples(estimate: float) -> str:
-    number = f"{estimate:,.0f}"
-    return "1 example" if number == "1" else f"{number} examples"
-
-
 def _expected_gain(first: float, batch: float, noise_scale: float) -> float:
     """Return how many steps of `first` examples learn as much as one step of `batch` examples."""
     return (1 / noise_scale + 1 / first) / (1 / noise_scale + 1 / batch)
 
 
 # What a grown batch costs. Each function returns a warning, or an empty text.
-
-
-def price_of_scaling(pacing: Pacing, batch: int, progress: Progress) -> str:
-    """Warn before a run is scaled, if its batch would then come near the noise scale."""
-    if batch <= pacing.first.examples or batch < _COSTLY_SHARE * _known_noise(progress):
-        return ""
-    cost = "the same epochs end at a higher loss" if pacing.counts_examples else "more replicas save little time"
-    return f"{describe_noise(progress)}. Near that batch and beyond it, {cost}"
 
 
 def _poor_yield(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progress) -> str:
@@ -340,8 +255,8 @@ def _poor_yield(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progre
     growth = batch / first
     gain = _expected_gain(first, batch, noise)
     facts = (
-        f"step {record.step + 1}: the critical batch size (noise scale) is about {_examples(noise)}, so a step of "
-        f"{_examples(batch)} is predicted to learn as much as {gain:.1f} steps of {first}, not {growth:.3g}"
+        f"step {record.step + 1}: the critical batch size (noise scale) is about {in_examples(noise)}, so a step of "
+        f"{in_examples(batch)} is predicted to learn as much as {gain:.1f} steps of {first}, not {growth:.3g}"
     )
     if pacing.counts_examples and gain < _POOR_YIELD * growth:
         advice = _advice(record, pacing, pace, (first + noise) / _GOOD_YIELD - noise)
@@ -397,7 +312,7 @@ def batch_unit(shape: StepShape) -> tuple[str, int]:
 
 
 def batch_facts(progress: Progress) -> list[tuple[str, str]]:
-    """Return the label and value of the last step's batch, and of the noise scale, as far as they are known."""
+    """Return the label and value of the last step's batch, its limit and the noise scale, where they are known."""
     rows = []
     if progress.batch_size:
         noun = "example" if progress.step_examples == progress.batch_size else "distinct example"
@@ -406,6 +321,13 @@ def batch_facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.forwards:
         speed = _per_second(progress.forwards, progress, "; {}/s")
         rows.append(("forwards", f"{progress.forwards:,} a step, each of one example at perturbed weights{speed}"))
+    if progress.batch_limit:
+        size = counted(progress.batch_limit, "example")
+        if progress.step_examples != progress.batch_size:  # directions share examples, which the limit counts for each
+            passes = progress.passes // (progress.sites or 1)
+            size = counted(passes * progress.batch_limit // progress.batch_size, "pass")
+        limit = describe_limit(size + progress.scope, progress.is_limited_by_noise)
+        rows.append(("batch limit", f"{limit}; max_batch_size sets another limit"))
     if noise := describe_noise(progress):
         rows.append(("scaling", noise))
     return rows
@@ -426,14 +348,8 @@ def describe_growth(grow: str | None) -> str:
     return f"; the batch follows the {grow}" if grow else ""
 
 
-def describe_noise(progress: Progress) -> str:
-    """Say how many replicas a run can use, by its noise scale. The text is empty while that is not known."""
-    replicas = progress.useful_replicas
-    if replicas is None or progress.noise_scale is None:
-        return ""
-    if replicas >= _COUNTLESS:
-        scale = f"its critical batch size (noise scale) is too large to limit the replicas{progress.scope}"
-        return f"{scale}, but a larger batch means fewer steps"
-    about = "at least" if progress.noise_is_lower_bound else "about"
-    scale = f"its critical batch size (noise scale) is {about} {_examples(progress.noise_scale)}"
-    return f"this run can use {about} {counted(replicas, 'replica')}{progress.scope}: {scale}"
+def describe_limit(size: str, is_by_noise: bool) -> str:
+    """Say at which size, in words, a batch stops growing by itself, and why."""
+    why = "learn too little from its further examples" if is_by_noise else "leave the run too few steps"
+    cause = "by the noise scale, " * is_by_noise
+    return f"growth stops at {size}, because {cause}a larger batch would {why}"

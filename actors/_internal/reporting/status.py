@@ -73,6 +73,11 @@ class Progress:
             resident replicas, and while it is not known.
         first_step, last_step: Steps of the evaluations `first` and `last`.
         page_token: Token that opens the run's page and `/status`. It allows no change.
+        least_useful_replicas, most_useful_replicas: The range of `useful_replicas` while that is not steady, or None.
+        useful_batch_size: Examples up to which the measured noise scale lets a batch grow, or 0 while it is not known.
+            It follows only large changes of that scale.
+        batch_limit: Examples at which a growing batch stops by itself, or 0 without `grow` or with `max_batch_size`.
+        is_limited_by_noise: Whether the noise scale sets that limit, and not the number of steps.
     """
 
     step: int
@@ -125,6 +130,11 @@ class Progress:
     first_step: int | None = None
     last_step: int | None = None
     page_token: str = ""
+    least_useful_replicas: int | None = None
+    most_useful_replicas: int | None = None
+    useful_batch_size: int = 0
+    batch_limit: int = 0
+    is_limited_by_noise: bool = False
 
     @property
     def step_examples(self) -> int:

@@ -34,12 +34,12 @@ def busy_replicas(config: RunConfig, passes: int) -> int:
     return math.ceil(passes * (1 + config.delay) / config.memory.lanes)
 
 
-def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RUN") -> str | None:
+def idle_warning(config: RunConfig, replicas: int, step: int = 0) -> str | None:
     """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
     busy = busy_replicas(config, Pacing.of(config).most_passes(step))
     if replicas <= busy:
         return None
-    advice = advice_for_more_passes(config, f"zoray scale {run} {replicas}")
+    advice = advice_for_more_passes(config, f"zoray scale RUN {replicas}")
     return f"at most {busy} of {replicas} replicas work at a time: a step has too few passes (micro-batches); {advice}"
 
 

@@ -15,4 +15,5 @@ max_steps: 40
 max_eval_samples: 64
 replicas: 2
 grow: replicas # each further replica adds a pass of two prompts to a step
+max_batch_size: 16 # so short a run would not grow without a limit of its own
 delay: 1 # a replica begins the next step while another still samples

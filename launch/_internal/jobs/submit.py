@@ -28,6 +28,7 @@ from launch._internal.jobs.stopping import STOP_SIGNAL
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from launch._internal.runtime.idle_replicas import idle_notes
+from launch._internal.runtime.speedup import gain_notes
 from zoray._core.config.load import RunFile
 from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.uploads import within_upload
@@ -83,7 +84,7 @@ def submit(
     command = entrypoint("job", "train", name, json.dumps(keys_for_cluster(config), ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))
-    for note in notes + idle_notes(config, config.replicas):
+    for note in notes + gain_notes(config, config.replicas) + idle_notes(config, config.replicas):
         print(f"note: {note}", file=sys.stderr)
     _start(server, command, metadata, runtime_env, follow)
 

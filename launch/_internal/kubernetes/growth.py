@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from launch._internal.runtime.idle_replicas import idle_notes, more_work, most_busy
+from launch._internal.runtime.speedup import gain_notes
 from launch._internal.runtime.traffic import MANY_REPLICAS, most_passes
 from zoray._core.schema import RunConfig
 
@@ -23,7 +24,7 @@ def default_max_replicas(config: RunConfig) -> int:
 
 
 def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> list[str]:
-    """Return what limits the work of more pods, and how to lift that limit.
+    """Return what the replicas gain, what limits the work of more pods, and how to lift that limit.
 
     Args:
         replicas: Most replicas that the run can have, or None if `kubectl scale` decides.
@@ -31,8 +32,9 @@ def scaling_notes(config: RunConfig, replicas: int | None, autoscales: bool) -> 
     """
     busy = most_busy(config)
     wanted = replicas or config.replicas
-    notes = idle_notes(config, wanted)
-    if not notes and busy is not None and replicas is None:
+    expected = config.replicas if config.grow else wanted  # with growth, the most replicas are only a generous bound
+    notes = gain_notes(config, expected) + idle_notes(config, expected)
+    if expected <= busy < (replicas or MANY_REPLICAS):
         notes.append(f"however many pods you add, at most {busy} replicas work at a time: {more_work(config)}")
     if config.grow and autoscales:
         asker = "`grow: noise`" if config.grow == "noise" else "`zoray scale`"

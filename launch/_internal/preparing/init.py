@@ -33,7 +33,7 @@ _DATA = {"agent": _Data(("orders.tsv",)), "zero3": _Data(("messages.tsv", "more_
 _MODULES = {"reward": ["rewards.py"], "agent": ["orders.py"]}
 """The Python files of the examples that have any."""
 
-_GROW_COMMENT = "more replicas make a larger batch, and so a shorter run"
+_GROW_COMMENT = "in a long run, more replicas make a larger batch, and so fewer steps"
 
 _WIDTH = 116
 """Width of the report of a conversion."""

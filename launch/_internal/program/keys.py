@@ -302,7 +302,8 @@ class RunKeys(TypedDict, total=False):
     """
     max_batch_size: int | None
     """For `grow` and `zoray scale --grow`: the batch grows to at most this many examples, at each site. With `spsa`
-    they are `directions` × `per_direction_batch_size`. It does not limit a schedule.
+    they are `directions` × `per_direction_batch_size`. It does not limit a schedule. Default: growth [stops by
+    itself](scaling.md#where-growth-stops) before the run would end worse.
     """
     delay: Literal[0, 1, 2]
     """For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait

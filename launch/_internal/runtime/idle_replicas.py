@@ -7,24 +7,24 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from actors._internal.storage.scaling import busy_replicas
-from launch._internal.runtime.traffic import most_passes
 from zoray._core.config.load import with_overrides
 from zoray._core.loading.kinds import memory_kind
+from zoray._core.pacing.pace import Pacing, growth_helps
 from zoray._core.schema import RunConfig
 from zoray._core.schema.pass_size import PASS_SIZE_KEYS
 from zoray.errors import ConfigError
 
 
-def most_busy(config: RunConfig) -> int | None:
-    """Return the replicas that the largest step has work for, or None if its growth has no limit."""
-    passes = most_passes(config)
-    return None if passes is None else busy_replicas(config, passes)
+def most_busy(config: RunConfig) -> int:
+    """Return the replicas that the largest step can have work for."""
+    pacing = Pacing.of(config)
+    return busy_replicas(config, max(pacing.most_passes(step) for step in (0, *dict(pacing.later_sizes))))
 
 
 def idle_notes(config: RunConfig, replicas: int) -> list[str]:
     """Return a note if a new run has no work for some replicas. Its last line has the keys to add to the command."""
     busy = most_busy(config)
-    if busy is None or replicas <= busy:
+    if replicas <= busy:
         return []
     note = f"only {busy} of {replicas} replicas work at a time: {more_work(config)}"
     if keys := keys_for(config, replicas):
@@ -34,9 +34,9 @@ def idle_notes(config: RunConfig, replicas: int) -> list[str]:
 
 def more_work(config: RunConfig) -> str:
     """Return advice on how to give more replicas work."""
-    if config.grow:
+    if config.grow and config.max_batch_size:
         return "raise max_batch_size"
-    if not config.can_grow:
+    if config.grow or not growth_helps(config):
         return config.plan.more_passes
     return f"add grow=replicas, so that the batch follows them, or {config.plan.more_passes}"
 
@@ -54,8 +54,7 @@ def keys_for(config: RunConfig, replicas: int) -> list[str]:
 
 
 def _has_work_for(config: RunConfig, replicas: int) -> bool:
-    busy = most_busy(config)
-    return busy is None or replicas <= busy
+    return replicas <= most_busy(config)
 
 
 def _choices(config: RunConfig, passes: int) -> Iterator[list[str]]:
@@ -63,7 +62,7 @@ def _choices(config: RunConfig, passes: int) -> Iterator[list[str]]:
     plan = config.plan
     if config.privacy:
         yield [f"privacy.parts={passes}"]
-    elif config.grow:
+    elif config.grow and config.max_batch_size:
         yield [f"max_batch_size={math.ceil(passes * plan.pass_width * plan.examples / plan.size)}"]
     elif pass_key := PASS_SIZE_KEYS.get(config.estimator):
         step, size = max([(0, plan.size), *config.later_sizes], key=lambda entry: entry[1])

@@ -47,6 +47,10 @@ _LISTED = (
     "distinct_examples",
     "forwards",
     "transfer_share",
+    "least_useful_replicas",
+    "most_useful_replicas",
+    "batch_limit",
+    "is_limited_by_noise",
 )
 """The fields of `Progress` in the JSON of a stored run."""
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 
-from actors._internal.reporting.growth import batch_unit, price_of_scaling
+from actors._internal.reporting.growth import batch_unit
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
+from launch._internal.runtime.speedup import Fleet, Outlook, gain_lines
 from launch._internal.stored.code import config_to_show
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
@@ -44,10 +44,10 @@ def describe_plan(config: RunConfig) -> Iterator[str]:
         yield f"{key} is {', '.join(entries)}."
     if config.grow:
         follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"
-        limit = "max_batch_size would limit them"
-        if config.max_batch_size is not None:
-            largest = max(plan.size, Pacing.of(config).largest_size)
-            limit = f"max_batch_size allows {_passes(plan.resized(largest))}"
+        most = _passes(plan.resized(max(plan.size, Pacing.of(config).highest_limit.size)))
+        limit = f"max_batch_size allows {most}"
+        if config.max_batch_size is None:
+            limit = f"growth stops by itself, at {most} or fewer, so that the run does not end worse"
         yield f"The first batch has {_passes(plan)}. Their number follows {follows}; {limit}."
     elif config.later_sizes:
         counts = dict.fromkeys(planned_steps(config))
@@ -71,36 +71,35 @@ def requested(folder: RunFolder, memory: str | None, grow: bool | None) -> RunCo
     return config if grow is None else with_growth(config, grow)
 
 
-def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, replicas: int) -> None:
-    """Print what becomes of the batch after `zoray scale`, if growth changes it.
+def show_gain(config: RunConfig, before: RunStatus, replicas: int) -> None:
+    """Print how much faster `zoray scale` makes a run than it is with the replicas that work now.
 
     Args:
         config: The run's configuration with all that `zoray scale` has set, also by this request.
         before: The run's status before the request.
     """
+    if before.lead:
+        return
+    sites = max(1, len(config.sites or ()))
+    guests = sum(before.guests.values())
+    working = (before.count("active") or before.target) // sites
+    old = Fleet(config.model_copy(update={"grow": before.grow}), max(1, working))
+    for line in gain_lines(old, Fleet(config, replicas + guests * (not config.sites)), before.progress, "--grow"):
+        plain_console().print(line)
+
+
+def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, replicas: int) -> None:
+    """Print what becomes of the batch after `zoray scale`, if growth changes it. `show_gain` has the arguments."""
     say = plain_console().print
     progress = before.progress
-    pacing = Pacing.of(config)
-    # The batch of the step after the one in progress, if all replicas work and the run does not end there.
-    going_on = replace(pacing, max_steps=progress.step + 2, counts_examples=False)
-    stride = going_on.stride(progress.step + 1, None, replicas * config.memory.shards)
-    size = stride.extent.size
-    batch = (config.plan if size == config.plan.size else config.plan.resized(size)).examples
-    unit, per_unit = batch_unit(config.plan)
-    per_step = f"{counted(batch // per_unit, unit)} a step"
+    outlook = Outlook(Fleet(config, replicas), progress)
+    per_step = f"{'up to ' * outlook.rests_on_unknown_noise}{outlook.in_words(outlook.size)} a step"
     if config.grow == "replicas":
+        _, per_unit = batch_unit(config.plan)
         now = f", {progress.batch_size // per_unit:,} now" if progress.batch_size else ""
-        working = counted(replicas, "replica")
-        say(f"the batch follows the replicas at work: {per_step} with {working}{now}")
+        say(f"the batch follows the replicas at work: {per_step} with {counted(replicas, 'replica')}{now}")
         if before.grow != config.grow:
-            length = "ends after fewer steps, as larger ones make more progress"
-            if config.counts_examples:
-                length = "reads the same examples in fewer steps"
-            say(f"the learning rate follows the batch, and the run {length}")
-            command = f"zoray ledger {folder.reference} --schedule"
-            say(f"the weights now depend on the replicas; `{command}` says how to get the same ones again")
-        if price := price_of_scaling(pacing, batch, progress):
-            plain_console(stderr=True).print(f"warning: {price}")
+            say(f"the learning rate follows the batch; `zoray ledger {folder.reference} --schedule` repeats the run")
     elif config.grow is None and before.grow is not None:
         say(f"the batch no longer follows the {before.grow}: it returns to the run file's {per_step}")
 

@@ -213,9 +213,8 @@ def watch(run: str, output_dir: str) -> None:
 def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
     """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them."""
     from actors._internal.reporting.device_count import describe_devices
-    from actors._internal.storage.scaling import idle_warning
     from launch._internal.runtime.idle_replicas import keys_for
-    from launch._internal.watching.growth import requested, show_scaled_batch
+    from launch._internal.watching.growth import requested, show_gain, show_scaled_batch
 
     client = RunClient(run, output_dir)
     folder = client.folder
@@ -232,12 +231,12 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
     if before.guests:
         effect = f"has no effect while guest {before.lead} leads the run" if before.lead else "does not include guests"
         say(f"this number {effect}; `zoray join --replicas` sets the number of a guest's replicas")
+    if memory is None:  # replicas of two kinds of memory are not alike
+        show_gain(config, before, replicas)
     show_scaled_batch(folder, config, before, replicas)
-    if idle := idle_warning(config, replicas, before.progress.step, folder.reference):
-        warn(f"warning: {idle}")
-        if keys := keys_for(config, replicas):
-            which = "this run if you stop and resume it with them" if config.grow else "a new run with a fixed batch"
-            warn(f"note: these keys give all {replicas} work in {which}:\n  replicas={replicas} {' '.join(keys)}")
+    if keys := keys_for(config, replicas):
+        which = "this run if you stop and resume it with them" if config.grow and config.max_batch_size else "a new run"
+        warn(f"note: these keys give all {replicas} work in {which}:\n  replicas={replicas} {' '.join(keys)}")
     for text in _missing_pods(folder, replicas, own):
         warn(text)
 

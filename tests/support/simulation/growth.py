@@ -65,7 +65,11 @@ class GrowingProblem(Problem):
 def growing(
     first: int = 2, width: int = 1, sites: str = "", method: str = "mezo", max_steps: int = 20, **pacing: object
 ) -> GrowingProblem:
-    """Return a run of `first` directions in passes of `width`. Each letter of `sites` is one."""
+    """Return a run of `first` directions in passes of `width`. Each letter of `sites` is one.
+
+    It is so short that its batch would not grow by itself, so by default it has a `max_batch_size`.
+    """
+    pacing = {"max_batch_size": 10**6} | pacing
     recipe = replace(spsa(first, width, method).recipe, codec=MeasuringCodec(first))
     settings = Settings(
         max_steps=max_steps,
@@ -190,7 +194,7 @@ def draw_problem(rng: random.Random, grow: Grow | None) -> GrowingProblem:
         max_steps=60 if grow == "noise" else 20,
         later_sizes=tuple((step, rng.randint(1, 9)) for step in steps),
         grow=grow,
-        max_batch_size=pick([None, 6 * spsa(1).recipe.plan.examples]),
+        max_batch_size=pick([10**6, 6 * spsa(1).recipe.plan.examples]),
         counts_examples=pick([False, True]),
     )
     return replace(problem, settings=replace(problem.settings, check_share=pick([0.0, 0.3])))

@@ -11,8 +11,9 @@ from prometheus_client import generate_latest
 
 from actors._internal.reporting.describe import first_estimate
 from actors._internal.reporting.exporter import Exporter
-from actors._internal.reporting.growth import Sample, describe_noise, estimate, with_batch_of
+from actors._internal.reporting.growth import with_batch_of
 from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.noise import Sample, describe_noise, estimate
 from actors._internal.reporting.status import Progress
 from actors._internal.reporting.trackers import Trackers
 from launch._internal.terminal.view import facts, line
@@ -37,7 +38,7 @@ class Run:
     def __init__(self, path, max_steps=100, first=FIRST, private=False, trackers=CONFIG, **pacing):
         (path / "metrics").mkdir(parents=True)
         self.folder = RunFolder(path)
-        self.pacing = Pacing(first, max_steps, **pacing)
+        self.pacing = Pacing(first, max_steps, **{"max_batch_size": 10**6} | pacing)
         self.private = private
         self.config = trackers
         self.committed = []
@@ -73,6 +74,7 @@ class Run:
                 told, replicas=everywhere, processes=everywhere * shards, passes=dict.fromkeys(sites, passes)
             )
             self.journal.report(replace(told, update=replace(told.update, commit=commit, signal_share=measured)))
+            self.pacing = replace(self.pacing, useful_size=self.journal.progress.useful_batch_size)
             total += seconds
         return total
 
@@ -84,6 +86,9 @@ class Run:
 
     def metric(self, name, **labels):
         return self.journal.exporter.registry.get_sample_value(f"zoray_{name}", {"run": "r", **labels})
+
+    def sizes(self):
+        return [commit.pace.size if commit.pace else self.pacing.first.size for commit in self.committed]
 
     def changes(self):
         return [text for text in self.folder.log.read_text().splitlines() if "INFO" in text and "the batch" in text]
@@ -148,10 +153,10 @@ def test_the_first_estimate_knows_the_schedule():
 
 
 def test_a_resume_and_a_rollback_go_on_from_the_ledger(tmp_path):
-    run = Run(tmp_path, later_sizes=((12, 16),))
-    run.step(15)
+    run = Run(tmp_path, later_sizes=((32, 16),))
+    run.step(35)
     before = run.progress
-    run.folder.forget("steps", 13)  # a crash between a commit and its row
+    run.folder.forget("steps", 33)  # a crash between a commit and its row
     run.start()
     assert run.progress.done == run.metric("progress_steps") == before.done
     assert describe_noise(run.progress) == describe_noise(before) != ""
@@ -161,7 +166,7 @@ def test_a_resume_and_a_rollback_go_on_from_the_ledger(tmp_path):
     run.journal.rewind(5)
     assert (run.progress.done, run.progress.batch_size, run.progress.noise_scale) == (None, 4, None)
     assert run.metric("progress_steps") == 5 and run.metric("useful_replicas", bound="about") is None
-    run.step(8)
+    run.step(28)
     assert len(run.changes()) == 2
 
 
@@ -211,11 +216,59 @@ def test_the_noise_scale_is_told_in_replicas_once_it_is_known(tmp_path, keys, te
     run = Run(tmp_path)
     run.step(3, **keys)
     assert describe_noise(run.progress) == "" and "noise_scale" not in run.folder.last("steps")
-    run.step(7, **keys)
+    run.step(7 if text.startswith("at least") else 27, **keys)
     assert text in dict(facts(run.progress))["scaling"]
-    assert text in describe_noise(with_batch_of(Progress(0, 1), run.folder.last("steps")))
+    assert text in describe_noise(with_batch_of(Progress(run.progress.step, 100), run.folder.last("steps")))
     bound = "about" if text.startswith("about") else "at least"
     assert run.metric("useful_replicas", bound=bound) == run.progress.useful_replicas
+
+
+def test_a_noise_scale_that_rises_is_told_as_a_range_until_it_is_steady(tmp_path):
+    run = Run(tmp_path)
+    for passes in (1, 2, 5):
+        run.step(9, share=1 / (1 + passes))
+        assert describe_noise(run.progress) == ""
+    run.step(9, share=1 / 6)
+    assert "can use 1 to 5 replicas" in describe_noise(run.progress)
+    run.step(30, share=1 / 6)
+    assert "can use about 5 replicas" in describe_noise(run.progress)
+
+
+@pytest.mark.parametrize(
+    ("keys", "size", "cause"),
+    [
+        ({"max_steps": 100}, 4, "too few steps"),
+        ({"max_steps": 450}, 12, "too few steps"),
+        ({"max_steps": 9000}, 56, "noise scale"),
+        ({"max_steps": 9000, "counts_examples": True}, 16, "noise scale"),
+        ({"max_steps": 9000, "first": DirectionPlan(4, 2), "assumed_noise_scale": 32.0}, 40, "noise scale"),
+    ],
+)
+def test_a_batch_limits_itself_and_the_status_says_why(tmp_path, keys, size, cause):
+    run = Run(tmp_path, grow="replicas", max_batch_size=None, **keys)
+    run.step(12, replicas=64)
+    assert max(run.sizes()) == run.sizes()[-1] == size and not run.progress.warnings
+    limit = dict(facts(run.progress))["batch limit"]
+    assert f"stops at {size} examples" in limit and cause in limit
+
+
+@pytest.mark.parametrize("limit", [8, 96])
+def test_a_written_limit_holds_below_and_above_that(tmp_path, limit):
+    run = Run(tmp_path, 450, grow="replicas", max_batch_size=limit)
+    run.step(12, replicas=64)
+    assert set(run.sizes()[1:]) == {limit} and "batch limit" not in dict(facts(run.progress))
+
+
+def test_the_limit_follows_the_noise_scale_but_not_its_scatter_and_outlasts_a_resume(tmp_path):
+    run = Run(tmp_path, 100_000, grow="replicas", max_batch_size=None)
+    chance = random.Random(0)
+    for _ in range(80):
+        run.step(replicas=512, share=chance.gauss(SHARE, 0.01))
+    assert run.sizes()[1] == 8 and len(set(run.sizes()[20:])) == 1
+    run.start()
+    assert run.progress.useful_batch_size == run.sizes()[-1]
+    run.step(50, replicas=512, share=0.2)
+    assert 16 <= run.sizes()[-1] <= 20  # at a noise scale of 8 examples
 
 
 @pytest.mark.parametrize("share", [0.0, 0.03])

@@ -13,12 +13,13 @@ from actors.coordinator import Coordinator
 from launch.control import Run
 from tests.support.coordinator_loop import start_with_one_replica
 from zoray._core.ledger.log import Ledger
+from zoray._core.plan import DirectionPlan
 from zoray._core.protocol import messages as m
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
-KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 200}
+KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 600}
 STEP = {"method": "curvature", "directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}
 PRIVATE = {"privacy": {"epsilon": 8.0}, "optimizer": "adamw", "batch_size": 4, **dict.fromkeys(STEP)}
 
@@ -55,7 +56,7 @@ def train(folder, at=lambda coordinator, step: None, embedded=False):
 
 
 def test_scale_turns_growth_on_and_off_and_later_jobs_know(make):
-    folder = make(max_steps=14)
+    folder = make(max_steps=14, max_batch_size=64)
     seen = []
 
     def at(coordinator, step):
@@ -67,6 +68,16 @@ def test_scale_turns_growth_on_and_off_and_later_jobs_know(make):
     _, sizes = train(folder, at)
     assert sizes == [2, 2, 2, 4, 4, *[2] * 8]  # the next step is open when one is reported
     assert seen == [(grow, grow) for grow in (None, "replicas", "replicas", None)]
+
+
+@pytest.mark.parametrize(("keys", "most"), [({"max_steps": 600}, 8), ({"max_steps": 9000}, 16)])
+def test_the_batch_grows_beyond_twice_the_first_once_the_noise_is_measured(make, monkeypatch, keys, most):
+    def at(coordinator, step):
+        coordinator.events.put_nowait(m.WorkersCounted({"": 16}) if step < 12 else m.StopRequested())
+
+    monkeypatch.setattr(DirectionPlan, "measures_noise", True)
+    _, sizes = train(make(grow="replicas", **keys), at)
+    assert sizes[2] == 4 and sizes[-1] == max(sizes) == most
 
 
 def test_a_run_that_cannot_grow_refuses_before_anything_changes(make):

@@ -20,7 +20,7 @@ ADAMW = {"optimizer": "adamw"}
 
 
 def config(**keys):
-    usual = {"model": "m", "max_steps": 9, "replicas": 1, "task": {"kind": "causal_lm", "train": "t"}}
+    usual = {"model": "m", "max_steps": 900, "replicas": 1, "task": {"kind": "causal_lm", "train": "t"}}
     return RunConfig.model_validate(usual | keys)
 
 

@@ -38,6 +38,7 @@ WORKERS = [4, 2, 4, 4, 3, 1]
 """Number of replicas in each step. The last one stays."""
 
 GROWS = {"grow": "replicas", "max_steps": 12, "lr_scheduler_type": "linear", "weight_decay": 0.1}
+GROWS |= {"max_batch_size": 1024}  # so short a run would not grow by itself
 SPSA = {"directions": 4, "directions_per_pass": 2}
 
 
@@ -174,10 +175,12 @@ def test_status_tells_what_is_left_and_how_many_replicas_are_of_use(folder: RunF
     folder.forget("steps", after=3)
     folder.write_state({"state": "stopped", "text": "stopped at step 4"})
     figures = {"batch_size": 16, "passes": 4, "examples_per_second": 12.5, "noise_scale": 48.0, "useful_replicas": 12}
+    figures |= {"noise_is_lower_bound": True, "batch_limit": 24}
     folder.append("steps", folder.last("steps") | {"batch_size": 8, "step": 2})
     folder.append("steps", folder.last("steps") | figures)
     text = zoray("status", folder.address).out
-    assert all(part in text for part in ("41% of the run is left", "16 examples", "12.5", "about 12 replicas")), text
+    assert all(part in text for part in ("41% of the run is left", "16 examples", "12.5", "least 12 replicas")), text
+    assert "growth stops at 24 examples" in text
     assert json.loads(zoray("status", folder.address, "--json").out).items() >= figures.items()
     assert Path(zoray("plot", folder.address).out.strip()).is_file()
 
@@ -217,14 +220,13 @@ def scale(folder: RunFolder, zoray: Zoray, monkeypatch: pytest.MonkeyPatch) -> A
 
 def test_scale_says_what_becomes_of_the_batch(scale: Any) -> None:
     said = scale("16")
-    assert "--grow" in said.err and "batch" not in said.out
+    assert "about 1.0 times as fast as 2" in said.out and "with --grow" in said.out and "batch follows" not in said.out
     said = scale("16", "--grow")
     assert "64 examples a step" in said.out and "--schedule" in said.out and not said.err
-    assert "about 5 replicas" in scale("16", "--grow", noise_scale=20.0, useful_replicas=5).err
-    assert not scale("16", "--grow", noise_scale=20.0, useful_replicas=5, noise_is_lower_bound=True).err
+    assert "worse eval loss" in said.out
     limited = ("grow=replicas", "max_batch_size=32")
     said = scale("16", keys=limited)
-    assert "32 examples a step" in said.out and "max_batch_size" in said.err and "--grow" not in said.err
+    assert "32 examples a step" in said.out and "max_batch_size" in said.err and "--grow" not in said.out
     assert "returns to the run file's 8 examples" in scale("2", "--no-grow", keys=limited).out
 
 

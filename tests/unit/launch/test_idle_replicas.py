@@ -79,7 +79,7 @@ def test_the_line_of_submit_can_be_pasted(write, monkeypatch):
     monkeypatch.setattr(submit, "_start", lambda server, command, *_: sent.append(shlex.split(command)[-1]))
     command = ["submit", write(ADAMW), "--address=127.0.0.1:1", "replicas=8"]
     again = CliRunner().invoke(app, [*command, *pasted(CliRunner().invoke(app, command).stderr)])
-    assert again.exit_code == 0 and "work at a time" not in again.stderr
+    assert again.exit_code == 0 and "work at a time" not in again.stderr and "about 8.0 times" in again.stderr
     assert [len(RunConfig.model_validate_json(keys).passes) for keys in sent] == [4, 8]
 
 

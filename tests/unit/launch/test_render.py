@@ -298,8 +298,10 @@ def test_the_autoscaler_may_add_the_pods_that_a_growing_batch_can_use(write: Wri
     ("words", "note"),
     [
         ("replicas=3", "only 2 of 3 .*grow=replicas"),
+        ("replicas=3", "3 replicas will be about 2.0 times as fast as 1.*\n.*with grow=replicas, about 3.0 times"),
         ("--max-replicas=9", "only 2 of 9 .*grow=replicas"),
         ("--plain", "at most 2 .*grow=replicas"),
+        ("grow=replicas max_steps=300 --plain", "at most 4 .*directions_per_pass"),
         ("replicas=5 'directions={0: 4, 3: 8}'", "only 4 of 5 "),
         ("replicas=9 grow=replicas max_batch_size=48", "only 6 of 9 .*max_batch_size"),
         ("grow=noise", "up to 2 .*--max-replicas"),
@@ -309,7 +311,8 @@ def test_the_autoscaler_may_add_the_pods_that_a_growing_batch_can_use(write: Wri
     ],
 )
 def test_a_note_says_what_keeps_more_pods_from_doing_more(write: Write, words: str, note: str | None) -> None:
-    notes = CliRunner().invoke(app, ["render", write(**TWO_PASSES), "--memory=1Gi", *shlex.split(words)]).stderr
+    path = write(**TWO_PASSES, max_steps=100_000)
+    notes = CliRunner().invoke(app, ["render", path, "--memory=1Gi", *shlex.split(words)]).stderr
     assert re.search(note, notes) if note else "pods" not in notes and "at a time" not in notes
 
 

@@ -61,7 +61,7 @@ def test_the_default(keys, size):
 
 
 def test_a_stored_run_keeps_it_with_other_replicas_and_grows_by_whole_passes(tmp_path):
-    config = RunConfig(**GRPO, learning_rate=1e-4)
+    config = RunConfig(**GRPO, learning_rate=1e-4, max_batch_size=64)
     assert fixed_keys(config)["per_pass_batch_size"] == 8
     (tmp_path / "config.yaml").write_text(dump(config))
     for overrides in (["replicas=8"], ["replicas=1", "gpus_per_replica=0"]):

@@ -7,6 +7,8 @@ first change on, each commit records a `Pace`, and that is all the state there i
 Progress is counted in steps of the first size. With the noise scale N (McCandlish et al. 2018), a step of size B does
 the work of (1 + N / B0) / (1 + N / B) steps of size B0. That is the gain of AdaScale (Johnson et al. 2020). It depends
 only on the steps since the size last changed, so a schedule of the same sizes gives the same weights.
+
+Without `max_batch_size`, growth limits itself (`Pacing.limit`): by the noise scale, and by the steps that it leaves.
 """
 
 from __future__ import annotations
@@ -29,8 +31,15 @@ _LEAST_WEIGHT = 0.05
 _SAMPLES_BEFORE_DOUBLING = 10
 """Steps of one size after which `grow: noise` trusts their noise scale."""
 
-_STEPS_AFTER_DOUBLING = 20
-"""Least number of steps that `grow: noise` leaves a run. Fewer updates learn less, however exact they are."""
+_STEPS_AFTER_GROWTH = 20
+"""Least number of steps that must remain when a batch grows. Fewer updates learn less, however exact they are."""
+
+_STEPS_OF_A_RUN = 150
+"""Least number of steps that a whole run would have at the batch to which growth limits itself."""
+
+_YIELD_OF_EPOCHS = 0.8
+_YIELD_OF_PROGRESS = 0.5
+"""Least ratio of a step's gain to its growth. A run of epochs learns that much less; any other reads more examples."""
 
 
 class Extent(NamedTuple):
@@ -43,6 +52,13 @@ class Extent(NamedTuple):
 
     size: int
     first: int
+
+
+class Limit(NamedTuple):
+    """The size at which growth stops, and whether the noise scale sets it, and not the number of steps."""
+
+    size: int
+    is_by_noise: bool = False
 
 
 class Signal(NamedTuple):
@@ -125,6 +141,7 @@ class Pacing:
         grow, max_batch_size: As in the configuration. A step is never smaller than the schedule says.
         counts_examples: Whether the run ends after a number of examples, whatever larger steps gain.
         assumed_noise_scale: Size with as much noise as signal, in a run that does not measure it.
+        useful_size: What `within_noise` gives for the noise scale that the run has measured, or 0 before it has.
     """
 
     first: StepShape
@@ -134,6 +151,7 @@ class Pacing:
     max_batch_size: int | None = None
     counts_examples: bool = False
     assumed_noise_scale: float = math.inf
+    useful_size: int = 0
 
     @classmethod
     def of(cls, config: RunConfig) -> Pacing:
@@ -187,8 +205,8 @@ class Pacing:
     def most_passes(self, step: int) -> int:
         """Return the number of passes that can run at the same time in a step. An empty pass waits for the others."""
         size = self.scheduled(step)
-        if self.grow:
-            return math.ceil(max(size, self.largest_size) / self.first.pass_width)
+        if self.grow and self.highest_limit.size > size:
+            return self.highest_limit.size // self.first.pass_width
         return sum(map(bool, (self.first if size == self.first.size else self.first.resized(size)).passes))
 
     def scheduled(self, step: int) -> int:
@@ -197,18 +215,52 @@ class Pacing:
 
     @property
     def largest_size(self) -> int:
-        """Return the size beyond which `grow` does not go. It has whole passes."""
+        """Return the size that `max_batch_size` and the estimator allow. It has whole passes."""
         limit = self.first.largest_size
         if self.max_batch_size is not None:
             limit = min(limit, self.max_batch_size * self.first.size // self.first.examples)
         return limit - limit % self.first.pass_width
+
+    @property
+    def highest_limit(self) -> Limit:
+        """Return the size beyond which `grow` never goes, whatever noise the run measures."""
+        if self.max_batch_size is not None:
+            return Limit(self.largest_size)
+        by_steps = Limit(self._in_passes(self.first.size * self.max_steps / _STEPS_OF_A_RUN))
+        return min(by_steps, Limit(self.within_noise(self.assumed_noise_scale), is_by_noise=True))
+
+    def limit(self, progress: float, size: int) -> Limit:
+        """Return the size at which growth stops now: `max_batch_size`, or else where the run would end worse.
+
+        Args:
+            size: That of the last step. A batch does not shrink only because the end is near.
+        """
+        if self.max_batch_size is not None or self.grow == "noise":
+            return self.highest_limit
+        for_the_rest = self._in_passes(self.first.size * (self.max_steps - progress) / _STEPS_AFTER_GROWTH)
+        limits = [self.highest_limit, Limit(max(size, for_the_rest))]
+        if self.first.measures_noise:  # which takes two passes
+            useful = max(self.useful_size, self.within_noise(0.0), 2 * self.first.pass_width)
+            limits.append(Limit(useful, is_by_noise=True))
+        return min(limits)
+
+    def within_noise(self, noise_scale: float) -> int:
+        """Return the largest size whose further examples still teach enough, at a noise scale in the same unit."""
+        least_yield = _YIELD_OF_EPOCHS if self.counts_examples else _YIELD_OF_PROGRESS
+        return self._in_passes(self.first.size / least_yield + noise_scale * (1 / least_yield - 1))
+
+    def _in_passes(self, size: float) -> int:
+        """Round a size down to whole passes, but not below the first size, and cap it at the largest."""
+        whole = int(min(round(size, 6), self.largest_size)) // self.first.pass_width * self.first.pass_width
+        return max(self.first.size, whole)
 
     def _size(self, step: int, last: Pace | None, workers: int, reached: int) -> int:
         least = self.scheduled(step)
         if self.grow is None or step == 0:  # a schedule says by its step 0 what the first size is
             return least
         if self.grow == "replicas":
-            wanted = self._for_workers(least, workers)
+            limit = self.limit(progress_at(step, last), last.size if last else 0)
+            wanted = min(self._for_workers(least, workers), limit.size)
         else:
             wanted = max(self._for_noise(last), reached if self.counts_examples else 0)
         return max(least, min(wanted, self.largest_size))
@@ -224,12 +276,16 @@ class Pacing:
         if last is None:
             return 0
         passes = math.ceil(last.size / self.first.pass_width)
-        is_noisy = Signal(last.signal_share).noise_scale >= 2 * passes
+        doubled = 2 * passes * self.first.pass_width
+        noise_scale = Signal(last.signal_share).noise_scale * self.first.pass_width
+        is_noisy = noise_scale >= doubled
         if self.assumed_noise_scale < math.inf:  # exactly, without the rounding of the running mean
-            is_noisy = self.assumed_noise_scale >= 2 * last.size
-        has_room = self.max_steps - last.progress >= _STEPS_AFTER_DOUBLING * 2 * last.worth
-        doubles = last.samples >= _SAMPLES_BEFORE_DOUBLING and is_noisy and has_room
-        return 2 * passes * self.first.pass_width if doubles else last.size
+            noise_scale = self.assumed_noise_scale
+            is_noisy = noise_scale >= 2 * last.size
+        has_room = self.max_steps - last.progress >= _STEPS_AFTER_GROWTH * 2 * last.worth
+        if self.max_batch_size is None:
+            has_room &= doubled <= min(self.highest_limit.size, self.within_noise(noise_scale))
+        return doubled if last.samples >= _SAMPLES_BEFORE_DOUBLING and is_noisy and has_room else last.size
 
     def _within_the_epochs(self, size: int, examples: int) -> int:
         """Cut the last step of a run that counts examples, so that it reads none beyond its end."""
@@ -238,11 +294,18 @@ class Pacing:
         return max(1, size * left // read) if self.counts_examples and read > left else size
 
 
+def growth_helps(config: RunConfig) -> bool:
+    """Return whether a run can have `grow: replicas`, and its batch could then be larger than the first."""
+    return config.can_grow and Pacing.of(config).highest_limit.size > config.plan.size
+
+
 def advice_for_more_passes(config: RunConfig, scale_command: str) -> str:
     """Return how the user can give a step more passes. `scale_command` is the `zoray scale` that lacks `--grow`."""
+    if config.grow and config.max_batch_size:
+        return "resume with a larger max_batch_size"
     if config.grow:
-        return "resume with a larger max_batch_size" if config.max_batch_size else "the batch cannot grow further"
-    if config.can_grow:
+        return f"a larger batch would end at a worse eval loss; in a new run, {config.plan.more_passes}"
+    if growth_helps(config):
         return f"`{scale_command} --grow` lets the batch grow with the replicas"
     return f"in a new run, {config.plan.more_passes}"
 

@@ -47,8 +47,8 @@ Read in this order:
    `failures` handles errors, and `suspects` the replicas on silent machines.
 5. `membership`: starting, replacing and ending replicas, by the `roster`, each `machine_record`, and the free
    `room`. `handover`: what the next coordinator needs.
-6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas), `guests`, `attendance`
-   (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
+6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas, by their
+   `throughput`), `guests`, `attendance` (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 
 docs/concepts.md has the project's terms, such as pass, slope, commit, ledger and guest. This package adds these:
 

@@ -13,35 +13,26 @@ There are two exceptions, so that a start, a takeover or a rewind does not chang
 
 from __future__ import annotations
 
-import heapq
 import math
-from bisect import bisect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
 
 from zoray._core.ledger.commits import Pace
 from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.assign import timeout
-from zoray._core.protocol.member import MOST_SWEPT_ROUNDS, Member
+from zoray._core.protocol.member import Member
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Kind, replica_owner
 from zoray._core.protocol.speeds import SETTLED, noise, round_times
 from zoray._core.protocol.state import Sizing, State
+from zoray._core.protocol.throughput import Timed, best_passes
 
 GRACE_PERIOD = 120.0
 """Seconds after a coordinator has opened its first step, during which its initial replicas count while they start."""
 
-_MOST_PASSES = 8
-"""Passes for each process beyond which a batch does not grow for the sake of speeds or pipelines."""
-
-_CHOSEN = 0.95
 _KEPT = 0.91
 _SHRUNK = 0.99
-"""Shares of the best throughput: that which a new size needs, a size to be kept, and a smaller one to replace it."""
-
-_SAME_END = 1.03
-"""A step also gets the passes that make it longer by at most this factor."""
+"""Shares of the best throughput: that which a size needs to be kept, and a smaller one to replace it."""
 
 _VERY_LATE = 2.0
 """Multiple of its timeout after which a busy replica no longer counts as a worker, if times have no noise."""
@@ -127,7 +118,8 @@ def passes_of(state: State, step: int, now: float) -> int:
     if step in state.guesses and _has_begun(state, step):
         return state.guesses[step].passes
     least = math.ceil(pacing.scheduled(step) / pacing.first.pass_width)
-    most = max(least, pacing.largest_size // pacing.first.pass_width)
+    limit = pacing.limit(state.progress, state.pace.size if state.pace else 0)
+    most = max(least, limit.size // pacing.first.pass_width)
     seconds = round_times(state, Kind.PASS, is_cautious=True)
     absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
     owners = [owner for owner, count in state.workers.items() if count and owner not in absent]
@@ -143,36 +135,23 @@ def note_loss(state: State, now: float) -> None:
         state.losses = (*state.losses, now)[-_LOSSES:]
 
 
-class _Worker(NamedTuple):
-    """A replica, and its seconds for a round."""
-
-    member: Member
-    seconds: float
-
-    def end_of(self, passes: int) -> float:
-        """Return the seconds that it takes for a number of passes. Each sweep fills a pipeline anew."""
-        sweeps, rest = divmod(passes - 1, self.member.width * MOST_SWEPT_ROUNDS)
-        whole = self.member.rounds_for(Kind.PASS, self.member.width * MOST_SWEPT_ROUNDS)
-        return (sweeps * whole + self.member.rounds_for(Kind.PASS, rest + 1)) * self.seconds
-
-
 def _has_begun(state: State, step: int) -> bool:
     assigned = (item for member in state.members.values() for item in member.assigned)
     return any(item.kind is Kind.PASS and item.step == step for item in (*state.early, *assigned))
 
 
-def _workers(state: State, owner: str, seconds: Mapping[str, float], now: float) -> list[_Worker]:
+def _workers(state: State, owner: str, seconds: Mapping[str, float], now: float) -> list[Timed]:
     """Return an owner's workers, the fastest first. Those that still start count as being like the median one."""
     members = {name: one for name, one in state.members.items() if one.owner == owner and one.status.gets_work}
-    workers = [_Worker(member, seconds[name] or 1.0) for name, member in members.items()]
+    workers = [Timed(member, seconds[name] or 1.0) for name, member in members.items()]
     workers.sort(key=lambda worker: worker.seconds)
-    typical = workers[len(workers) // 2] if workers else _Worker(Member(0), 1.0)
+    typical = workers[len(workers) // 2] if workers else Timed(Member(0), 1.0)
     on_trial = (one for one in state.members.values() if one.owner == owner and one.is_on_trial and not one.is_stuck)
     joined = sum(member.processes for member in (*members.values(), *on_trial))
     starting = (state.workers[owner] - joined) // typical.member.processes
     factor = _VERY_LATE * math.exp(3 * noise(state))
     workers = [worker for worker in workers if not _is_later_than(factor, state, worker.member, now)]
-    workers += [_Worker(replace(typical.member, times={}), typical.seconds)] * starting
+    workers += [Timed(replace(typical.member, times={}), typical.seconds)] * starting
     return sorted(workers, key=lambda worker: worker.seconds)
 
 
@@ -181,7 +160,7 @@ def _is_later_than(factor: float, state: State, member: Member, now: float) -> b
     return is_timed and now - member.since > factor * timeout(state, member)
 
 
-def _sizing(state: State, workers: list[_Worker], before: Sizing | None, least: int, most: int, now: float) -> Sizing:
+def _sizing(state: State, workers: list[Timed], before: Sizing | None, least: int, most: int, now: float) -> Sizing:
     """Choose from `least` to `most` passes for some workers, or keep the choice from before."""
     processes = sum(worker.member.processes for worker in workers)
     rounds = _rounds_for_losses(state, workers, now)
@@ -189,11 +168,8 @@ def _sizing(state: State, workers: list[_Worker], before: Sizing | None, least: 
     if rounds:
         workers = workers[1:]
         least = min(most, max(least, rounds * sum(worker.member.width for worker in workers)))
-    ends = _ends(workers, min(most, max(least + processes, _MOST_PASSES * processes)))
-    throughput = {passes: passes / ends[passes - 1] for passes in range(least, len(ends) + 1)}
+    passes, throughput = best_passes(workers, least, most)
     best = max(throughput.values())
-    passes = next(passes for passes in throughput if throughput[passes] >= _CHOSEN * best)
-    passes = bisect(ends, ends[passes - 1] * _SAME_END)
     if before is not None and before.fleet == fleet and throughput.get(before.passes, 0.0) >= _KEPT * best:
         are_timed = all(len(worker.member.times.get(Kind.PASS, ())) >= SETTLED for worker in workers)
         if not (are_timed and passes < before.passes and throughput[passes] >= _SHRUNK * best):
@@ -201,20 +177,7 @@ def _sizing(state: State, workers: list[_Worker], before: Sizing | None, least: 
     return Sizing(passes, fleet)
 
 
-def _ends(workers: Sequence[_Worker], passes: int) -> list[float]:
-    """Return when each of some passes ends, if each goes to the worker that finishes it first."""
-    slots = [(worker.end_of(1), number, 1) for number, worker in enumerate(workers)]
-    heapq.heapify(slots)
-    ends: list[float] = []
-    while len(ends) < passes:
-        end, number, count = slots[0]
-        width = workers[number].member.width
-        ends += [end] * width
-        heapq.heapreplace(slots, (workers[number].end_of(count + width), number, count + width))
-    return ends[:passes]
-
-
-def _rounds_for_losses(state: State, workers: Sequence[_Worker], now: float) -> int:
+def _rounds_for_losses(state: State, workers: Sequence[Timed], now: float) -> int:
     """Return the rounds of a step that leaves room for the passes of one lost replica, or 0 if that does not pay.
 
     Without room, each loss costs all replicas a round. With it, only a loss in a step's last round costs anything. A

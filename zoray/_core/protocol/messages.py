@@ -231,6 +231,13 @@ class GrowthRequested:
     grow: Grow | None
 
 
+@dataclass(frozen=True, slots=True)
+class NoiseMeasured:
+    """The noise scale of the recent steps gives another `Pacing.useful_size`, from the next step on."""
+
+    useful_size: int
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Computed:
     """The function of a `Compute` has returned a value, or raised an error."""
@@ -241,7 +248,7 @@ class Computed:
 
 
 ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent | ReplicaStuck
-SizeEvent = WorkersCounted | GrowthRequested
+SizeEvent = WorkersCounted | GrowthRequested | NoiseMeasured
 LedgerEvent = CommitDurable | Rewound | Compacted
 Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested | RemoveReplica
 

@@ -127,6 +127,8 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             state.workers = workers
         case messages.GrowthRequested(grow) if pacing := state.run_settings.pacing:
             state.unsized_settings = replace(state.run_settings, pacing=replace(pacing, grow=grow))
+        case messages.NoiseMeasured(size) if pacing := state.run_settings.pacing:
+            state.unsized_settings = replace(state.run_settings, pacing=replace(pacing, useful_size=size))
         case messages.Computed() if event.request is state.computing:  # any other is obsolete
             state.computed = event
 

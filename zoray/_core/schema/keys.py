@@ -276,7 +276,8 @@ class TopLevelKeys(Section):
     max_batch_size: int | None = key(
         None,
         "For `grow` and `zoray scale --grow`: the batch grows to at most this many examples, at each site. With `spsa` "
-        "they are `directions` × `per_direction_batch_size`. It does not limit a schedule.",
+        "they are `directions` × `per_direction_batch_size`. It does not limit a schedule. Default: growth "
+        "[stops by itself](scaling.md#where-growth-stops) before the run would end worse.",
         ge=1,
     )
     delay: Literal[0, 1, 2] = key(
