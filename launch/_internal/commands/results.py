@@ -75,6 +75,9 @@ def predict(
     run: Run,
     file: Annotated[str, typer.Argument(help="Rows in any format that training reads, with or without labels.")],
     to: Annotated[str, typer.Option(help="File to make: .csv, .jsonl or .parquet; also in a bucket.")],
+    column: Annotated[
+        list[str] | None, typer.Option(help="Column with the model's input. For each of several inputs: INPUT=NAME.")
+    ] = None,
     step: Step = None,
     output_dir: Runs = "runs",
     overrides: Places = None,
@@ -88,12 +91,14 @@ def predict(
     from launch._internal.stored.result_files import require_new_table
 
     require_new_table(os.path.expanduser(to))
-    if read_on_cluster(address, output_dir, "predict", [run], as_words(overrides, step=step), ("--to", to), env, file):
+    words = [*as_words(overrides, step=step), *(f"--column={name}" for name in column or ())]
+    if read_on_cluster(address, output_dir, "predict", [run], words, ("--to", to), env, file):
         return
     from launch._internal.jobs.in_job import with_unpacked_paths
     from launch._internal.results import predict
 
-    predict.predict(run, with_unpacked_paths({"file": file})["file"], to, step, output_dir, overrides or [])
+    file = with_unpacked_paths({"file": file})["file"]
+    predict.predict(run, file, to, step, output_dir, overrides or [], column=column or ())
 
 
 def export(

@@ -3,31 +3,56 @@
 from __future__ import annotations
 
 import os
+import pickle
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
 from pathlib import PurePosixPath
-from typing import Any
+from tempfile import TemporaryFile
+from typing import IO, Any
 
 import pyarrow as pa
 
-from launch._internal.results import tables
-from launch._internal.results.predictor import Form, Predictor, forms_of
-from launch._internal.results.stored import open_run, require_step
+from launch._internal.results import given_rows, tables
+from launch._internal.results.given_rows import Given, Inputs
+from launch._internal.results.held import held_step
+from launch._internal.results.predictor import Prediction, Predictor, forms_of
+from launch._internal.results.stored import open_run
 from launch._internal.stored.result_files import require_new_table
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
-from zoray._core.data.readers.bad_rows import BadRow
-from zoray._core.data.readers.columns import short
-from zoray._core.data.source import Cells, Row, arrow_types, find_column, find_files, read_whole_rows
+from zoray._core.data.source import Cells, find_files
+from zoray._core.ledger.log import Ledger
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
 from zoray._core.system import files
 from zoray._core.system.progress import printing_progress, with_progress
 from zoray._upload_names import with_submitted_names
-from zoray.errors import DataError, RunError, reason, shorten
+from zoray.errors import DataError, RunError, reason
+
+Load = Callable[[RunFolder, RunConfig, Ledger, int], Predictor]
+
+_NAMED_ROWS = 50
+"""Rows without a prediction that get a warning each. The others are only counted."""
 
 
-def predict(run: str, file: str, to: str, step: int | None, output_dir: str, overrides: Sequence[str] = ()) -> None:
+def predict(
+    run: str,
+    file: str,
+    to: str,
+    step: int | None,
+    output_dir: str,
+    overrides: Sequence[str] = (),
+    *,
+    column: Sequence[str] = (),
+    load: Load = Predictor,
+) -> None:
     """Write the rows of a data set to a new file, each with its prediction. The file appears whole or not at all.
+
+    Args:
+        column: The columns with the model's inputs, as `Inputs` takes them.
 
     Raises:
         RunError: The file exists, or cannot be written.
@@ -35,131 +60,166 @@ def predict(run: str, file: str, to: str, step: int | None, output_dir: str, ove
     """
     to = files.expanded(to)
     require_new_table(to)
-    job = _Job(run, output_dir, overrides, step)
-    job.read(file)
-    started = time.monotonic()
     parent, name = os.path.split(to)
-    try:
-        with files.new_files(parent or ".") as staging:
-            tables.WRITERS[PurePosixPath(name).suffix.lower()](staging / name, job.types, job.rows())
-            require_new_table(to)
-    except (OSError, pa.ArrowException) as error:
-        advice = getattr(error, "advice", "name a place with room") if isinstance(error, OSError) else "try .jsonl"
-        raise RunError(f"The predictions cannot be written: {reason(error)}.", where=to, advice=advice) from error
-    added = f"{'columns' if len(job.added) > 1 else 'column'} {' and '.join(job.added)}"
+    suffix = PurePosixPath(name).suffix.lower()
+    with _opened(run, output_dir, overrides, step, column, tables.Columns(has_types=suffix == ".parquet")) as job:
+        job.read(file)
+        if suffix in (".csv", ".parquet"):
+            job.columns.require_table()
+        started = time.monotonic()
+        try:
+            with files.new_files(parent or ".") as staging, TemporaryFile(dir=staging) as results:
+                job.predict(load, results)
+                changed = tables.WRITERS[suffix](staging / name, job.columns, job.chunks(results))
+                require_new_table(to)
+        except (OSError, pa.ArrowException) as error:
+            advice = getattr(error, "advice", "name a place with room") if isinstance(error, OSError) else "try .jsonl"
+            raise RunError(f"The predictions cannot be written: {reason(error)}.", where=to, advice=advice) from error
+    if changed:
+        cells = f"{changed:,} cells have" if changed > 1 else "1 cell has"
+        what = f"{cells} got an apostrophe in front, so that a spreadsheet runs no formula."
+        _warn(f"{what} A .jsonl or .parquet file keeps every cell as it is")
+    *others, last = job.added.values()
+    added = f"columns {', '.join(others)} and {last}" if others else f"column {last}"
     seconds = time.monotonic() - started
-    plain_console().print(f"{job.count:,} rows with the {added}, by step {job.step}, in {seconds:.0f} s: {to}")
+    rows = f"{job.count:,} rows" if job.count > 1 else "1 row"
+    plain_console().print(f"{rows} with the {added}, by step {job.step}, in {seconds:.0f} s: {to}", emoji=False)
 
 
-def predict_rows(run: str, rows: str | list[Any], step: int | None, overrides: Sequence[str]) -> list[Cells]:
-    """Return the rows of a data set or of a list, each with its prediction. A text stands for a row's only column."""
-    job = _Job(run, "runs", overrides, step)
-    if isinstance(rows, str):
-        job.read(rows)
-    elif rows:
-        job.take(rows)
-    return list(job.rows()) if rows else []
+def predict_rows(
+    run: str,
+    rows: str | list[Any],
+    step: int | None,
+    overrides: Sequence[str],
+    *,
+    column: str | dict[str, str] | None = None,
+    load: Load = Predictor,
+) -> list[Cells]:
+    """Return the rows of a data set or of a list, each with its prediction. A text stands for a row's only column.
+
+    Args:
+        column: The column with the model's only input, or the column of each input by the name that the model reads.
+    """
+    named = [column] if isinstance(column, str) else [f"{name}={own}" for name, own in (column or {}).items()]
+    with _opened(run, "runs", overrides, step, named, tables.Columns()) as job, TemporaryFile() as results:
+        if isinstance(rows, str):
+            job.read(rows)
+        elif rows:
+            job.add([given_rows.of_program(rows, job.inputs)])
+        else:
+            return []
+        job.predict(load, results)
+        return [{_plain(name): cell for name, cell in row.items()} for row in tables.joined(job.chunks(results))]
+
+
+def _plain(name: Any) -> Any:
+    return str(name) if isinstance(name, str) else name
+
+
+@contextmanager
+def _opened(
+    run: str, output_dir: str, overrides: Sequence[str], step: int | None, named: Sequence[str], columns: tables.Columns
+) -> Iterator[_Job]:
+    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+
+    def choose(ledger: Ledger) -> int | None:
+        return step_to_load(folder, config, ledger.next_step, step, ledger.floor)
+
+    with held_step(folder, config, ledger, choose) as (held, chosen):
+        yield _Job((folder, config, held), chosen, Inputs(forms_of(folder, config, held), named), columns)
 
 
 class _Job:
-    """Goes through rows twice: first to find their columns and their number, and then with the model.
+    """Goes through rows three times: to find their columns and their number, with the model, and to write them.
 
     Attributes:
-        types: The columns of the result.
-        added: The names of those that the rows lack.
+        added: The name of each new column, by the field of `Prediction` that it has.
     """
 
-    def __init__(self, run: str, output_dir: str, overrides: Sequence[str], step: int | None) -> None:
-        self._run = folder, config, ledger = open_run(run, output_dir, overrides=overrides)
-        step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
-        require_step(ledger, step)
-        self.step = ledger.next_step if step is None else step
-        self._forms = forms_of(folder, config, ledger)
-        self._sources: list[tuple[Form, Callable[[], Iterable[Row]]]] = []
-        self.types: dict[str, Any] = {}
-        self.added: list[str] = []
+    def __init__(
+        self, run: tuple[RunFolder, RunConfig, Ledger], step: int, inputs: Inputs, columns: tables.Columns
+    ) -> None:
+        self._run = run
+        self._given: list[Given] = []
+        self.step = step
+        self.inputs = inputs
+        self.columns = columns
+        self.added: dict[str, str] = {}
         self.count = 0
 
     def read(self, path: str) -> None:
         """Take the rows of a file, a folder, a pattern or a data set of the hub."""
-        first = self._forms[0]
         data_files = find_files(path, warn=_warn)
-        for file in data_files:
+        self.add([given_rows.of_file(file, self.inputs) for file in data_files])
+        self.columns.has_mark = given_rows.has_byte_order_mark(data_files[0])
 
-            def rows(warn: Callable[[str], None] = lambda _: None, file: files.File = file) -> Iterator[Row]:
-                return read_whole_rows(file, first.columns, first.task.classifies, warn)
-
-            self._add(file.path, rows(_warn), rows)
-        if len(data_files) == 1:
-            self.types |= arrow_types(data_files[0])
-        self._add_columns()
-
-    def take(self, given: list[Any]) -> None:
-        """Take the rows of a program."""
-        names = self._forms[0].columns
-        rows: list[Row] = []
-        for number, row in enumerate(given, start=1):
-            place = f"rows, row {number}"
-            if isinstance(row, str) and len(names) == 1:
-                row = {names[0]: row}
-            elif not isinstance(row, dict):
-                row = BadRow(DataError(f"The row is {short(row)}, and not a dict of its columns.", where=place))
-            rows.append((row, place))
-        self._add("rows", rows, lambda: rows)
-        self._add_columns()
-
-    def _add(self, name: str, rows: Iterable[Row], again: Callable[[], Iterable[Row]]) -> None:
-        names: set[str] = set()
-        before = self.count
+    def add(self, given: list[Given]) -> None:
+        """Take rows, and name the new columns."""
+        self._given = given
         with printing_progress(is_hidden=False):
-            for chunk in tables.chunks_of(cells for cells, _ in with_progress(rows, f"reading {name}")):
-                tables.widen(self.types, chunk)
-                names.update(*chunk)
-                self.count += len(chunk)
-        if self.count == before:
-            raise DataError("There are no rows.", where=name, advice="A table begins with the names of its columns.")
-        self._sources.append((self._form_for(sorted(names), name), again))
-
-    def _form_for(self, names: Collection[str], where: str) -> Form:
-        form = next((form for form in self._forms if form.fits(names)), None)
-        if form is None:
-            missing = next(name for name in self._forms[0].columns if find_column(names, name) is None)
-            what = f"There is no column {missing!r}; there are {shorten(list(map(short, names))) or 'none'}."
-            raise DataError(what, where=with_submitted_names(where), advice=f"Rename the model's input to {missing}.")
-        return form
-
-    def _add_columns(self) -> None:
-        form, _ = self._sources[0]
-        if any((other.kind == "completion") != (form.kind == "completion") for other, _ in self._sources):
+            for rows in given:
+                rows.survey(self.inputs, self.columns, _warn)
+                self.count += rows.count
+        form = given[0].form
+        if any((rows.form.kind == "completion") != (form.kind == "completion") for rows in given):
             raise DataError("Some files have choices, and others only prompts.", advice="Predict each kind by itself.")
-        label = pa.string() if form.task.classifies else pa.int64()
-        added = {"prediction": label, "probability": pa.float64()}
         if form.kind == "completion":
-            added = {"completion": pa.string()}
-        elif getattr(form.task, "multi_label", False):
-            added = {name: pa.list_(kind) for name, kind in added.items()}
-        while not added.keys().isdisjoint(name.lower() for name in self.types):
-            added = {f"model_{name}": kind for name, kind in added.items()}
-        self.added = list(added)
-        self.types |= added
+            self._add_columns(value=("completion", pa.string()))
+            return
+        kinds = [pa.string() if form.task.classifies else pa.int64(), pa.float64()]
+        label, number = map(pa.list_, kinds) if getattr(form.task, "multi_label", False) else kinds
+        self._add_columns(value=("prediction", label), probability=("probability", number))
 
-    def rows(self) -> Iterator[Cells]:
-        """Yield the rows of the result. One without a prediction is named in a warning, and gets nulls."""
-        predictor = Predictor(*self._run, self.step)
-        results = (result for form, rows in self._sources for result in predictor.predict(form, rows()))
-        counts = Counter[bool]()
+    def _add_columns(self, **columns: tuple[str, Any]) -> None:
+        taken = {str(name).lower() for name in self.columns.types}
+        prefix = ""
+        while any(prefix + name in taken for name, _ in columns.values()):
+            prefix += "model_"
+        for field, (name, kind) in columns.items():
+            self.added[field] = prefix + name
+            self.columns.add(prefix + name, kind)
+
+    def predict(self, load: Load, results: IO[bytes]) -> None:
+        """Write each row's `Prediction` to a temporary file. A row without one is named in a warning, and gets None."""
+        predictor = load(*self._run, self.step)
+        answers = (result for rows in self._given for _, result in predictor.predict(rows.form, rows.inputs()))
+        counts = Counter[str]()
+        advised = set()
         with printing_progress(is_hidden=False):
-            for (cells, _), result in with_progress(results, "predicting", share=lambda done: done / self.count):
-                counts[isinstance(result, DataError)] += 1
-                if isinstance(result, DataError):
-                    _warn(f"{result.where}: {result.what} The row has no {self.added[0]}.")
-                    yield cells | dict.fromkeys(self.added)
-                else:
-                    yield cells | dict(zip(self.added, result, strict=False))
-        if not counts[False]:
+            for answer in with_progress(answers, "predicting", share=lambda done: done / self.count):
+                if isinstance(answer, DataError):
+                    counts["failed"] += 1
+                    if counts["failed"] <= _NAMED_ROWS:
+                        advice = f" {answer.advice}" if answer.advice and answer.advice not in advised else ""
+                        _warn(f"{answer.where}: {answer.what} The row has no {self.added['value']}.{advice}")
+                        advised.add(answer.advice)
+                pickle.dump(None if isinstance(answer, DataError) else answer, results)
+                counts["all"] += 1
+        if counts["all"] != self.count:
+            raise _changed()
+        if counts["failed"] == self.count:
             raise DataError("No row can be predicted.", advice="The warnings above say why.")
-        if counts[True]:
-            _warn(f"{counts[True]:,} of {counts.total():,} rows have no {self.added[0]}")
+        if counts["failed"]:
+            _warn(f"{counts['failed']:,} of {self.count:,} rows have no {self.added['value']}")
+
+    def chunks(self, results: IO[bytes]) -> Iterator[tables.Extended]:
+        """Yield the rows with what `predict` has written."""
+        results.seek(0)
+        predictions: Iterator[Prediction | None] = (pickle.load(results) for _ in range(self.count))
+        for rows in self._given:
+            left = rows.count
+            for chunk in rows.chunks(self.columns.has_types):
+                left -= len(chunk)
+                if left < 0:
+                    break
+                own = list(islice(predictions, len(chunk)))
+                yield chunk, {name: [one and getattr(one, field) for one in own] for field, name in self.added.items()}
+            if left:
+                raise _changed()
+
+
+def _changed() -> DataError:
+    return DataError("The rows have changed while they were read.", advice="Try again once their file is complete.")
 
 
 def _warn(text: str) -> None:

@@ -10,8 +10,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.programs.capped import read_capped
+from zoray._core.data.readers import columnar
 from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW
 from zoray._core.data.source import find_files, read_rows
+from zoray.errors import DataError
 
 RUN = "model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: t}\n"
 
@@ -75,3 +77,23 @@ def test_a_large_array_is_read_in_little_memory(tmp_path, start, end):
     finally:
         tracemalloc.stop()
     assert count == 4000 and peak < (tmp_path / "a.json").stat().st_size * 0.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("length", "rows", "what"), [(8_500_000, 60, "8,000,000"), (100_000, 200_000, "expands")])
+def test_a_text_that_parquet_stores_once_is_decoded_for_few_rows(tmp_path, monkeypatch, length, rows, what, is_nested):
+    texts = pa.DictionaryArray.from_arrays(pa.array([None, 0] + [1] * rows, pa.int32()), ["short", "a" * length])
+    if is_nested:
+        texts = pa.ListArray.from_arrays([0, *range(len(texts) + 1)], pa.StructArray.from_arrays([texts], ["content"]))
+    options = {"compression": "none", "store_schema": False, "dictionary_pagesize_limit": 1 << 26}
+    pq.write_table(pa.table({"text": texts}), tmp_path / "a.parquet", **options)
+    slices = columnar._slices
+
+    def checked(batch, *place):
+        assert batch.nbytes < 10 * MAX_ROW
+        return slices(batch, *place)
+
+    monkeypatch.setattr(columnar, "_slices", checked)
+    with pytest.raises(DataError, match=what):
+        list(columnar.read_batches(str(tmp_path / "a.parquet")))

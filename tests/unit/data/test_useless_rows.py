@@ -4,7 +4,7 @@ import csv
 import json
 
 import pytest
-from transformers import AutoTokenizer
+from transformers import AutoTokenizer, BertConfig, BertTokenizer
 
 from actors._internal.worker.redaction import redaction_for
 from launch._internal.preparing.preview import preview
@@ -181,3 +181,26 @@ def test_answers_shows_the_prompts_of_an_encoder_decoder(tmp_path, capsys):
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("wrong: '")]
     first_words = {json.loads(row)["text"].split()[0] for row in (tmp_path / "eval.jsonl").read_text().splitlines()}
     assert line.split()[1][1:] in first_words
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("text", "share"), [("ดี มาก ok", "50%"), ("all is well", None)])
+def test_texts_that_the_tokenizer_does_not_know_are_counted(tmp_path, capsys, text, share):
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "all", "is", "well", "ok", "a", "b"]
+    tokenizer = BertTokenizer(vocab={word: number for number, word in enumerate(words)})
+    tokenizer.save_pretrained(tmp_path / "bert")
+    BertConfig(vocab_size=len(words)).save_pretrained(tmp_path / "bert")
+    rows = [{"text": f"{text} {label}", "label": label} for label in "abab"]
+    config = load(run_file(tmp_path, rows, {"kind": "classification"}, model=str(tmp_path / "bert")))
+    warnings = [warning[:3] for warning in load_task(config, tokenizer).warnings if "[UNK]" in warning]
+    assert warnings == ([share] if share else [])
+
+
+@pytest.mark.parametrize(
+    "task", [{}, {"kind": "classification"}, {"kind": "classification", "label_column": ["a", "b"]}]
+)
+def test_a_column_for_each_label_is_refused_with_the_way_to_train_several(tmp_path, task):
+    rows = [{"comment": f"lamp {number}", "late": number % 2, "broken": number // 2} for number in range(4)]
+    with pytest.raises((ConfigError, DataError), match="as a list in one column"):
+        keys = task and task | {"text_column": "comment"}
+        load_task(load(run_file(tmp_path, rows, keys, "rows.csv")), TOKENIZER)

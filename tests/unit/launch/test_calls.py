@@ -31,7 +31,7 @@ from launch._internal.stored.code import replaying
 from launch._internal.stored.summary import stored_status
 from tests.support.paths import MODEL
 from zoray._core.config.load import RunFile
-from zoray._core.data.readers.columnar import class_names, read_parquet
+from zoray._core.data.readers.columnar import class_names, read_columnar
 from zoray._core.recipe import make_recipe
 from zoray._core.run.folder import RunFolder
 from zoray._core.user_code import pickles
@@ -62,7 +62,7 @@ def stored_rewards(*functions):
 def rows_in(path):
     if path.suffix == ".jsonl":
         return [json.loads(line) for line in path.read_text().splitlines()]
-    return list(read_parquet(str(path), (), print))
+    return list(read_columnar(str(path), (), print))
 
 
 @pytest.mark.parametrize("form", [list, pd.DataFrame, pa.Table.from_pylist])

@@ -26,7 +26,7 @@ def test_an_amount_of_memory_is_read_whole_or_refused():
 
 def test_json_lines_have_null_for_nan_and_keep_all_else(tmp_path):
     row = {"a": [math.nan, {"b": -math.inf}], "text": "NaN é \udce9", "day": date(2026, 1, 31), "id": 2**70}
-    WRITERS[".jsonl"](tmp_path / "rows", {}, [row])
+    WRITERS[".jsonl"](tmp_path / "rows", None, [([row], {})])
     assert json.loads((tmp_path / "rows").read_text()) == row | {"a": [None, {"b": None}], "day": "2026-01-31"}
 
 

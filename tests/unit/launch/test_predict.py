@@ -107,7 +107,7 @@ def test_rows_keep_their_columns_and_their_order_in_all_formats(to, run, zoray, 
 
 GOOD_JSON = b'{"text": "film is good"}'
 BAD_FILES = {
-    "in.csv": (b"id,text", b"0,film is good", [b"1,a,b", b'2,"open', b"3,", b"4,caf\xe9", b'5,"a"b', b"6"]),
+    "in.csv": (b"id,text", b"0,film is good", [b"1,a,b", b'2,"open', b"3,", b'5,"a"b', b"6"]),
     "in.jsonl": (
         None,
         GOOD_JSON,

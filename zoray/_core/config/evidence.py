@@ -17,6 +17,7 @@ from zoray._core.data.chat.turns import MESSAGES, ROLES
 from zoray._core.data.class_labels.label_sets import SEPARATORS
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
+from zoray._core.data.readers.missing_column import IN_ONE_COLUMN, flag_columns
 from zoray._core.data.source import CONTINUED, class_names, read_rows
 from zoray._core.data.unused import is_bookkeeping, is_media, is_token_column
 from zoray._core.schema.prompt import columns, syntax_error
@@ -170,6 +171,8 @@ def advice_for_unknown(sample: Sample) -> str | None:
         return f"For preferences, rename the columns {' and '.join(pair)} to chosen and rejected."
     if sample.column("label"):
         return "For a classification, name the text in task.text_column, and a second one in task.text_pair_column."
+    if len(flags := flag_columns(sample.rows)) > 1 and not prompt:
+        return f"The columns {shorten(flags)} look like labels. {IN_ONE_COLUMN}"
     if (chat := sample.column(*CHATS)) and isinstance(sample.cells[chat], list):
         return f"The column {chat} needs one list of messages in each row, each with its role. {MESSAGES}"
     if prompt and not sample.column(*COMPLETIONS):

@@ -18,6 +18,7 @@ from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, 
 from zoray._core.config.other_trainers.zeroth_order import rule_in_context
 from zoray._core.config.recognize import KINDS
 from zoray._core.config.yaml12 import Document, Keys
+from zoray._core.data.readers.missing_column import IN_ONE_COLUMN
 from zoray._core.lookup.registry import OPTIMIZERS, TASKS, TRAINABLES
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
@@ -123,6 +124,8 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
         case "model_type" if keys == ("task",) and isinstance(value, str):
             keys_to_give = "Name the data in task.train, and a known data set's prompt in task.template."
             return f"task is {value!r}; it must have keys.", where, keys_to_give
+        case "string_type" if keys == ("task", "label_column") and isinstance(value, list):
+            return f"{name} is {value!r:.60}; it must be the name of one column.", where, IN_ONE_COLUMN
         case "union_tag_not_found":
             return f"The key {name}.kind is missing.", where, f"Use one of {KINDS}."
         case "union_tag_invalid":

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import csv
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,7 +18,7 @@ from typing import Any
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
 from zoray._core.data.readers import columnar
-from zoray._core.data.readers.bad_rows import BadRow, keeping_bad_rows
+from zoray._core.data.readers.bad_rows import keeping_bad_rows
 from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
     HEADER_ROWS,
@@ -65,19 +64,16 @@ READERS: dict[str, Callable[[str, Sequence[str], Warn], Iterator[Cells]]] = {
     ".json": read_json,
     ".csv": read_delimited,
     ".tsv": read_delimited,
-    ".parquet": columnar.read_parquet,
-    ".arrow": columnar.read_arrow,
-    ".feather": columnar.read_arrow,
+    ".parquet": columnar.read_columnar,
+    ".arrow": columnar.read_columnar,
+    ".feather": columnar.read_columnar,
     ".xlsx": read_workbook,
     ".xlsm": read_workbook,
     ".txt": read_text,
 }
-_COLUMNAR = (".parquet", ".arrow", ".feather")
+COLUMNAR = (".parquet", ".arrow", ".feather")
 _DOUBTFUL_STARTS = " \t\n\v\f\r\x1c\x1d\x1e\x1f[({"
 """First characters of a cell that may be blank, or a list that was written as text."""
-
-_NOT_UTF_8 = re.compile("[\udc80-\udcff]")
-"""What `surrogateescape` makes of a byte that cannot be decoded."""
 
 _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "text": ((str,), "text"),
@@ -158,10 +154,10 @@ def read_rows(
     kinds = tuple(columns.items())
     for file in files:
         # Other readers find the header by the columns, and return all of them anyway.
-        wanted = [] if others and suffix(file.path) in _COLUMNAR else list(columns)
+        wanted = [] if others and suffix(file.path) in COLUMNAR else list(columns)
         prefix = f"{file.path}, row "
-        with _reading(file):
-            if see and wanted and suffix(file.path) in _COLUMNAR:
+        with reading(file):
+            if see and wanted and suffix(file.path) in COLUMNAR:
                 see(dict.fromkeys(columnar.schema_of(file.path).names, True))
             for number, row in _numbered_rows(file.path, wanted, warn, keep_empty):
                 if see:
@@ -190,8 +186,8 @@ def read_rows(
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)
 
 
-def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, warn: Warn) -> Iterator[Row]:
-    """Yield every row of a file with all its cells, unchecked. One that cannot be parsed is a `BadRow`.
+def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, warn: Warn) -> Iterator[Cells]:
+    """Yield every row of a text file or a workbook with all its cells, unchecked. A `BadRow` has what could be read.
 
     Args:
         wanted: Columns by which the header is found.
@@ -200,37 +196,21 @@ def read_whole_rows(file: File, wanted: Sequence[str], is_table: bool, warn: War
     Raises:
         DataError: The file as a whole cannot be read.
     """
-    path = file.path
-    kind = suffix(path)
+    read = read_delimited if suffix(file.path) == ".txt" and is_table else _below_header
 
-    def rows() -> Iterator[Row]:
-        with _reading(file):
-            if kind in _COLUMNAR:
-                of_file = with_json_values(READERS[kind](path, [], warn), path)
-            elif kind == ".txt" and is_table:
-                of_file = read_delimited(path, wanted, warn)
-            else:
-                of_file = _below_header(path, list(wanted), warn)
-            for number, row in enumerate(of_file, start=1):
+    def rows() -> Iterator[Cells]:
+        with reading(file):
+            for row in read(file.path, list(wanted), warn):
                 row.pop(CONTINUED, None)
-                place = f"{path}, row {number}"
-                if any(isinstance(cell, str) and _NOT_UTF_8.search(cell) for cell in row.values()):
-                    row = BadRow(DataError("The row is not UTF-8.", where=place), row)
-                yield row, place
+                yield row
 
     return keeping_bad_rows(rows())
-
-
-def arrow_types(file: File) -> dict[str, Any]:
-    """Return the type that a file declares for each column whose cells `read_whole_rows` leaves as they are."""
-    schema = columnar.schema_of(file.path) if suffix(file.path) in _COLUMNAR else ()
-    return {field.name: field.type for field in schema if "arrow.json" not in str(field.type)}
 
 
 def _numbered_rows(path: str, wanted: list[str], warn: Warn, keep_empty: bool) -> Iterator[tuple[int, Cells]]:
     """Return the rows that are not empty. NaN, which pandas has for an empty cell, is null."""
     rows = _below_header(path, wanted, warn)
-    if suffix(path) in _COLUMNAR:
+    if suffix(path) in COLUMNAR:
         rows = with_json_values(rows, path)
     if READERS[suffix(path)] in (read_delimited, read_workbook, read_text):  # these leave out other empty rows
         return enumerate((row for row in rows if keep_empty or type(row) is not EmptyRow), start=1)
@@ -266,8 +246,6 @@ def _below_header(path: str, wanted: list[str], warn: Warn) -> Iterator[Cells]:
     rows = reader(path, wanted, warn)
     try:
         first = list(islice(rows, 1))
-        if first and isinstance(first[0], BadRow):
-            return chain(first, rows)
     except DataError:
         guessed = guess_columns(path)
         if not guessed:
@@ -286,8 +264,8 @@ def class_names(files: list[File], column: str) -> list[str] | None:
     """
     names = None
     for file in files:
-        with _reading(file):
-            own = columnar.class_names(file.path, column) if suffix(file.path) in _COLUMNAR else None
+        with reading(file):
+            own = columnar.class_names(file.path, column) if suffix(file.path) in COLUMNAR else None
         if names and own and own != names:
             what = f"The file numbers the classes as {short(own, 80)}, and another as {short(names, 80)}."
             raise DataError(what, where=f"{file.path}, column {column}", advice="Give all files the same ClassLabel.")
@@ -296,7 +274,7 @@ def class_names(files: list[File], column: str) -> list[str] | None:
 
 
 @contextmanager
-def _reading(file: File) -> Iterator[None]:
+def reading(file: File) -> Iterator[None]:
     """Turn the errors of formats and object stores into a DataError."""
     try:
         yield

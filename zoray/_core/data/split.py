@@ -8,7 +8,7 @@ from typing import Any
 from zoray._core.data import DataConfig
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.encoders.useless_rows import counting_faults
+from zoray._core.data.encoders.useless_rows import counting_faults, counting_unknown
 from zoray._core.data.parallel import Encode
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.readers.columns import Warn
@@ -72,6 +72,7 @@ class Split:
         """Warn of useless rows and of the chat template, and make the encoder's last pass over the examples."""
         if not self.held_out:
             examples = _warning_of_template(iter(examples), encoder, warn)
+        examples = counting_unknown(examples, encoder.tokenizer, warn, self.held_out)
         return encoder.finish(counting_faults(examples, warn, self.held_out))
 
     def check_label_words(self, distinct: int, total: int) -> None:

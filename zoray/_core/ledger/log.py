@@ -216,14 +216,26 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def fill_from(self, source: Ledger) -> None:
         """Copy all commits of a ledger with the same header into this empty one, and check them on the way."""
-        if source.floor:
-            self._rewrite(source.floor, self._offsets[-1:], lambda: None)
+        self._fill(source, source.floor, source.next_step)
+
+    def excerpt(self, folder: Path, floor: Floor | None, stop: int) -> Ledger:
+        """Copy the commits before `stop` into an empty folder, as a ledger with this floor, and open it for reading."""
+        (folder / "commits.bin").write_bytes(self.stored_header)
+        with Ledger.open(folder, writable=True) as copy:
+            copy._fill(self, floor, stop)
+        copy = Ledger.open(folder, quick=True)
+        copy.header = self.header  # whoever has opened the ledger may have upgraded it
+        return copy
+
+    def _fill(self, source: Ledger, floor: Floor | None, stop: int) -> None:
+        if floor:
+            self._rewrite(floor, self._offsets[-1:], lambda: None)
         with self._writing("the ledger is not copied"), self.path.open("ab") as file:
-            for commit in source.commits(source.first_step):
+            for commit in source.commits(self.first_step, stop):
                 self._offsets.append(self._offsets[-1] + file.write(commit.encode()))
             file.flush()
             flush_to_disk(file.fileno())
-        self.head = source.head
+        self.head = source.hash_before(self.next_step)
 
     def cut(self, step: int) -> None:
         """Permanently remove the commits of `step` and all later steps."""

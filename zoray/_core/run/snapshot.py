@@ -359,10 +359,7 @@ def load_floor(replica: Replica, ledger: Ledger, goal: int) -> None:
     step = min(goal, ledger.floor_step)
     if ledger.floor is None or replica.step >= step:
         return
-    if step not in ledger.floor.digests:
-        what = f"Step {goal} is out of reach: the run is compacted up to step {ledger.floor_step}."
-        advice = f"give a step from {ledger.floor_step} to {ledger.next_step}, or one whose snapshot is kept"
-        raise RunError(what, where=str(ledger.path), advice=advice)
+    require_reach(ledger, goal)
     digest = ledger.floor.digests[step]
     try:
         _load(ledger.floor_folder, replica, step, digest)
@@ -372,6 +369,14 @@ def load_floor(replica: Replica, ledger: Ledger, goal: int) -> None:
         what = f"The snapshot of step {step}, which stands in for dropped commits, cannot be used: {error}"
         advice = "if the run was compacted meanwhile, try again; otherwise `zoray verify` says what is left of it"
         raise SnapshotError(what, where=ledger.floor_folder, advice=advice) from error
+
+
+def require_reach(ledger: Ledger, step: int) -> None:
+    """Raise a `RunError` if a compacted ledger has neither the commits of a step nor its snapshot."""
+    if ledger.floor and 0 < step < ledger.floor.step and step not in ledger.floor.digests:
+        what = f"Step {step} is out of reach: the run is compacted up to step {ledger.floor_step}."
+        advice = f"give a step from {ledger.floor_step} to {ledger.next_step}, or one whose snapshot is kept"
+        raise RunError(what, where=str(ledger.path), advice=advice)
 
 
 def load_weights(replica: Replica, ledger: Ledger, snapshots: str, step: int) -> bool:

@@ -254,8 +254,15 @@ def local_folder(path: str, unneeded: Container[str] = ()) -> Iterator[Path]:
     if not is_uri(path):
         yield Path(path)
         return
-    with _temporary_folder(cache_root()) as folder:
+    with scratch_folder() as folder:
         download([file for file in list_files(path) if file.name not in unneeded], folder)
+        yield folder
+
+
+@contextmanager
+def scratch_folder() -> Iterator[Path]:
+    """Yield a temporary folder in the cache. If this process is killed, a later one deletes it."""
+    with _temporary_folder(cache_root()) as folder:
         yield folder
 
 

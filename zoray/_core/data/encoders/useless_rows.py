@@ -38,6 +38,9 @@ _ADVICE = {
     EMPTY_CHOICE: _SAYS_NOTHING.removesuffix("."),
 }
 
+_MOST_UNKNOWN = 0.1
+"""Share of the tokens that may be unknown without a warning. One such token can stand for a whole sentence."""
+
 _BLANK_VALUE = re.compile(r""":\s*(["'](\s|\\[nrt])*["']|None|null|\[\])""")
 """Pattern of an empty value. Only chats with one are parsed here, before the rows are spread over processes."""
 
@@ -92,6 +95,28 @@ def _listed(causes: Counter[str]) -> str:
 
 def _advice(fault: str, causes: Counter[str]) -> str:
     return _ADVICE[fault] + (", or raise task.max_length." if SAME_AFTER_CUT in causes else ".")
+
+
+def counting_unknown(examples: Iterable[Example], tokenizer: Any, warn: Warn, held_out: bool) -> Iterator[Example]:
+    """Yield the examples unchanged, and warn if the tokenizer does not know much of their text."""
+    unknown = tokenizer.unk_token_id
+    if unknown in (None, tokenizer.bos_token_id, tokenizer.eos_token_id, tokenizer.pad_token_id):
+        yield from examples
+        return
+    counts = Counter[int]()
+    try:
+        for number, example in enumerate(examples):
+            if number < 1000 or number % 100 == 0:
+                counts.update(example.get("tokens", ()))
+            yield example
+    finally:
+        total = counts.total() - sum(counts[token] for token in set(tokenizer.all_special_ids) - {unknown})
+        if counts[unknown] > _MOST_UNKNOWN * total:
+            warn(
+                f"{counts[unknown] / total:.0%} of the tokens of the {'held-out' if held_out else 'training'} rows are "
+                f"{tokenizer.unk_token}: the tokenizer does not know these texts, so the model cannot read them. Take "
+                "a model for their language, or a multilingual one."
+            )
 
 
 def counting_empty(rows: Iterator[Row], column: str, has_prompt: bool, warn: Warn) -> Iterator[Row]:

@@ -11,6 +11,10 @@ from zoray.errors import DataError
 _T = TypeVar("_T")
 
 KEEPS_BAD_ROWS = ContextVar("keeps_bad_rows", default=False)
+"""Whether the rows are read to be written again, so that no row and no cell may be lost."""
+
+UNPARSED = "unparsed"
+"""Column with the text of a line of JSON that is no row."""
 
 
 class BadRow(dict[str, Any]):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import zip_longest
@@ -20,6 +21,9 @@ Warn = Callable[[str], None]
 
 HEADER_ROWS = 20
 """Number of rows at the top of a table among which the header is looked for."""
+
+_MOST_SURPLUS = 100
+"""Number of columns that a row may add to its table. The last one takes all further cells."""
 
 REMOVE_FENCES = "Remove the lines with ``` around the data."
 
@@ -40,6 +44,33 @@ COMMON_COLUMNS = (
 
 class EmptyRow(Cells):
     """The row `""` of a table with one column. Unlike a blank line, somebody has written it."""
+
+
+class Heading(str):
+    """The name of a column, which no other column of its table has. `written` is its cell in the header."""
+
+    written: str
+
+
+def headings(header: Sequence[str]) -> list[str]:
+    """Return a `Heading` for each cell of a header. Empty and repeated ones are named as pandas does."""
+    names = [clean_name(cell) for cell in header]
+    taken = set(names)
+    seen = Counter[str]()
+    unique: list[str] = []
+    for index, (name, cell) in enumerate(zip(names, header, strict=True)):
+        stem = name or f"Unnamed: {index}"
+        is_first = name and not seen[name]
+        own = stem
+        while not is_first and own in taken:
+            own = f"{stem}.{max(seen[stem], 1)}"
+            seen[stem] += own in taken
+        seen[name] += 1
+        taken.add(own)
+        heading = Heading(own)
+        heading.written = cell.strip("\ufeff")
+        unique.append(heading)
+    return unique
 
 
 def find_column(names: Collection[str], wanted: str) -> str | None:
@@ -103,21 +134,34 @@ def table_rows(
     columns: Sequence[str],
     place: Callable[[], str],
     warn: Warn,
+    delimiter: str | None = None,
 ) -> Iterator[Cells]:
     """Yield the rows under a header, without blank ones (but for an `EmptyRow`) and repetitions of the header.
 
+    Within `keeping_bad_rows`, each cell has a column of its own, also if that has no name or a repeated one.
+
     Args:
+        rows: The cells of each row. A `BadRow` has them as its values.
         columns: Columns that will be read; all if empty.
         place: Function that returns the place of the row that was read last.
+        delimiter: What separates the cells. None for a sheet, in which a surplus cell has shifted no other.
 
     Raises:
         DataError: A column is there twice, or a row has more cells than the header.
     """
     names = [clean_name(name) for name in header]
-    read = names if KEEPS_BAD_ROWS.get() else columns or names
-    if repeated := [name for name in read if name and names.count(name) > 1]:
-        what = f"Several columns are named {repeated[0]!r}."
-        raise DataError(what, where=place(), advice="Rename all but one.")
+    keeps_all = KEEPS_BAD_ROWS.get()
+    counts = Counter(names)
+    if not keeps_all and (repeated := [name for name in columns or names if name and counts[name] > 1]):
+        raise repeated_column(repeated[0], place())
+    with_surplus = headings([*header, *[""] * _MOST_SURPLUS]) if keeps_all else names
+    keys = with_surplus[: len(names)]
+
+    def by_position(row: list[str]) -> Cells:
+        last = len(with_surplus) - 1
+        cells = [*row[:last], (delimiter or ",").join(row[last:])] if len(row) > last else row
+        return dict(zip_longest(with_surplus[: max(len(names), len(cells))], cells))
+
     normalized = [normalized_name(name) for name in names if name]
     # Rows are compared with the header only if one cell looks like a name: most rows do not.
     first_named = next((index for index, name in enumerate(names) if name), 0)
@@ -126,12 +170,12 @@ def table_rows(
     warned = False
     for row in rows:
         if isinstance(row, BadRow):
-            yield row
+            yield BadRow(row.error, by_position(list(row.values())))
             continue
         first = row[first_named].strip() if len(row) > first_named else ""
         if not first and not any(map(str.strip, row)):
             if row == [""] and len(names) == 1:
-                yield EmptyRow({names[0]: ""})
+                yield EmptyRow({keys[0]: ""})
             continue
         if row == ["```"]:
             raise DataError("The table is in a code block of Markdown.", where=place(), advice=REMOVE_FENCES)
@@ -146,18 +190,28 @@ def table_rows(
                 what = f"This row is a second header, with the columns in another order: {short(row, 80)}."
                 raise DataError(what, where=place(), advice="Put the joined files into one folder, each by itself.")
         if len(row) > len(names):
-            if any(map(str.strip, row[len(names) :])):
-                error = DataError(
-                    f"The row has {len(row)} cells, and the header has {len(names)}: {short(names, 80)}. "
-                    f"It ends in {short(row[len(names) :])}.",
-                    where=place(),
-                    advice="Begin the file with the names of all columns, and put cells that contain the separator "
-                    "in double quotes.",
-                )
-                yield bad_row(error, zip(names, row, strict=False))
+            while len(row) > len(names) and not row[-1].strip():
+                row.pop()
+            if len(row) > len(names):
+                is_shifted = delimiter or not keeps_all
+                yield bad_row(_too_wide(row, names, place()), by_position(row)) if is_shifted else by_position(row)
                 continue
-            del row[len(names) :]
-        yield dict(zip_longest(names, row))
+        yield dict(zip_longest(keys, row))
+
+
+def repeated_column(name: str, where: str) -> DataError:
+    """Return the error for a column that is read, and whose name another column has too."""
+    return DataError(f"Several columns are named {name!r}.", where=where, advice="Rename all but one.")
+
+
+def _too_wide(row: list[str], names: list[str], where: str) -> DataError:
+    return DataError(
+        f"The row has {len(row)} cells, and the header has {len(names)}: {short(names, 80)}. "
+        f"It ends in {short(row[len(names) :])}.",
+        where=where,
+        advice="Begin the file with the names of all columns, and put cells that contain the separator in double "
+        "quotes.",
+    )
 
 
 def short(value: Any, length: int = 40) -> str:

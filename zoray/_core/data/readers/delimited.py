@@ -11,7 +11,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, NamedTuple, Self
 
-from zoray._core.data.readers.bad_rows import BadRow, bad_row
+from zoray._core.data.readers.bad_rows import KEEPS_BAD_ROWS, BadRow, bad_row
 from zoray._core.data.readers.columns import (
     HEADER_ROWS,
     Cells,
@@ -71,7 +71,9 @@ def read_delimited(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Ce
         header = next(records, [])
         if isinstance(header, BadRow):
             raise header.error
-        yield from table_rows(header, records, columns, lines.place, warn)
+        if len(header) == 1 and KEEPS_BAD_ROWS.get():
+            records = _whole_lines(records, lines, warn)
+        yield from table_rows(header, records, columns, lines.place, warn, layout.delimiter)
 
 
 class _Lines:
@@ -116,7 +118,12 @@ class _Lines:
     def shorten_row(self) -> None:
         """Take back all lines of the current row but the first, so that they are read again."""
         self._again.extendleft(reversed(self.of_row[1:]))
+        del self.of_row[1:]
         self.count = self.done + 1
+
+    def text(self) -> str:
+        """Return the current row as the file has it."""
+        return "".join(self.of_row).rstrip("\r\n")
 
     def place(self) -> str:
         first = self.done + 1
@@ -128,7 +135,7 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
     # In prose, a space follows a comma.
     separator = re.compile(re.escape(layout.delimiter) + ("" if layout.spaced else "(?! )"))
     warned = False
-    for row in _parsed(reader, lines):
+    for row in _parsed(reader, lines, layout.delimiter):
         if lines.count > lines.done + 1 and len(row) > 1 and not warned:
             parts = list(filter(str.strip, layout.delimiter.join(row).splitlines()))
             if len(parts) > 1 and all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
@@ -141,7 +148,20 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
         lines.end_row()
 
 
-def _parsed(reader: Iterator[list[str]], lines: _Lines) -> Iterator[list[str] | BadRow]:
+def _whole_lines(records: Iterator[list[str] | BadRow], lines: _Lines, warn: Warn) -> Iterator[list[str] | BadRow]:
+    """Yield the rows of a table with one column. A line that is not one cell by CSV's rules is that cell as a whole."""
+    warned = False
+    for row in records:
+        if isinstance(row, BadRow) or len(row) > 1:
+            if not warned:
+                cause = "a stray quotation mark" if isinstance(row, BadRow) else "a separator"
+                warn(f"{lines.place()} has {cause}. The header names one column, so such a line is read as one text.")
+            warned = True
+            row = [lines.text()]
+        yield row
+
+
+def _parsed(reader: Iterator[list[str]], lines: _Lines, delimiter: str) -> Iterator[list[str] | BadRow]:
     """Yield the reader's rows. A stray quotation mark spoils only the line in which it stands."""
     while True:
         try:
@@ -157,7 +177,7 @@ def _parsed(reader: Iterator[list[str]], lines: _Lines) -> Iterator[list[str] | 
             row = bad_row(error)
         lines.shorten_row()
         row.error.where = lines.place()
-        yield row
+        yield BadRow(row.error, enumerate(lines.text().split(delimiter)))
 
 
 def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from zoray._core.data.readers.bad_rows import bad_row
+from zoray._core.data.readers.bad_rows import UNPARSED, bad_row
 from zoray._core.data.readers.columns import REMOVE_FENCES, Cells, Warn, find_column, short
 from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW, check_depth, row_too_deep, row_too_long
 from zoray._core.data.readers.streams import open_text
@@ -59,7 +59,8 @@ def read_json(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
             if not isinstance(value, dict):
                 advice = 'A row is an object with a key for each column: {"text": ...}.'
                 what = f"This is not an object but {short(value)}."
-                value = bad_row(DataError(what, where=scanner.place(), advice=advice))
+                error = DataError(what, where=scanner.place(), advice=advice)
+                value = bad_row(error, {UNPARSED: json.dumps(value, ensure_ascii=False)})
             yield value
 
 
@@ -77,7 +78,7 @@ def _values(scanner: _Scanner, columns: Sequence[str]) -> Iterator[Any]:
             yield from _wrapped_array(scanner)
             return
         first = bad_row(error)
-        scanner.skip_line()
+        first[UNPARSED] = scanner.take_line()
     if type(first) is dict and not scanner.peek():
         yield from _rows_of_only_object(first, columns, scanner.path)
         return
@@ -90,7 +91,7 @@ def _values(scanner: _Scanner, columns: Sequence[str]) -> Iterator[Any]:
             value = scanner.value()
         except DataError as error:
             value = bad_row(error)
-            scanner.skip_line()
+            value[UNPARSED] = scanner.take_line()
         yield value
 
 
@@ -182,14 +183,18 @@ class _Scanner:
             self._next = match.end()
         return match is not None
 
-    def skip_line(self) -> None:
-        """Pass over the line in which the last value begins."""
+    def take_line(self) -> str:
+        """Pass over the line in which the last value begins, and return it, up to the length of a row."""
         self._next = self._start
+        line = ""
         while (end := self.buffer.find("\n", self._next)) < 0:
+            line += self.buffer[self._next : self._next + MAX_ROW - len(line)]
             self._next = len(self.buffer)
             if not self._read_more():
-                return
+                return line
+        line += self.buffer[self._next : end]
         self._next = end
+        return line[:MAX_ROW].rstrip("\r")
 
     def expect_end(self) -> None:
         if self.peek():

@@ -35,11 +35,18 @@ def row_too_deep(where: str) -> DataError:
 def check_expansion(compressed: int, decompressed: int, path: str) -> None:
     """Refuse a decompression bomb; sizes are in bytes."""
     if decompressed > max(RATIO_FREE_BYTES, MAX_RATIO * compressed):
-        raise DataError(
-            f"The file expands to more than {MAX_RATIO} times its size.",
-            where=path,
-            advice="Real data do not. If you trust the file, write its rows uncompressed, as JSONL or CSV.",
-        )
+        raise expands_too_much(path)
+
+
+def most_repeated(stored: int) -> int:
+    """Return the bytes that a column of Parquet may decode to. Real data repeat long texts, such as a system prompt."""
+    return max(4_000_000_000, 10_000 * stored)
+
+
+def expands_too_much(path: str) -> DataError:
+    """Return the error for a decompression bomb."""
+    advice = "Real data do not. If you trust the file, write its rows uncompressed, as JSONL or CSV."
+    return DataError(f"The file expands to more than {MAX_RATIO} times its size.", where=path, advice=advice)
 
 
 def check_depth(value: Any, place: Callable[[], str]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 from zoray._core.data.readers.columns import Cells, short
@@ -15,7 +15,10 @@ from zoray.errors import DataError
 _Row = TypeVar("_Row")
 
 _OTHER_FORMS = "Rows of another form need a file of their own in task.train."
+_FLAGS = ("0", "1", "0.0", "1.0", "true", "false")
 _TABLE = re.compile(r"\.(csv|tsv|txt|xls[xm])(\.\w+)?, row 1$", re.IGNORECASE)
+
+IN_ONE_COLUMN = "To learn several labels, write each row's labels as a list in one column, and name it label."
 
 
 class _FirstRowLacksColumn(DataError):
@@ -23,6 +26,7 @@ class _FirstRowLacksColumn(DataError):
 
     column = ""
     has_messages = False
+    has_flags = False
 
 
 def no_column(row: Cells, column: str, kind: CellKind, where: str) -> DataError:
@@ -37,7 +41,15 @@ def no_column(row: Cells, column: str, kind: CellKind, where: str) -> DataError:
     error = _FirstRowLacksColumn(what, where=where, advice=_advice(f"Name the right one in {key}", column, where))
     error.column = column
     error.has_messages = "messages" in row
+    error.has_flags = len(flag_columns([row])) > 1
+    if error.has_flags and kind == "label":
+        error.advice = f"{IN_ONE_COLUMN} Otherwise: {error.advice}"
     return error
+
+
+def flag_columns(rows: Sequence[Cells]) -> list[str]:
+    """Return the columns in which all these rows say yes or no, as a table with a column for each label does."""
+    return [name for name in rows[0] if all(str(row.get(name)).lower() in _FLAGS for row in rows)] if rows else []
 
 
 def naming_keys(rows: Iterator[_Row], task: TaskSection) -> Iterator[_Row]:
@@ -53,6 +65,8 @@ def naming_keys(rows: Iterator[_Row], task: TaskSection) -> Iterator[_Row]:
             if error.has_messages and keys == ["prompt"]:
                 change += " ('{messages[:-1]}' for chats with their answers)"
             error.advice = _advice(change, error.column, error.where or "")
+            if error.has_flags and "label_column" in keys:
+                error.advice = f"{IN_ONE_COLUMN} Otherwise: {error.advice}"
         raise DataError(error.what, where=error.where, advice=error.advice) from None
 
 

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import datetime
+import re
 import warnings
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import lru_cache
 from itertools import islice
 from typing import IO, Any
 
+from zoray._core.data.readers.bad_rows import KEEPS_BAD_ROWS
 from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, table_rows, warn_of_title
 from zoray._core.data.readers.folders import split_of
 from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
 from zoray._core.system import files as stores
 from zoray.errors import DataError, shorten
+
+_FORMAT_PART = re.compile(r'"([^"]*)"|\\(.)|\[\$-\w+\]|(.)')
+"""A part of a number format: a quoted text, an escaped character, a locale, or a code."""
 
 
 def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
@@ -40,7 +46,10 @@ def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cel
             if index:
                 warn_of_title(" ".join(sheet.top[0]), path, warn)
             rows = islice(sheet.rows(), index, None)
-            yield from table_rows(next(rows), rows, columns, sheet.place, warn)
+            header = next(rows)
+            while KEEPS_BAD_ROWS.get() and not header[-1]:  # a sheet also stores empty cells that have a style
+                header.pop()
+            yield from table_rows(header, rows, columns, sheet.place, warn)
 
 
 @contextmanager
@@ -83,9 +92,9 @@ class _Sheet:
     def rows(self) -> Iterator[list[str]]:
         """Yield the rows that are not blank, padded to the widest so far: a file leaves out trailing empty cells."""
         width = 0
-        for number, values in enumerate(self._sheet.iter_rows(values_only=True), start=1):
+        for number, cells in enumerate(self._sheet.iter_rows(), start=1):
             self._number = number
-            row = [_text(value) for value in values]
+            row = [_text(cell) for cell in cells]
             if sum(map(len, row)) > MAX_ROW:
                 raise row_too_long(self.place())
             if any(map(str.strip, row)):
@@ -96,7 +105,10 @@ class _Sheet:
         return f"{self._path}, sheet {self.name!r}, row {self._number}"
 
 
-def _text(value: Any) -> str:
+def _text(cell: Any) -> str:
+    value = cell.value
+    if type(value) in (int, float) and value % 1 == 0 and (parts := _around_digits(cell.number_format)):
+        return _padded(int(value), parts)
     if isinstance(value, str):
         from openpyxl.utils.escape import unescape
 
@@ -106,3 +118,24 @@ def _text(value: Any) -> str:
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
     return "" if value is None else str(value)
+
+
+@lru_cache(maxsize=256)
+def _around_digits(number_format: str) -> tuple[str, ...]:
+    """Return the texts around the digits of a format that pads with zeros, as `00000-0000` does; of another, none."""
+    parts = [""]
+    for quoted, escaped, code in _FORMAT_PART.findall(number_format.partition(";")[0]):
+        if code == "0":
+            parts.append("")
+        elif code in "-+() ":  # also if there is none
+            parts[-1] += quoted + escaped + code
+        elif code != "#" or len(parts) > 1:
+            return ()
+    return tuple(parts) if len(parts) > 2 else ()
+
+
+def _padded(number: int, parts: tuple[str, ...]) -> str:
+    digits = str(abs(number)).zfill(len(parts) - 1)
+    first = len(digits) - len(parts) + 2  # the first place takes the digits that have none
+    places = [digits[:first], *digits[first:], ""]
+    return "-" * (number < 0) + "".join(part + place for part, place in zip(parts, places, strict=True))

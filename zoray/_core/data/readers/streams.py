@@ -12,7 +12,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from zoray._core.data.readers.bad_rows import KEEPS_BAD_ROWS
 from zoray._core.data.readers.limits import MAX_RATIO, RATIO_FREE_BYTES, check_expansion
 from zoray._core.data.readers.position import note_position
 from zoray._core.system import files as stores
@@ -43,9 +42,8 @@ def open_text(path: str, newline: str | None) -> Iterator[io.TextIOWrapper]:
     """
     with _open_bytes(path) as stream:
         encoding = _encoding(stream.peek(64), path)
-        errors = "surrogateescape" if KEEPS_BAD_ROWS.get() else "strict"
         try:
-            yield io.TextIOWrapper(stream, encoding, errors, newline)
+            yield io.TextIOWrapper(stream, encoding, newline=newline)
         except UnicodeDecodeError as error:
             raise DataError(
                 f"The file is not {encoding.removesuffix('-sig').upper()}: it has the byte "
