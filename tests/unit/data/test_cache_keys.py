@@ -279,7 +279,7 @@ def test_an_edit_that_keeps_size_and_mtime_is_noticed(monkeypatch, is_large):
     path = Path("train.jsonl")
     status = path.stat()
     while path.stat().st_ctime_ns == status.st_ctime_ns:  # the clock of files is coarse
-        path.write_text(path.read_text().replace('"x"', '"z"'))
+        path.write_text(path.read_text().replace('x"', 'z"'))
         os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
     assert before != outcome(config) == outcome(config, cache=None)
 
