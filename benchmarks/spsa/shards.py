@@ -90,7 +90,7 @@ def train(work: Path, name: str, **keys: Any) -> Ran:
 
 
 def sst2(data: Path) -> dict[str, Any]:
-    """Return the keys of `calibrated` on SST-2 with label words."""
+    """Return the keys of `calibrated` on SST-2 with label words. All kinds of `memory` get passes of one size."""
     task = {
         "kind": "classification",
         "train": str(data / "sst2" / "train.jsonl"),
@@ -98,7 +98,8 @@ def sst2(data: Path) -> dict[str, Any]:
         "prompt": "{sentence} It was",
         "label_words": {0: "terrible", 1: "great"},
     }
-    return {"task": task, "estimator": "spsa", "trainable": "calibrated", "max_steps": 5, "max_eval_samples": 64}
+    keys = {"task": task, "estimator": "spsa", "trainable": "calibrated", "directions_per_pass": 8}
+    return keys | {"max_steps": 5, "max_eval_samples": 64}
 
 
 def speed(work: Path, data: Path, with_ledgers: bool) -> list[Figure]:

@@ -6,7 +6,7 @@ DATA is the folder of data sets. Two processes of one thread run in a network na
 are two replicas (`resident`, `streamed`), or the two shards of one (`zero3`, `pipeline`). The slow link is that
 namespace's loopback at 100 Mbit/s, which both directions share. Bytes are counted there, with their headers.
 
-- steps: the passes of `calibrated` on SST-2 at its defaults, 4 in a step, and also 16. All kinds run the same three
+- steps: the passes of `calibrated` on SST-2, of 8 directions: 4 in a step, and also 16. All kinds run the same three
   steps in turn, after one to warm up.
 - tokens: 24 greedy tokens for 16 prompts, with their prefill, three times in turn, beside one resident process.
 - memory: the start and one pass of `calibrated` on SmolLM2-1.7B. Each process reads a copy of the model that is not in

@@ -14,7 +14,7 @@ import math
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, cast
 
 from typing_extensions import TypeVar
@@ -26,7 +26,7 @@ from zoray._core.forward.shared_prefixes import passes_share_prefixes
 from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
-from zoray._core.gradients.groups import GroupedSpsa, GroupPlan
+from zoray._core.gradients.groups import GroupCodec, GroupedSpsa, GroupPlan
 from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
@@ -38,10 +38,11 @@ from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
 from zoray._core.rollouts.source import Examples, Source
 from zoray._core.schema import RunConfig
 from zoray._core.schema.names import find_part
+from zoray._core.schema.pass_size import divides_groups
 from zoray._core.schema.privacy import private_probe_defaults, with_private_backprop_defaults
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
-from zoray._core.schema.spsa import CRITICAL_DIRECTIONS, found_rate_defaults, rate_warnings
+from zoray._core.schema.spsa import CRITICAL_DIRECTIONS, GROUP, found_rate_defaults, rate_warnings
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.traits import Trait
 from zoray.errors import ConfigError
@@ -380,9 +381,27 @@ class OneSidedRecipes(TwoSidedRecipes):
 
 
 class GroupedRecipes(TwoSidedRecipes):
-    """One loss for each direction, on the batch of its pass."""
+    """One loss for each direction, on the batch of its group."""
 
     plan_class = GroupPlan
+
+    @classmethod
+    def plan(cls, config: RunConfig) -> Plan:
+        plan = super().plan(config)
+        if not (isinstance(plan, GroupPlan) and divides_groups(config)) or GROUP % config.directions_per_pass:
+            return plan
+        return replace(plan, passes_per_group=math.ceil(min(GROUP, config.directions) / config.directions_per_pass))
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> Recipe:
+        recipe = super().recipe(config)
+        plan = recipe.plan
+        if not isinstance(plan, GroupPlan) or plan.passes_per_group == 1:
+            return recipe
+        sizes = {"pass_width": plan.pass_width, "passes_per_group": plan.passes_per_group}
+        return replace(
+            recipe, codec=GroupCodec(**asdict(cast(ScalarCodec, recipe.codec)), epsilon=config.epsilon, **sizes)
+        )
 
     @classmethod
     def estimator(cls, config: RunConfig) -> Spsa:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from actors._internal.reporting.status import counted
 from zoray._core.protocol.membership import Membership
@@ -44,6 +44,13 @@ def unused_gpus(config: RunConfig, free_gpus: float) -> list[str]:
     if config.gpus_per_replica or free_gpus < 1:
         return []
     return [f"this run computes on CPUs, beside {_amount(free_gpus, 'free GPU')}; gpus_per_replica=1 uses GPUs"]
+
+
+def gpu_types(resources: Iterable[str]) -> list[str]:
+    """Return the types of GPU among the names of Ray's resources. A placement group repeats one with a suffix."""
+    return [
+        name.removeprefix(ACCELERATOR) for name in resources if name.startswith(ACCELERATOR) and "_group_" not in name
+    ]
 
 
 def capacity_of(members: Membership) -> int | None:

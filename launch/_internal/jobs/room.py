@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlencode
 
-from actors._internal.reporting.device_count import ACCELERATOR, describe_devices, room_for, unused_gpus
+from actors._internal.reporting.device_count import ACCELERATOR, describe_devices, gpu_types, room_for, unused_gpus
 from zoray._core.schema import RunConfig
 from zoray.errors import ZorayError
 
@@ -30,6 +30,14 @@ def room_notes(config: RunConfig, get: Callable[[str], Any]) -> list[str]:
     capacity = sum(room_for(of_process, free) for free in machines)
     free_gpus = sum(free.get("GPU", 0) for free in machines)
     return [describe_devices(config, config.replicas, capacity), *unused_gpus(config, free_gpus)]
+
+
+def declared_gpus(get: Callable[[str], Any]) -> list[str] | None:
+    """Return the types of GPU of the live machines, or None if the dashboard does not tell. `get` is as above."""
+    try:
+        return gpu_types({name for free in _free_resources(get) for name in free})
+    except (ZorayError, LookupError, TypeError):
+        return None
 
 
 def _free_resources(get: Callable[[str], Any]) -> list[dict[str, float]]:

@@ -22,7 +22,7 @@ from launch._internal.jobs.code_update import code_at_head, upload_code
 from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, JobServer, entrypoint
 from launch._internal.jobs.package import left_out_of, upload_inputs
 from launch._internal.jobs.remote import print_output
-from launch._internal.jobs.room import room_notes
+from launch._internal.jobs.room import declared_gpus, room_notes
 from launch._internal.jobs.run_code import RunCode, names_code, report_changes
 from launch._internal.jobs.stopping import STOP_SIGNAL
 from launch._internal.policy import policy_of
@@ -70,8 +70,11 @@ def submit(
         SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)
+    run_file = RunFile(config_path, overrides)
     with leaving_remote_data():
-        config = RunFile(config_path, overrides).complete()
+        config = run_file.complete()
+    if run_file.default_pass.waits_for_gpus:
+        config = run_file.default_pass.applied(config, declared_gpus(lambda path: server.dashboard.json("GET", path)))
     name = new_name(config, Path(config_path).stem)
     runs = server.runs()
     if name in runs and runs[name]["status"] not in ("FAILED", "STOPPED"):  # those may have left no folder
@@ -81,7 +84,8 @@ def submit(
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
-    command = entrypoint("job", "train", name, json.dumps(keys_for_cluster(config), ensure_ascii=False))
+    keys = keys_for_cluster(config) | run_file.default_pass.open_keys
+    command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))
     for note in notes + gain_notes(config, config.replicas) + idle_notes(config, config.replicas):

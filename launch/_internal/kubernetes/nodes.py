@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from launch._internal.kubernetes.sizing import tolerate
 from launch._internal.kubernetes.templates import Object, container, from_field
+from zoray._core.loading.step_cost import gpu_named
 from zoray._core.protocol.roster import ZONE_LABEL
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
@@ -101,6 +102,11 @@ class WorkerNodes:
     def spot_notes(self) -> list[str]:
         """Return a note if some clusters would refuse the pods."""
         return [_ALL_LABELS_NOTE] if self.spot and len(self._spot_labels) > 1 else []
+
+    @property
+    def gpus(self) -> list[str]:
+        """Return the types of GPU that the selectors name."""
+        return [gpu.name for value in self._labels.values() if (gpu := gpu_named(value))]
 
     def check_accelerator(self, config: RunConfig) -> None:
         """Raise a `ConfigError` if the run names a type of GPU, and its pods could get any."""

@@ -76,6 +76,8 @@ def render_run(
     run_file = RunFile(config_path, overrides)
     with leaving_remote_data():
         local = run_file.complete()
+    if run_file.default_pass.waits_for_gpus and nodes.gpus:
+        local = run_file.default_pass.applied(local, nodes.gpus)
     policy = policy_of(local)
     policy.check_pods(cluster.plain)
     _check_combination(local, cluster)
@@ -116,7 +118,7 @@ def render_run(
     size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
-    objects = [_config_map(name, config)]
+    objects = [_config_map(name, config, run_file.default_pass.open_keys)]
     if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
     groups = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
@@ -177,9 +179,9 @@ def _check_combination(config: RunConfig, cluster: ClusterOptions) -> None:
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
 
 
-def _config_map(name: str, config: RunConfig) -> Object:
+def _config_map(name: str, config: RunConfig, open_keys: dict[str, None]) -> Object:
     """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
-    keys = keys_for_cluster(config) | config.scheduled_keys  # in JSON, steps are texts
+    keys = keys_for_cluster(config) | open_keys | config.scheduled_keys  # in JSON, steps are texts
     data = {"run.yaml": dump_yaml(keys), "ray_bootstrap_config.yaml": "{}"}
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 

@@ -10,19 +10,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from launch._internal.preparing.kinds import Fits
+from zoray._core.config.default_pass import example_tokens
 from zoray._core.config.load import with_overrides
-from zoray._core.config.recognize import example_length
 from zoray._core.loading.memory_plan import needs
-from zoray._core.loading.shapes import ModelShapes, main_blocks, weight_counts
-from zoray._core.loading.step_cost import GPU_FLOPS, token_operations
+from zoray._core.loading.shapes import ModelShapes
+from zoray._core.loading.step_cost import GPU_FLOPS, GPUS, gpu_named, launching_seconds, token_operations
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
-
-_BLOCK_SECONDS = 0.00075
-"""Time in which a server's CPU launches the kernels of one block's forward."""
-
-_FAST_FLOPS = 700e12
-"""Operations a second in bfloat16 that an H100 sustains."""
 
 _MOST_GROWTH = 16
 """Largest factor of the batch that is advised. A far larger one needs another learning rate."""
@@ -48,26 +42,30 @@ def _sampler_note(config: RunConfig) -> Iterator[str]:
 
 
 def _size_note(config: RunConfig, shapes: ModelShapes, fits: Fits) -> Iterator[str]:
-    length = None if config.hides_data else example_length(config)
+    by_size = example_tokens(config)
     rows = max(1, config.plan.perturbed_forwards) * config.plan.rows
-    tokens = rows * (length or config.task.max_length * config.task.rows_per_example)
-    # A pass of SPSA costs the host 1.5 to 2.2 forwards. One of AdamW costs five, and computes two.
-    launching = _BLOCK_SECONDS * len(main_blocks(weight_counts(shapes)))
-    launching *= 2.5 if config.recipe_rules.backpropagates else 2.0
-    for_fast, for_usual = (launching * flops / token_operations(config, shapes) for flops in (_FAST_FLOPS, GPU_FLOPS))
-    if tokens >= for_fast / 2:
+    tokens = rows * (by_size[1] if by_size else config.task.max_length * config.task.rows_per_example)
+    forwards = 2 if config.recipe_rules.backpropagates else 1  # a pass that is too small needs no checkpointing
+    per_flop = launching_seconds(config, shapes) / forwards / token_operations(config, shapes)
+    named = gpu_named(config.accelerator_type or "")
+    gpu = named or GPUS["H100"]
+    needed = per_flop * gpu.flops
+    for_usual = per_flop * GPU_FLOPS
+    if tokens >= needed / 2:
         return
+    which = f"the {gpu.name}" if named else "a GPU" if tokens < for_usual / 2 else "a fast GPU"
     note = (
-        f"a pass of {'about' if length else 'at most'} {_rounded(tokens)} tokens is too small for "
-        f"{'a GPU' if tokens < for_usual / 2 else 'a fast GPU'}, which would wait for its host. "
-        f"By an estimate, an H100 needs {_rounded(for_fast)} tokens, and an L4 {_rounded(for_usual)}"
+        f"a pass of {'about' if by_size else 'at most'} {_rounded(tokens)} tokens is too small for {which}, which "
+        f"would wait for its host. By an estimate, {'it' if named else 'an H100'} needs {_rounded(needed)} tokens"
     )
-    factor = min(_MOST_GROWTH, 2 ** round(math.log2(for_fast / tokens)))
+    note += "" if named else f", and an L4 {_rounded(for_usual)}"
+    factor = min(_MOST_GROWTH, 2 ** round(math.log2(needed / tokens)))
     while factor > 1 and not _can_have(config, _larger(config, factor), shapes, fits):
         factor //= 2
     if factor > 1:
         keys = " ".join(_larger(config, factor))
-        note += f". On an H100, these keys give a step {factor} times the examples in about the same time:\n  {keys}"
+        note += ". These" if named else ". On an H100, these"
+        note += f" keys give a step {factor} times the examples in about the same time:\n  {keys}"
     yield note
 
 

@@ -281,9 +281,9 @@ class RunKeys(TypedDict, total=False):
     """For `spsa`: examples for each direction. Default with `method`: 4; 2 with `find_rate`."""
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples.
-    Default with `method`: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; [with
-    rewards](gpus.md#sampling), 8 or more.
+    fewer passes than there are replicas. With `calibrated` and `find_rate`, 4, 2 and 1 read the same examples as
+    8; with `head` and other runs of `grouped`, more passes read more. Default with `method`: 8 with GPUs and 2 on
+    CPUs, or [fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.
     """
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of
@@ -292,8 +292,9 @@ class RunKeys(TypedDict, total=False):
     """
     per_pass_batch_size: int
     """For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. Default: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 4 on
-    CPUs; with rewards 2, and [on GPUs](gpus.md#sampling) a replica's share of a step.
+    fewer passes than there are replicas. Default: [the fewest that keep the device busy](gpus.md#the-size-of-a-
+    pass), at most 8 with GPUs and 4 on CPUs; with rewards 2, and [on GPUs](gpus.md#sampling) a replica's share of
+    a step.
     """
     grow: Literal["replicas", "noise"] | None
     """Let `batch_size` or `directions` grow. `replicas` (or `true`): so that all replicas at work have equally many
@@ -333,8 +334,8 @@ class RunKeys(TypedDict, total=False):
     gpus_per_replica: float
     """GPUs of each process: a whole number, or a share of one; 0: compute on CPUs."""
     accelerator_type: str | None
-    """Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster.
-    Default: any.
+    """Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster. It
+    decides the default size of a pass. Default: any.
     """
     memory: Mapping[Any, Any]
     """Where a replica keeps its weights."""

@@ -14,16 +14,13 @@ from actors._internal.reporting.status import counted
 from launch._internal.terminal.console import clock
 from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.shapes import BYTES_PER_NUMBER, ModelShapes, main_blocks, parameter_bytes
-from zoray._core.loading.step_cost import GPU_FLOPS, token_operations
+from zoray._core.loading.step_cost import CPU_FLOPS, GPU_FLOPS, token_operations
 from zoray._core.run.glances import glance_steps
 from zoray._core.schema import RunConfig
 from zoray._core.schema.head_start import PROBE_ROWS, head_start
 from zoray._core.schema.section import listed
 from zoray._core.system.files import exists
 from zoray.errors import ZorayError
-
-_CPU_FLOPS = 50e9
-"""Operations a second in float32 that one thread of a server's CPU sustains in a small model."""
 
 _PROCESS_SECONDS = 20.0
 """Time in which the command, Ray and a replica's process start."""
@@ -91,7 +88,7 @@ def estimate(config: RunConfig, shapes: ModelShapes, machines: int) -> tuple[Run
     data = _data(config)
     task = config.task
     on_gpus = bool(config.gpus_per_replica)
-    flops = GPU_FLOPS * min(1, config.gpus_per_replica) if on_gpus else _CPU_FLOPS * config.threads_per_replica
+    flops = GPU_FLOPS * min(1, config.gpus_per_replica) if on_gpus else CPU_FLOPS * config.threads_per_replica
     length = min(task.max_length, math.ceil(data.tokens + task.sampled_tokens))
     typical = config.model_copy(update={"task": task.model_copy(update={"max_length": length})})
     kind = memory_kind(typical)
@@ -113,7 +110,7 @@ def _assumptions(config: RunConfig, flops: float, length: int, data: _Data) -> I
     if config.gpus_per_replica:
         yield f"{flops / 1e12:g} TFLOP/s for each process" + ", and PCIe" * (not config.memory.rules.is_whole)
     else:
-        yield f"{_CPU_FLOPS / 1e9:g} GFLOP/s a CPU thread, with {config.threads_per_replica} in each process"
+        yield f"{CPU_FLOPS / 1e9:g} GFLOP/s a CPU thread, with {config.threads_per_replica} in each process"
     yield f"rows of {length} tokens, {'as the first ones have' if data.is_sampled else 'since the data are not read'}"
     yield f"{counted(config.replicas, 'replica')} from the start"
     if not config.has_one_size:

@@ -112,7 +112,10 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) ->
     begun = folder.config()
     if _release_of(folder) != __version__:
         config = _with_begun_defaults(begun, config, file.given)
-    config = config.model_copy(update=_begun_pass_size(begun, config))
+    for name, size in _begun_pass_size(begun, config, file.given).items():
+        if size != getattr(config, name):
+            plain_console(stderr=True).print(f"note: the run keeps its {name} of {size}")
+            config = config.model_copy(update={name: size})
     config = lengthened(begun, as_settled(begun, with_threads_of(begun, config)), file.has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
@@ -156,25 +159,22 @@ def _release_of(folder: RunFolder) -> str:
         return str(ledger.header["identity"].get("version"))
 
 
-def _begun_pass_size(begun: RunConfig, config: RunConfig) -> dict[str, int]:
-    """Return the run's size of a pass, if the file has a default on GPUs that may differ from the run's.
+def _begun_pass_size(begun: RunConfig, config: RunConfig, written: Mapping[str, Any]) -> dict[str, int]:
+    """Return the run's size of a pass, if the file has a default, which follows the machines or `replicas`.
 
-    That of sampling follows `replicas`. The value tells a default, and not the lack of the key: `zoray render` and
-    `zoray submit` write all defaults out.
+    For sampling, the value tells a default too: `zoray render` and `zoray submit` write that one out.
     """
     key = PASS_SIZE_KEYS.get(config.estimator)
-    samples_on_gpus = config.task.generates and (begun.gpus_per_replica or config.gpus_per_replica)
-    if key is None or not samples_on_gpus or begun.estimator != config.estimator:
+    if key is None or begun.estimator != config.estimator:
         return {}
     old = getattr(begun, key)
     new = getattr(config, key)
-    if old == new:
-        return {}
-    unwritten = {**config.model_dump(), key: None}
-    with suppress(ValidationError):  # the default does not fit the file's other keys
-        if new == getattr(RunConfig.model_validate(unwritten), key):
-            plain_console(stderr=True).print(f"note: the run keeps its {key} of {old}; a new run would have {new}")
-            return {key: old}
+    if written.get(key) is None:
+        return {key: old}
+    if config.task.generates and (begun.gpus_per_replica or config.gpus_per_replica):
+        with suppress(ValidationError):  # the default does not fit the file's other keys
+            if new == getattr(RunConfig.model_validate({**config.model_dump(), key: None}), key):
+                return {key: old}
     return {}
 
 

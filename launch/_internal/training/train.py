@@ -10,6 +10,7 @@ from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from actors._internal.reporting.device_count import gpu_types
 from actors._internal.reporting.status import Progress, counted, in_steps
 from actors._internal.storage.scaling import forget_replaced, scaled
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
@@ -30,6 +31,7 @@ from launch._internal.training.changes import resumed_config
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch._internal.watching.distant import publishing_page
 from launch._internal.watching.status import show_end
+from zoray._core.config.default_pass import DefaultPass
 from zoray._core.config.load import RunFile
 from zoray._core.config.recipe_choice import describe_training
 from zoray._core.config.uploads import as_submitted, within_upload
@@ -102,9 +104,11 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
         config_path: The run file, or None if the overrides are all its keys.
         again: Whether the folder of `run_name` is there, with the tokens of a start that was interrupted.
     """
-    config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
+    run_file = RunFile(config_path, overrides)
+    config, threads = with_shared_cores(run_file.complete())
     if threads:
         plain_console().print(threads)
+        config = run_file.default_pass.applied(config)
     given_folder = config.output_dir
     config = in_job.with_lasting_folder(config)
     # First, because the cache for models is often on the same volume.
@@ -117,10 +121,17 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
     else:
         folder = RunFolder.create(config, Path(config_path or "run").stem)
     in_job.link_from(given_folder, folder)
-    _begin(folder, config, host, is_new=not again)
+    _begin(folder, config, host, is_new=not again, default_pass=run_file.default_pass)
 
 
-def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break_lock: bool = False) -> None:
+def _begin(
+    folder: RunFolder,
+    config: RunConfig,
+    host: Host,
+    is_new: bool,
+    break_lock: bool = False,
+    default_pass: DefaultPass | None = None,
+) -> None:
     """Run a job on a folder without a ledger."""
     try:
         # Without the lock, `zoray train --or-resume` in another process would take the new folder for an abandoned one.
@@ -136,7 +147,7 @@ def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
             in_job.keep_uploads(config, folder)
             folder.write_config(config)
-            _run(folder, config, lock, host=host)
+            _run(folder, config, lock, host=host, default_pass=default_pass)
     except BaseException as error:
         # If another process has the lock, it now uses the folder.
         with suppress(RunError):
@@ -226,8 +237,19 @@ def continue_run(
         _run(folder, config, lock, resume=True, host=host)
 
 
-def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False, host: Host = _COMMAND) -> None:
-    """Start or join Ray, keep a coordinator at work, and show the run until it ends."""
+def _run(
+    folder: RunFolder,
+    config: RunConfig,
+    lock: Lock,
+    resume: bool = False,
+    host: Host = _COMMAND,
+    default_pass: DefaultPass | None = None,
+) -> None:
+    """Start or join Ray, keep a coordinator at work, and show the run until it ends.
+
+    Args:
+        default_pass: That of a new run, which may wait for the cluster's kind of GPU.
+    """
     import ray
 
     from actors._internal.cluster.autoscaler import request_machines
@@ -269,9 +291,13 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             display.say(describe_connect())
             sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)
+            resources = ray.cluster_resources()  # type: ignore[no-untyped-call]
+            if default_pass is not None and default_pass.waits_for_gpus:
+                current = config = default_pass.applied(config, gpu_types(resources))
+                folder.write_config(config)
             if sends_inputs:
                 current = in_job.with_sent_paths(current, folder)
-            gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
+            gpus = resources.get("GPU")
             if gpus and not config.gpus_per_replica:
                 there = "1 GPU is there" if gpus == 1 else f"{gpus:g} GPUs are there"
                 display.console.print(f"{there}, and this run uses none; add gpus_per_replica=1")
@@ -318,6 +344,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
     step = policy_of(config).describe_step(make_recipe(config).description)
+    step += "" if config.hides_data else f"; {counted(len(config.passes), 'pass')} a step"
     first = f", continuing after step {progress.step}" if progress.step else ""
     replicas = counted(progress.replicas, "replica")
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"

@@ -295,6 +295,7 @@ def check_quantized(folder: Path, bits: int, optimizer: str) -> None:
 def check_calibration(folder: Path, **keys: Any) -> None:
     """The shards find the factors that a resident replica does, and then have its weights and its slopes."""
     keys |= {"trainable": {"calibrated": {"examples": 8}}, "method": None, "gpus_per_replica": int(DEVICE == "cuda")}
+    keys = {"directions_per_pass": 4} | keys  # the default of shards is smaller
     path = write_config(folder.parent / f"calibrated-{RANK}", base=str(folder), dtype="float32", **keys)
     resident = LocalRun(load_config(path), device=DEVICE)
     task = resident.task

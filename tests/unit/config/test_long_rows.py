@@ -60,6 +60,8 @@ def write(tmp_path):
         ([700], "labels", [], 4),
         ([700], "completions", MEZO, 2),
         ([700], "completions", ["optimizer=null", "trainable=calibrated"], 8),
+        ([700], "completions", ["optimizer=null", "find_rate=true"], 2),
+        ([700], "labels", ["optimizer=null", "trainable=head"], 64),
     ],
 )
 def test_the_default(write, tokens, form, overrides, size):
@@ -89,7 +91,7 @@ def test_the_runs_passes_are_within_the_limit_and_the_plan_has_them(write, tmp_p
 def test_data_that_are_elsewhere_keep_the_usual_size_and_the_user_is_told(write, caplog):
     overrides = ["task.train=/only/on/the/cluster.jsonl", "task.kind=causal_lm", "max_steps=5"]
     assert load(write([3000]), overrides).per_pass_batch_size == 8
-    assert "per_pass_batch_size" in caplog.text and "write 2" in caplog.text
+    assert "per_pass_batch_size" in caplog.text and "not read here" in caplog.text
 
 
 def test_a_stored_run_keeps_its_size_when_its_data_change(write, tmp_path):

@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import random
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,6 +20,7 @@ from zoray._core.data.held_out import needs_other_columns, rows_of_side
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.readers.missing_column import naming_keys
 from zoray._core.data.source import Cells, Row, keeps_empty_rows, read_rows
+from zoray._core.forward.shared_prefixes import passes_share_prefixes, saved_tokens
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
@@ -41,6 +42,8 @@ _MAX_CHARACTERS_PER_TOKEN = 8
 _COUNTING = "counting the examples for max_steps"
 _MEASURING = "measuring the examples for the size of a pass"
 
+_PASS_SIZES = (1, 2, 4, 8)
+
 _SAMPLE_ROWS = 1024
 _SAMPLE_CHARACTERS = 2_000_000
 """Most rows, and most characters of documents, that are tokenized. Larger data are sampled at random."""
@@ -56,8 +59,11 @@ def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple
     return sum(count for count, _ in counts), any(is_estimate for _, is_estimate in counts)
 
 
-def mean_tokens(config: RunConfig, files: list[File], enough: float) -> float | None:
-    """Return the mean tokens of about the first `enough` examples, or None if they need the user's code or are none.
+def mean_tokens(config: RunConfig, files: list[File], enough: float) -> dict[int, float] | None:
+    """Return the mean tokens that are computed for an example, by the examples in a pass: 1, 2, 4 and 8.
+
+    A larger pass has fewer if it computes a shared prefix once. The mean is over about the first `enough` examples. The
+    result is None if they need the user's code, or are none.
 
     Raises:
         DataError, ModelError: The data or the tokenizer cannot be read.
@@ -69,8 +75,8 @@ def mean_tokens(config: RunConfig, files: list[File], enough: float) -> float | 
             with_tokenizer(_sum_tokens, config.model_copy(update={"task": form}), of_form, enough)
             for form, of_form in files_by_form(config.task, files)
         ]
-    examples, tokens = map(sum, zip(*sums, strict=True))
-    return tokens / examples if examples else None
+    examples, *tokens = map(sum, zip(*sums, strict=True))
+    return {size: total / examples for size, total in zip(_PASS_SIZES, tokens, strict=True)} if examples else None
 
 
 def has_documents(task: TaskSection, files: list[File]) -> bool:
@@ -134,16 +140,20 @@ def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple
     """Return the examples of the data as a sample tells them, and whether that is an estimate."""
     encoder = make_encoder(config, load_tokenizer(config.model_keys))
     rows, sampled, total = _sample(encoder, files, enough, _COUNTING)
-    return sum(1 for _ in _lengths(encoder, rows)) * total / max(1, sampled), sampled < total
+    return sum(1 for _ in _tokens(encoder, rows)) * total / max(1, sampled), sampled < total
 
 
-def _sum_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[float, float]:
-    """Return the examples of the data and their tokens, as a sample tells them."""
+def _sum_tokens(config: RunConfig, files: list[File], enough: float) -> list[float]:
+    """Return the examples of the data, and then their computed tokens for each of `_PASS_SIZES`, as a sample tells."""
     encoder = make_encoder(config, load_tokenizer(config.model_keys))
     rows, sampled, total = _sample(encoder, files, enough, _MEASURING)
-    lengths = list(_lengths(encoder, rows))
-    scale = total / max(1, sampled)
-    return len(lengths) * scale, sum(lengths) * scale
+    examples = list(_tokens(encoder, rows))
+    random.Random(0).shuffle(examples)
+    sums = [len(examples), *[sum(map(len, examples))] * len(_PASS_SIZES)]
+    if config.recipe_rules.backpropagates and passes_share_prefixes(config):
+        for place, size in enumerate(_PASS_SIZES, start=1):
+            sums[place] -= sum(saved_tokens(examples[first : first + size]) for first in range(0, len(examples), size))
+    return [count * total / max(1, sampled) for count in sums]
 
 
 def _sample(encoder: Encoder, files: list[File], enough: float, purpose: str) -> tuple[list[Row], int, int]:
@@ -165,17 +175,17 @@ def _sample(encoder: Encoder, files: list[File], enough: float, purpose: str) ->
     return [row for *_, row in sorted(sample, key=lambda entry: entry[1])], sampled, total
 
 
-def _lengths(encoder: Encoder, rows: list[Row]) -> Iterator[int]:
-    """Return the number of tokens of each example of some rows."""
+def _tokens(encoder: Encoder, rows: list[Row]) -> Iterator[Sequence[int]]:
+    """Return the tokens of each example of some rows."""
     task = encoder.task
     if not rows:
         return iter(())
     if isinstance(task, ClassificationTask):  # its encoder only reads rows
         texts = [cells[task.text_column] for cells, _ in rows]
         pairs = [cells[task.text_pair_column] for cells, _ in rows] if task.text_pair_column else None
-        return map(len, tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length)["input_ids"])
+        return iter(tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length)["input_ids"])
     examples = encoder.finish(example for chunk in row_chunks(iter(rows)) for example in encoder.encode(iter(chunk)))
-    return (len(example["tokens"]) for example in examples)
+    return (example["tokens"] for example in examples)
 
 
 def _text(task: TaskSection, cells: Cells) -> Any:

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from zoray._core.config.adapter import follow_adapter
+from zoray._core.config.default_pass import DefaultPass
 from zoray._core.config.no_secrets import refuse_secrets
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.path_variables import expand_paths, is_of_a_run
@@ -78,6 +79,7 @@ class RunFile:
         if not wrong_keys(self._document):
             follow_adapter(self._document, self._folders)
         check_without_data(self._document, self._folders)
+        self.default_pass = DefaultPass()  # `complete` finds it
 
     def complete(self) -> RunConfig:
         """Find the keys that the file leaves to its data, and return the configuration.
@@ -86,7 +88,8 @@ class RunFile:
             ConfigError: A key cannot be inferred from the data, or the file's keys do not fit the data.
             DataError: The data cannot be read.
         """
-        return _completed(self._document, self._folders)
+        config, self.default_pass = _completed(self._document, self._folders)
+        return config
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
@@ -132,14 +135,14 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
     _refuse_wrong_keys(document, folders)
     if not complete:
         follow_adapter(document, folders)
-        return _completed(document, folders)
+        return _completed(document, folders)[0]
     if document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
         _keep_or_count_steps(document, steps, epochs)
     return validate_keys(document)
 
 
-def _completed(document: Document, folders: Sequence[Path]) -> RunConfig:
-    """Return the configuration of a new run, and log what in it has no effect."""
+def _completed(document: Document, folders: Sequence[Path]) -> tuple[RunConfig, DefaultPass]:
+    """Return the configuration of a new run and what its pass follows from, and log what in it has no effect."""
     if document.data.get("inherited"):
         what = "inherited says how an older run began, and a new run cannot begin so."
         raise ConfigError(what, where=document.where(("inherited",)), advice="Leave the key out.")
@@ -149,7 +152,8 @@ def _completed(document: Document, folders: Sequence[Path]) -> RunConfig:
     config = validate_keys(document)
     for warning in config.schedule_warnings():
         _log.warning("%s", warning)
-    return config
+    default_pass = DefaultPass.of(config, document.data)
+    return default_pass.applied(config), default_pass
 
 
 def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:

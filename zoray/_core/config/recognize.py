@@ -1,4 +1,4 @@
-"""Infers the keys that a run file may leave out: the kind of task, the columns, the lengths, the pass and the rate.
+"""Infers the keys that a run file may leave out: the kind of task, the columns, the lengths and the rate.
 
 `load` fills these keys in before it checks the file. A run's config.yaml has them, and so never needs the data.
 The readers are imported late, because a complete run file does not need pyarrow.
@@ -22,7 +22,6 @@ from zoray._core.config.yaml12 import Keys
 from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.head_start import head_start
-from zoray._core.schema.pass_size import PASS_SIZE_KEYS, follows_lengths, pass_for_length
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import SCORING_KEYS, imply_distillation, imply_kind
 from zoray._core.schema.run import RunConfig
@@ -36,9 +35,6 @@ from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 
 _log = logging.getLogger(__name__)
-
-_MEASURED_STEPS = 1000
-"""Steps whose examples tell the mean length, for the size of a pass."""
 
 _KIND_OF_KEY = {
     **dict.fromkeys(SCORING_KEYS, "reward"),
@@ -97,7 +93,6 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
         _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
     if data.get("learning_rate") is None:
         _fill_in_rate(data, where, head)
-    fill_in_pass_size(data)
 
 
 def _do_without_data(data: dict[str, Any], where: Where) -> None:
@@ -319,40 +314,6 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         return
     epoch = "about one epoch" if is_estimate else "one epoch"
     _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
-
-
-def fill_in_pass_size(data: dict[str, Any]) -> None:
-    """Lower the default size of a pass on GPUs if the examples are long."""
-    try:
-        config = RunConfig.model_validate(data)
-    except ValidationError:
-        return  # `load` reports it
-    if not follows_lengths(config) or data.get(key := PASS_SIZE_KEYS[config.estimator]) is not None:
-        return
-    usual = getattr(config, key)
-    least = pass_for_length(config, config.task.max_length * config.task.rows_per_example)
-    if least == usual:
-        return
-    tokens = example_length(config)
-    if tokens is None:
-        text = "%s is not given, and the examples are not read here: it is %d. If they fill task.max_length, write %d"
-        _log.warning(text, key, usual, least)
-    elif (size := pass_for_length(config, tokens)) < usual:
-        data[key] = size
-        _log.warning("%s is not given: %d is the default on GPUs for examples of about %d tokens", key, size, tokens)
-
-
-def example_length(config: RunConfig) -> float | None:
-    """Return the mean tokens of an example, or None. Remote data are read only if `max_steps` is counted from them."""
-    if config.expected_examples is None and not _is_local(config.task.train):
-        return None
-    from zoray._core.config.data_size import mean_tokens
-    from zoray._core.data.source import find_files
-
-    with suppress(DataError, ModelError):  # the run reports it, unless only the cluster has the tokenizer
-        files = find_files(config.task.train)
-        return mean_tokens(config, files, _MEASURED_STEPS * config.plan.distinct_examples)
-    return None
 
 
 def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
@@ -114,6 +114,11 @@ def leaving_remote_data() -> Iterator[None]:
         _LEAVES_REMOTE_DATA.reset(token)
 
 
+def leaves_data(paths: Sequence[str]) -> bool:
+    """Return whether these data are remote, within `leaving_remote_data`."""
+    return _LEAVES_REMOTE_DATA.get() and not all(map(exists, paths))
+
+
 def keys_for_cluster(config: RunConfig) -> dict[str, Any]:
     """Return a configuration's keys as JSON values, without a `task.max_length` that the cluster has yet to find."""
     keys = config.model_dump(mode="json")
@@ -149,7 +154,7 @@ def _measured(config: RunConfig, context: float) -> float:
     from zoray._core.data.source import find_files
 
     task = config.task
-    if _LEAVES_REMOTE_DATA.get() and not all(map(exists, [*listed(task.train), *listed(task.eval)])):
+    if leaves_data([*listed(task.train), *listed(task.eval)]):
         raise DataError("The data are not on this machine.")
     files = find_files(task.train)
     if task.eval is not None:

@@ -1,25 +1,29 @@
-"""One-sided SPSA in groups: the directions of a pass share a batch, and each is compared with the others.
+"""One-sided SPSA in groups: the directions of a group share a batch, and each is compared with the others.
 
 The slope along z_k is (L(theta + eps z_k) - baseline) / eps, where the baseline is the mean loss of the other
 directions (leave one out). So G losses give G - 1 independent slopes, where two-sided SPSA gets G / 2.
 
 Each perturbed loss also has a second-order term, eps^2 z'Hz / 2. L(theta) as the baseline would leave it in the slope.
 The other directions' losses have that term too, so it cancels on average. The shared batch has a second benefit: frozen
-lower blocks process it once for all directions.
+lower blocks process it once for all directions of a pass.
+
+A group is one pass, or is divided into several. Its examples and, up to rounding, its slopes are the same either way.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.commits import float32
 from zoray._core.methods.base import mean, mean_square
 from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe
 from zoray._core.plan import DirectionPlan, step_batches
+from zoray._core.records import PassResult
 
 if TYPE_CHECKING:
     from zoray._core.data.base import Task
@@ -27,12 +31,15 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 
+@dataclass(frozen=True)
 class GroupPlan(DirectionPlan):
-    """A plan in which the directions of each pass share one batch."""
+    """A plan in which the directions of a group share one batch. A group is `passes_per_group` consecutive passes."""
+
+    passes_per_group: int = field(default=1, kw_only=True)
 
     @property
     def distinct_examples(self) -> int:
-        return len(self.passes) * self.batch_size
+        return math.ceil(len(self.passes) / self.passes_per_group) * self.batch_size
 
     @property
     def perturbed_forwards(self) -> int:
@@ -40,9 +47,10 @@ class GroupPlan(DirectionPlan):
         return max(2, self.pass_width)
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """Return the pass's batch, once for each direction. Examples are sorted by length; pass 0 has the longest."""
+        """Return the group's batch, once for each direction. Examples are sorted by length; pass 0 has the longest."""
         examples = task.longest_first(self.of_step(task, self.seed, step))
-        places = range(part * self.batch_size, (part + 1) * self.batch_size)
+        group = part // self.passes_per_group
+        places = range(group * self.batch_size, (group + 1) * self.batch_size)
         return step_batches(task, examples, [places], step) * len(self.passes[part])
 
 
@@ -79,6 +87,53 @@ class GroupedSpsa(Spsa):
             one_sided_probe(step, direction, losses[k], _mean_loss([*losses[:k], *losses[k + 1 :]]), self.epsilon)
             for k, direction in enumerate(directions)
         ]
+
+
+@dataclass(frozen=True)
+class GroupCodec(ScalarCodec):
+    """Gives each direction the rest of its group as its baseline. A pass could compare it only with its own.
+
+    Attributes:
+        pass_width, passes_per_group: As in `GroupPlan`.
+    """
+
+    epsilon: float = field(kw_only=True)
+    pass_width: int = field(kw_only=True)
+    passes_per_group: int = field(kw_only=True)
+
+    def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> list[ProbeResult]:
+        probes = super().combine(step, results, shares)
+        passes = [probes[first : first + self.pass_width] for first in range(0, len(probes), self.pass_width)]
+        regrouped: dict[int, ProbeResult] = {}
+        for first in range(0, len(passes), self.passes_per_group):
+            regrouped |= self._regrouped(passes[first : first + self.passes_per_group])
+        return [regrouped.get(probe.direction, probe) for probe in probes]
+
+    def _regrouped(self, group: Sequence[Sequence[ProbeResult]]) -> dict[int, ProbeResult]:
+        """Return the probes of a group's passes by direction, without those that were compared with no other.
+
+        Among n losses, a slope is n / (n - 1) times its loss's distance from their mean, over epsilon. A pass reports
+        its mean loss, so its slopes tell each loss.
+        """
+        finite = ([probe for probe in probes if math.isfinite(probe.slope + probe.loss)] for probes in group)
+        passes = [probes for probes in finite if len(probes) > 1]
+        if len(passes) < 2:
+            return {}
+        losses = [probe.loss for probes in passes for probe in probes]
+        center = mean(losses)
+        in_group = len(losses) / (len(losses) - 1)
+        regrouped = {}
+        for probes in passes:
+            in_pass = len(probes) / (len(probes) - 1)
+            variance = in_group / in_pass  # of a slope with the new baseline, over that with the old one
+            for probe in probes:
+                regrouped[probe.direction] = replace(
+                    probe,
+                    slope=float32(in_group * (probe.slope / in_pass + (probe.loss - center) / self.epsilon)),
+                    noise=probe.noise and float32(probe.noise * math.sqrt(variance)),
+                    curvature=probe.curvature and float32(probe.curvature * variance),
+                )
+        return regrouped
 
 
 def _count_targets(batch: Batch) -> int:

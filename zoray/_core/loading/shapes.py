@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from zoray._core.models.bucket import list_files
-from zoray._core.models.source import cached_commit, find, has_remote_code
+from zoray._core.models.source import cached_commit, find, has_remote_code, read_config
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, LoraConfig, TrainableCalibrated, TrainableLora
@@ -185,6 +185,41 @@ def quick_shapes(config: ModelKeys) -> Shapes:
     """
     small = _small_shapes_in_bucket(config) if stores.is_uri(config.model) else small_shapes(config)
     return small or (_shapes_in_files(config) if has_remote_code(config) else shapes_of(config))
+
+
+def rough_shapes(config: ModelKeys) -> ModelShapes | None:
+    """Return the matrices of a usual transformer with the sizes in config.json, or None if that names too few.
+
+    Unlike the true shapes, these need neither torch nor the weights, and so are the same on every machine.
+
+    Raises:
+        ModelError: config.json cannot be read.
+    """
+    settings = read_config(config)
+    settings |= settings.get("text_config") or {}
+
+    def size(*names: str) -> int:
+        return next((value for name in names if type(value := settings.get(name)) is int and value > 0), 0)
+
+    hidden = size("hidden_size", "n_embd", "d_model", "dim", "n_embed", "model_dim")
+    layers = size("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+    if not (hidden and layers):
+        return None
+    heads = size("num_attention_heads", "n_head", "n_heads", "num_heads") or 1
+    head = size("head_dim", "d_kv") or hidden // heads
+    keys = (size("num_key_value_heads") or heads) * head
+    inner = size("moe_intermediate_size", "intermediate_size", "n_inner", "d_ff", "ffn_dim", "hidden_dim") or 4 * hidden
+    experts = size("num_local_experts", "num_experts", "n_routed_experts")
+    is_gated = settings.get("hidden_act") == "silu" or "hidden_activation" in settings
+    block: dict[str, tuple[int, ...]] = {"q_proj": (heads * head, hidden), "o_proj": (hidden, heads * head)}
+    block |= dict.fromkeys(("k_proj", "v_proj"), (keys, hidden))
+    for name in ("up_proj", "down_proj", *["gate_proj"] * is_gated):
+        block |= {f"experts.{name}": (experts, inner, hidden)} if experts else {name: (inner, hidden)}
+    depths = range(min(layers, config.layers or layers))
+    shapes = {f"layers.{depth}.{name}.weight": shape for depth in depths for name, shape in block.items()}
+    vocabulary = size("vocab_size")
+    shapes["embed_tokens.weight"] = (vocabulary, hidden)
+    return ModelShapes(shapes, vocabulary, hidden, experts_per_token=size("num_experts_per_tok") or 1)
 
 
 def small_shapes(config: ModelKeys) -> Shapes:

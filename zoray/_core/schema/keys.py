@@ -245,9 +245,9 @@ class TopLevelKeys(Section):
     directions_per_pass: int = key(
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. With `grouped` they share a batch, so more passes read more examples. "
-        "Default with `method`: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 2 on CPUs; "
-        "[with rewards](gpus.md#sampling), 8 or more.",
+        "fewer passes than there are replicas. With `calibrated` and `find_rate`, 4, 2 and 1 read the same examples as "
+        "8; with `head` and other runs of `grouped`, more passes read more. Default with `method`: 8 with GPUs and 2 "
+        "on CPUs, or [fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.",
         fixed=True,
         ge=1,
     )
@@ -262,8 +262,9 @@ class TopLevelKeys(Section):
     per_pass_batch_size: int = key(
         None,
         "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. Default: 8 with GPUs, [fewer for long rows](gpus.md#long-rows), and 4 "
-        "on CPUs; with rewards 2, and [on GPUs](gpus.md#sampling) a replica's share of a step.",
+        "fewer passes than there are replicas. Default: [the fewest that keep the device busy]"
+        "(gpus.md#the-size-of-a-pass), at most 8 with GPUs and 4 on CPUs; with rewards 2, and [on GPUs]"
+        "(gpus.md#sampling) a replica's share of a step.",
         fixed=True,
         ge=1,
     )
@@ -328,7 +329,7 @@ class TopLevelKeys(Section):
     accelerator_type: str | None = key(
         None,
         "Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster. "
-        "Default: any.",
+        "It decides the default size of a pass. Default: any.",
         min_length=1,
     )
     # The default is not validated, since that imports the class of its kind, which is built on this module.

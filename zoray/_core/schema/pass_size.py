@@ -1,8 +1,7 @@
-"""The default size of a pass on GPUs: large if it samples, and small if its rows are long.
+"""Default sizes of a pass that follow from a run's keys alone: large for sampling, and small for `calibrated` shards.
 
-A token takes a GPU about as long for 64 rows as for 8, and a replica samples one pass after another. So each replica
-gets its share of a step as one pass. A pass that does not sample fills a GPU with a few thousand tokens, and a larger
-one only leaves other GPUs without work. The size decides a run's last bits, so config.yaml and the ledger keep it.
+`zoray._core.config.default_pass` has those that follow from the model, the rows and the device. The size decides a
+run's last bits, so config.yaml and the ledger keep it.
 """
 
 from __future__ import annotations
@@ -11,13 +10,15 @@ import math
 
 from zoray._core.methods import METHODS
 from zoray._core.schema.keys import TopLevelKeys
-from zoray._core.schema.privacy import hiding_key
+from zoray._core.schema.spsa import GROUP
+from zoray._core.schema.trainables import TrainableCalibrated
+from zoray._core.schema.traits import Trait
 
 PASS_SIZE_KEYS = {"backprop": "per_pass_batch_size", "spsa": "directions_per_pass"}
 """The key with the size of a pass, for each estimator."""
 
 PASS_TOKENS = 4096
-"""Limit of the tokens of a default pass that does not sample."""
+"""Limit of the tokens of a default pass on GPUs that does not sample."""
 
 _MOST_ROWS = 256
 """Limit of the completions of a default pass. vLLM runs as many at once by default, and each episode has a process."""
@@ -25,28 +26,36 @@ _MOST_ROWS = 256
 _MOST_VLLM_DIRECTIONS = 16
 """Limit of the directions of a default pass. At its start, vLLM takes GPU memory for two adapters for each."""
 
-
-def follows_lengths(config: TopLevelKeys) -> bool:
-    """Return whether the run's default pass is limited to `PASS_TOKENS`."""
-    if not (config.gpus_per_replica and config.estimator in PASS_SIZE_KEYS) or config.task.generates:
-        return False
-    if config.estimator == "spsa" and METHODS[config.method].estimator == "grouped":
-        return False  # more passes would read more examples
-    return hiding_key(vars(config)) is None
+_BUSY_SHARDS = 16
+"""Processes that a default step of `calibrated` on ZeRO-3 has work for."""
 
 
-def pass_for_length(config: TopLevelKeys, tokens: float) -> int:
-    """Return the run's size of a pass, halved until examples of this many tokens stay within `PASS_TOKENS`."""
-    size: int = getattr(config, PASS_SIZE_KEYS[config.estimator])
-    examples = 2 * config.per_direction_batch_size if config.estimator == "spsa" else 1
-    while size > 1 and size * examples * tokens > PASS_TOKENS:
+def pass_for_keys(config: TopLevelKeys) -> dict[str, int]:
+    """Return the key and the size of a pass, if that differs from the one which the run has from other defaults."""
+    return _sampling_pass(config) if config.task.generates else _sharded_pass(config)
+
+
+def divides_groups(config: TopLevelKeys) -> bool:
+    """Return whether `GROUP` directions share a batch even if passes are smaller. Otherwise each pass has its own."""
+    is_recipe = isinstance(config.trainable, TrainableCalibrated) or config.find_rate
+    is_inherited = config.inherited is not None and Trait.BATCH_FOR_EACH_PASS in config.inherited.traits
+    return config.estimator == "spsa" and config.method == "grouped" and is_recipe and not is_inherited
+
+
+def _sharded_pass(config: TopLevelKeys) -> dict[str, int]:
+    """Divide the groups of `calibrated`. A sweep gathers the weights once, however many passes it has."""
+    if not (config.memory.lanes > 1 and divides_groups(config) and isinstance(config.trainable, TrainableCalibrated)):
+        return {}
+    passes = max(config.memory.lanes, _BUSY_SHARDS / (1 + config.delay))
+    size = GROUP
+    while size > 2 and config.directions / size < passes:  # a direction alone would need two forwards
         size //= 2
-    return size
+    return {"directions_per_pass": size} if size < config.directions_per_pass else {}
 
 
-def sampling_pass(config: TopLevelKeys) -> dict[str, int]:
-    """Return the key and the size of a pass, if that is larger than the one which the run has from other defaults."""
-    if not (config.gpus_per_replica and config.task.generates and config.estimator in PASS_SIZE_KEYS):
+def _sampling_pass(config: TopLevelKeys) -> dict[str, int]:
+    """Give each replica its share of a step as one pass: a token takes a GPU about as long for 64 rows as for 8."""
+    if not (config.gpus_per_replica and config.estimator in PASS_SIZE_KEYS):
         return {}
     # Shards cannot retry a pass that does not fit, and a robust mean needs many passes. Private steps have `parts`.
     if config.memory.is_sharded or config.aggregation != "mean" or config.privacy:

@@ -29,7 +29,7 @@ from zoray._core.schema.batch_schedule import (
 from zoray._core.schema.conflicts import check_conflicts
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import TopLevelKeys
-from zoray._core.schema.pass_size import sampling_pass
+from zoray._core.schema.pass_size import pass_for_keys
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
@@ -408,7 +408,7 @@ class RunConfig(TopLevelKeys):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _samples_in_large_passes(cls, value: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+    def _pass_follows_the_keys(cls, value: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
         config = validate(value)
-        larger = sampling_pass(config) if isinstance(value, dict) else {}
-        return validate(value | larger) if any(value.get(key) is None for key in larger) else config
+        sized = pass_for_keys(config) if isinstance(value, dict) else {}
+        return validate(value | sized) if any(value.get(key) is None for key in sized) else config

@@ -10,10 +10,13 @@ from zoray._core.methods import METHODS
 from zoray._core.schema.defaults import noise_factor
 from zoray._core.schema.tasks import section_of
 
+GROUP = 8
+"""Directions that share a batch with `calibrated` and `find_rate`, unless a pass has more."""
+
 GROUPED: dict[str, Any] = {
     "method": "grouped",
     "directions": 32,
-    "directions_per_pass": 8,
+    "directions_per_pass": GROUP,
     "per_direction_batch_size": 2,
 }
 """The step of `calibrated`, and of a run with `find_rate`."""

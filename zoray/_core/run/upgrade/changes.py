@@ -79,6 +79,8 @@ def upgrade(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any
     if isinstance(trainable, str) and model_rules < _FIRST_RULES_OF_TRAINABLE.get(trainable, 0):
         changes["trainable"] = f"(?:{trainable})"
     traits = [*_traits(MODEL_TRAITS, model_rules), *_traits(_DATA_TRAITS, data_rules)]
+    if recorded.get("method") == "grouped" and recorded.get("directions_per_pass") in (1, 2, 4):
+        traits.append(Trait.BATCH_FOR_EACH_PASS.value)
     noise_keys = _noise_keys(header) if is_private and header else None
     if traits or noise_keys:
         changes |= {"inherited.traits": traits, "inherited.noise_keys": noise_keys}
