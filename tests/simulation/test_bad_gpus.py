@@ -181,22 +181,3 @@ def test_a_new_pod_on_a_gpu_that_is_left_out_loads_nothing_and_the_status_names_
     world.run(until=401.0)
     assert failures == [world.failed_starts] and said(world, "Ray has given it the GPU bad/gpu0")
     assert statuses[0].cordon_command == "kubectl cordon bad" and "bad/gpu0 (faulty)" in statuses[0].left_out
-
-
-def zones_of_replicas(world):
-    return sorted(tuple(shard.machine.zone for shard in replica.shards) for replica in world.alive())
-
-
-def test_replicas_use_the_nodes_of_all_zones_and_each_stays_in_one():
-    world = RayJobSimulation({"a1": "a", "b1": "b", "b2": "b", "c1": "c", "c2": "c"}, 2, 2)
-    zones = []
-    world.at(299.0, lambda: zones.extend(zones_of_replicas(world)))
-    world.run(until=300.0)
-    assert zones == [("b", "b"), ("c", "c")] and [pod.node for pod in world.cluster.deleted] == ["a1"]
-
-
-def test_a_replica_moves_out_of_a_zone_that_has_no_more_nodes():
-    world = RayJobSimulation({"a1": "a", "a2": "a", "b1": "b", "b2": "b"}, 1, 2)
-    world.at(120.0, lambda: world.cluster.preempt("a2"))
-    world.run(until=500.0)
-    assert world.times[-1] > 470 and [pod.node for pod in world.cluster.workers] == ["b1", "b2"]

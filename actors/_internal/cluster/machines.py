@@ -11,6 +11,7 @@ from ray.util.placement_group import placement_group_table
 
 from actors._internal.cluster.ray_private import draining_nodes, free_by_machine
 from actors._internal.reporting.device_count import ACCELERATOR, room_for
+from zoray._core.protocol.room import SPAN_AFTER
 from zoray._core.protocol.roster import NODE_LABEL, ZONE_LABEL, NodeView
 from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
@@ -123,16 +124,28 @@ def _describe_type(resources: Mapping[str, float]) -> str:
 def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
     """Return the error that there is no room for a single replica: what is free, and which runs have the rest."""
     free = free_resources()
-    machines: Counter[str] = Counter()
+    of_shard = {kind: need / shards for kind, need in needs.items()}
+    zones: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    places: Counter[str] = Counter()
     for node in ray.nodes():  # type: ignore[no-untyped-call]
         if node["Alive"]:
             total = node["Resources"]
             unused = free.get(node["NodeID"], {})
             amounts = (f"{unused.get(kind, 0):g} of {total.get(kind, 0):g} {kind}" for kind in _counted(needs))
-            machines[" and ".join(amounts) + _describe_type(total)] += 1
-    listed = "; ".join(f"{text} on {count} machine{'s' * (count > 1)}" for text, count in machines.most_common())
-    lack = "no machine of the cluster has" if shards == 1 else "the cluster's machines together do not have"
-    what = f"A replica needs {describe_needs(needs)}, which {lack} free. Free now: {listed}."
+            zone = node.get("Labels", {}).get(ZONE_LABEL) or ""
+            zones[zone][" and ".join(amounts) + _describe_type(total)] += 1
+            places[zone] += room_for(of_shard, unused)
+    listed = "; ".join(
+        f"{text} on {count} machine{'s' * (count > 1)}{zone and f' in {zone}'}"
+        for zone, machines in sorted(zones.items())
+        for text, count in machines.most_common()
+    )
+    is_split = max(places.values(), default=0) < shards <= places.total()
+    lack = "the cluster's machines together do not have" if shards > 1 else "no machine of the cluster has"
+    what = f"A replica needs {describe_needs(needs)}, which {'no single zone has' if is_split else lack} free. "
+    what += f"Free now: {listed}."
+    if is_split:
+        what += f" After {SPAN_AFTER:g} s without room in one zone, a replica spans zones."
     if holders := _holders():
         what += f" In use: {'; '.join(holders)}."
     where = "threads_per_replica, gpus_per_replica, memory.shards"

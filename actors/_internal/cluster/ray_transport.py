@@ -19,7 +19,10 @@ from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
 from actors._internal.cluster.summers import RaySummers
 from actors._internal.reporting.status import Log, describe_replicas
+from actors._internal.reporting.zone_notes import describe_free_places, describe_spanning
+from zoray._core.protocol import zones
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
+from zoray._core.protocol.messages import replica_owner
 from zoray._core.protocol.room import missing_processes
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import SITE_LABEL, guest_sites
@@ -96,6 +99,9 @@ class RayTransport(Transport):
         self.report_missing(config, members)
         if members.shards > 1 and any(view.zone == "" for view in members.nodes):
             self._journal.warn(_UNKNOWN_ZONES)
+        for name in zones.spanning(members):
+            if members.replicas[name].phase is ReplicaPhase.ACTIVE:
+                self._journal.warn(describe_spanning(config, zones.zones_of(members, name), self._journal.progress))
         for node in _spare_machines(members):
             self._pool.fork_servers.start(node)
 
@@ -159,6 +165,9 @@ class RayTransport(Transport):
             halvings = intervals % max(missing.values(), default=1).bit_length()
             missing = {site: max(1, count // 2**halvings) for site, count in missing.items()}
         counts = {site: missing_processes(members, site, count, now) for site, count in missing.items()}
+        for name in zones.spanning(members):
+            site = replica_owner(name)
+            counts[site] = max(counts.get(site, 0), zones.places_to_regroup(members, name, now))
         if limit is not None and counts:
             taken = places_taken(self._pool.needs_of_process(config), useless)
             # The user may have raised the limit for a larger target. A request for one replica finds that out.
@@ -177,8 +186,9 @@ class RayTransport(Transport):
         if self._has_reported and not missing:  # or the log's last word would be the wait, until a replica loads
             self._has_reported = False
             self._journal.say(replicas)
-        if missing != self.unfilled:
-            self.unfilled = missing
+        places = describe_free_places(members, now) if missing and members.has_zones and not refused else ""
+        if missing + places != self.unfilled:
+            self.unfilled = missing + places
             self._next_report = now + _REPORT_AFTER
         if not missing or now < self._next_report:
             return
@@ -188,7 +198,7 @@ class RayTransport(Transport):
         sites = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
         barred = shorten(sorted(members.barred))
         admit = f". Left out: {barred}; `zoray scale RUN --admit NAME` uses one again" if barred else ""
-        self._journal.say(missing + room + sites + admit)
+        self._journal.say(missing + room + places + sites + admit)
         self._has_reported = True
 
     def withdraw(self, config: RunConfig) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from actors._internal.reporting.status import counted
@@ -61,7 +62,23 @@ def capacity_of(members: Membership) -> int | None:
     rooms = {view.node: view.room for view in members.nodes if not (view.draining or view.node in unusable)}
     places = [place for place in members.replicas.values() if place.started < members.seen]  # the others are in `room`
     placed = sum(node in rooms for place in members.replicas.values() for node in place.nodes)
-    return max(placed, sum(rooms.values()) + sum(node in rooms for place in places for node in place.nodes))
+    taken = Counter(node for place in places for node in place.nodes)
+    views = (view for view in members.nodes if view.node in rooms)
+    return max(placed, usable_places([(view.zone, view.room + taken[view.node]) for view in views], members.shards))
+
+
+def usable_places(machines: Iterable[tuple[str | None, int]], shards: int) -> int:
+    """Return how many of these places replicas can fill. Only a run's single replica may span zones.
+
+    Args:
+        machines: The zone of each machine, and the number of processes that fit on it.
+    """
+    zones: Counter[str] = Counter()
+    for zone, places in machines:
+        zones[zone or ""] += places
+    if len(+zones) < 2:
+        return zones.total()
+    return max(sum(places // shards * shards for places in zones.values()), min(shards, zones.total()))
 
 
 def room_for(needs: Mapping[str, float], free: Mapping[str, float]) -> int:

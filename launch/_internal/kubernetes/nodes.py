@@ -35,8 +35,9 @@ _ZONE = "topology.kubernetes.io/zone"
 _GROUP = "zoray.io/worker-group"
 
 ZONE_NOTE = (
-    "a replica's pods pair up within one zone. Before Kubernetes 1.35, pods do not know their zone, and only prefer "
-    f"that of the others; add --node-selector {_ZONE}=ZONE there. --any-zone lets a replica span zones"
+    "a replica's pods pair up within one zone, unless the run would then have no replica. Before Kubernetes 1.35, pods "
+    f"do not know their zone, and only prefer that of the others; add --node-selector {_ZONE}=ZONE there. --any-zone "
+    "lets every replica span zones"
 )
 
 _EXAMPLE = "--node-selector cloud.google.com/gke-accelerator=nvidia-l4"

@@ -94,3 +94,12 @@ def test_a_run_without_room_is_told_what_is_free_and_who_has_the_rest(two_types,
     text = machines.no_room(needs("gpus_per_replica=2", "accelerator_type=A100")).what
     for fact in ("2 GPU (A100)", "1 of 4 GPU (A100)", "4 of 4 GPU (T4)", "3 GPU by run first"):
         assert fact in text
+
+
+def test_room_in_two_zones_is_not_said_to_be_missing(two_types) -> None:
+    for node, zone in zip(machines.ray.nodes(), "ab", strict=True):
+        node["Labels"] = {"zoray.io/zone": zone}
+    text = machines.no_room({"GPU": 5}, 5).what
+    assert "no single zone" in text and "together" not in text
+    assert "4 of 4 GPU (T4) on 1 machine in a" in text and "1 of 4 GPU (A100) on 1 machine in b" in text
+    assert "together" in machines.no_room({"GPU": 6}, 6).what

@@ -91,3 +91,13 @@ def test_plan_and_render_count_the_shards(tmp_path):
     assert COUNT in rendered and "at most 5 replicas" in rendered
     assert "asks for 2 GPUs" in rendered and "--pods-per-replica 2" in rendered
     assert "asks for" not in said("render", "--pods-per-replica=2")
+
+
+@pytest.mark.parametrize(("zones", "replicas"), [("a", 0), ("ab", 1), ("abcd", 1), ("aaab", 1), ("aabb", 2)])
+def test_submit_and_scale_count_by_zone(zones, replicas, monkeypatch):
+    views = tuple(NodeView(str(number), 1, zone=zone) for number, zone in enumerate(zones))
+    assert capacity_of(Membership(4, shards=2, nodes=views)) // 2 == replicas
+    one_gpu = {"resources_total": {"CPU": 1, "GPU": 1}}
+    nodes = [{"node_id": view.node, "labels": {"zoray.io/zone": view.zone}} | one_gpu for view in views]
+    monkeypatch.setitem(LISTS, "nodes", nodes)
+    assert f"room for {replicas} replica" in room_notes(config(**SHARDED), dashboard)[0]

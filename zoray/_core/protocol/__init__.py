@@ -46,7 +46,7 @@ Read in this order:
 4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `nonfinite` NaN.
    `failures` handles errors, and `suspects` the replicas on silent machines.
 5. `membership`: starting, replacing and ending replicas, by the `roster`, each `machine_record`, and the free
-   `room`. `handover`: what the next coordinator needs.
+   `room` in their `zones`. `handover`: what the next coordinator needs.
 6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas, by their
    `throughput`), `guests`, `attendance` (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 

@@ -22,6 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, product
 
+from zoray._core.protocol import zones
 from zoray._core.protocol.machine_record import FailingMachine as FailingMachine
 from zoray._core.protocol.messages import Avoid, replica_guest, replica_owner
 from zoray._core.protocol.room import Room
@@ -259,6 +260,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
                 _age_records(state, now)
                 _forget_dead(state, now, actions)
                 _abandon_hindrances(state, now, actions)
+                zones.note_split_owners(state, now)
         case MachinesChecked(answering):
             for node, answers in answering.items():
                 _note_answer(state, node, answers, now, actions)
@@ -312,6 +314,8 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         _hold_barred_gpus(state, actions)
         for owner in state.owners:
             _approach_target(state, owner, now, actions)
+        if isinstance(event, NodesSeen):
+            _regroup(state, now, actions)
     return state, tuple(actions)
 
 
@@ -553,6 +557,14 @@ def _approach_target(state: Membership, owner: str, now: float, actions: list[Me
         state.launched += 1
         state.replicas[name] = Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
         actions.append(Launch(name, nodes[0], nodes[1:]))
+
+
+def _regroup(state: Membership, now: float, actions: list[MembershipAction]) -> None:
+    """End each replica that spans zones, if its successor need not."""
+    for name in zones.spanning(state):
+        if zones.can_regroup(state, name, now):
+            actions.append(Note(f"one zone now has room for a whole replica, which replaces {name}"))
+            _end(state, name, now, actions)
 
 
 def _end(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict
+from itertools import chain
 from typing import NamedTuple
 
 from zoray._core.protocol.messages import replica_owner
 from zoray._core.protocol.roster import Membership, ReplicaPhase
+
+SPAN_AFTER = 60.0
+"""Seconds that an owner without a replica waits for room in one zone. Pods come, and free their room, one by one."""
 
 
 class _Rank(NamedTuple):
@@ -24,8 +28,8 @@ class _Rank(NamedTuple):
 class Room:
     """The free places for the processes of an owner's new replicas, without those on some machines.
 
-    A replica stays in one zone. The best machine takes the most of its shards. Ties go to the fewest failures, then the
-    most room, then the fewest processes of this run.
+    A replica stays in one zone, but see `zones`. The best machine takes the most of its shards. Ties go to the fewest
+    failures, then the most room, then the fewest processes of this run.
 
     Attributes:
         by_zone: Number of places in each zone, of which a machine counts with at most one replica's.
@@ -40,16 +44,40 @@ class Room:
 
     @classmethod
     def of(cls, state: Membership, owner: str, now: float) -> Room:
-        """Return the room on usable machines. For an owner without any replica, a bad machine beats none."""
-        room = cls(state, owner, now, state.unusable)
-        if room.free < state.shards and owner not in map(replica_owner, state.staying()):
-            return cls(state, owner, now, state.forbidden)
+        """Return the room for an owner's next replica. If it is time for that to span zones, all count as one."""
+        room = cls.in_zones(state, owner, now)
+        has_waited = now - state.split_since.get(owner, now) >= SPAN_AFTER
+        if has_waited and room.is_split and owner not in map(replica_owner, state.replicas):
+            room._join_zones()
         return room
+
+    @classmethod
+    def in_zones(cls, state: Membership, owner: str, now: float) -> Room:
+        """Return the room on usable machines.
+
+        For an owner without any replica, sound machines in several zones beat a bad one, and a bad one beats none.
+        """
+        room = cls(state, owner, now, state.unusable)
+        if (room.free >= state.shards and not state.has_zones) or owner in map(replica_owner, state.staying()):
+            return room
+        _, failing = state.lacking()
+        if (sound := cls(state, owner, now, failing)).is_split:
+            return sound
+        return room if room.free >= state.shards else cls(state, owner, now, state.forbidden)
 
     @property
     def free(self) -> int:
         """Return the number of places in the zone that has the most."""
         return max(self.by_zone.values(), default=0)
+
+    @property
+    def is_split(self) -> bool:
+        """Return whether a replica would fit, but into no single zone."""
+        return self.free < self._shards <= sum(self.by_zone.values())
+
+    def _join_zones(self) -> None:
+        self._ranks = {"": sorted(chain(*self._ranks.values()))}
+        self.by_zone = {"": sum(self.by_zone.values())}
 
     def take(self) -> tuple[str, ...]:
         """Return a machine for each process of a new replica, as few as possible, or none if not all have room."""

@@ -19,7 +19,7 @@ from zoray.errors import shorten
 
 NODE_LABEL = "zoray.io/node"
 ZONE_LABEL = "zoray.io/zone"
-"""Ray's labels with the name of a pod's Kubernetes node, and with a zone that a replica's shards must not leave."""
+"""Ray's labels with the name of a pod's Kubernetes node, and with the zone that a replica's shards should share."""
 
 
 class ReplicaPhase(Enum):
@@ -115,6 +115,7 @@ class Membership:
         held, holding: The `barred` GPUs that the run has last asked to hold on each node, and the nodes on which that
             is under way. Ray gives a new process any free GPU, so a placeholder must take each bad one.
         is_on_kubernetes: Whether a node has had the name of a Kubernetes node.
+        split_since: For owners without a replica, the time since which one would fit only across zones.
     """
 
     target: int
@@ -140,6 +141,12 @@ class Membership:
     held: Mapping[str, frozenset[str]] = field(default_factory=dict)
     holding: frozenset[str] = frozenset()
     is_on_kubernetes: bool = False
+    split_since: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def has_zones(self) -> bool:
+        """Return whether replicas have shards, and some machine knows its zone."""
+        return self.shards > 1 and any(view.zone for view in self.nodes)
 
     @property
     def faulty(self) -> frozenset[str]:
