@@ -120,7 +120,7 @@ def without_ray(stop_after=None):
         if record.step == stop_after:
             coordinator.stop()
 
-    def run(folder, config, lock, resume=False, host=None):
+    def run(folder, config, lock, resume=False, host=None, default_pass=None):
         lock.release()
         status = run_here(config, folder, None, resume=resume)
         if status.state == "numerics":
