@@ -17,7 +17,7 @@ _PAGE = {
     "Training": {
         "zoray.train": "",
         "zoray.open": "",
-        "zoray.Run": "name status history evaluate generate predict model export resume wait scale stop",
+        "zoray.Run": "name status history evaluate generate predict close model export resume wait scale stop",
     },
     "Training without a cluster": {
         "zoray.train_steps": "",

@@ -9,6 +9,7 @@ import inspect
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
 from actors._internal.reporting.status import RunStatus
@@ -23,6 +24,8 @@ from zoray.errors import RunError
 
 if TYPE_CHECKING:
     import pyarrow
+
+    from launch._internal.program.kept import KeptChild
 
 __all__ = ["Run"]  # a program's `import *` must not hide Python's `open`
 
@@ -51,7 +54,6 @@ class Run:
         self._client = RunClient(run, output_dir)
         self.folder = self._client.folder
         self._after_end = after_end
-        self._generator: tuple[object, Any] | None = None
 
     @classmethod
     def start(cls, file: str | os.PathLike[str] | None, keys: Mapping[str, Any], wait: bool = True) -> Self:
@@ -65,6 +67,18 @@ class Run:
 
     def __repr__(self) -> str:
         return f"zoray.open({self.folder.reference!r})"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @cached_property
+    def _kept(self) -> KeptChild:
+        from launch._internal.program.kept import KeptChild  # every command that looks at a run imports this module
+
+        return KeptChild()
 
     @property
     def name(self) -> str:
@@ -186,6 +200,7 @@ class Run:
         Example:
             >>> run = run.resume(max_steps=8, wait=False)  # four more steps, in the background
         """
+        self.close()  # the replicas may need its memory
         calls.resume(self.folder, keys, wait, break_lock=break_lock, repair=repair)
         return self
 
@@ -207,24 +222,37 @@ class Run:
             >>> scores["step"], scores["count"]
             (4, 4)
         """
-        scores: dict[str, float] = calls.call("evaluate", self.folder, keys, step=step)
+        scores: dict[str, float] = calls.with_model(self._kept, "evaluate", self.folder, keys, step=step)
         return scores
 
-    def predict(self, rows: Any, *, step: int | None = None, **keys: Unpack[RunKeys]) -> list[dict[str, Any]]:
+    def predict(
+        self,
+        rows: Any,
+        *,
+        step: int | None = None,
+        column: str | dict[str, str] | None = None,
+        max_new_tokens: int | None = None,
+        **keys: Unpack[RunKeys],
+    ) -> list[dict[str, Any]]:
         """Return rows with the model's `prediction` and `probability`, or its `completion`, as `zoray predict` does.
 
-        Each call loads the model. A row that the model cannot take is named in a warning, and gets None.
+        The model stays loaded until `close`. A row that the model cannot take is named in a warning, and gets None.
 
         Args:
             rows: A list of dicts, or of texts if the model reads one column; a path; or any data that `train` takes.
             step, keys: As in `evaluate`.
+            column: The column with the model's input, if it has another name than in training. For several inputs, a
+                dict from the names in training to those in `rows`.
+            max_new_tokens: Most tokens of a completion. Default: a `task.max_new_tokens` that the run has set, or else
+                up to the stop token or the end of the model's context.
 
         Example:
             >>> (row,) = run.predict([{"id": 7, "prompt": "12 plus one is"}])
             >>> list(row)
             ['id', 'prompt', 'completion']
         """
-        predicted: list[dict[str, Any]] = calls.predict(self.folder, rows, keys, step)
+        options = {"step": step, "column": column, "max_new_tokens": max_new_tokens}
+        predicted: list[dict[str, Any]] = calls.predict(self._kept, self.folder, rows, keys, **options)
         return predicted
 
     def export(
@@ -279,13 +307,13 @@ class Run:
         stop: str | list[str] | None = None,
         seed: int | None = None,
     ) -> str | list[str]:
-        """Return the completion of a prompt, or those of a list of prompts. The model stays loaded for the next call.
+        """Return the completion of a prompt, or those of a list of prompts. The model stays loaded until `close`.
 
         Args:
             prompts: A text or a list of messages, or a list of these. If the run was trained with a chat template, a
                 text is the user's message. `task.prompt` is not applied.
             step: As in `evaluate`; 0 is the base model.
-            max_new_tokens: Most tokens of a completion. Default: 256, or what the model has room for.
+            max_new_tokens: Most tokens of a completion. Default: up to the stop token or the context's end.
             temperature: 0 is greedy decoding.
             stop: Texts that end a completion. Default: `task.stop`.
 
@@ -298,16 +326,24 @@ class Run:
             >>> [type(completion) for completion in completions]
             [<class 'str'>, <class 'str'>]
         """
-        self.folder.require_ledger()
-        with self.folder.open_ledger(quick=True) as ledger:
-            weights = (step, ledger.head if step is None else None)
-        if self._generator is None or self._generator[0] != weights:
-            self._generator = None  # two models may not fit into memory
-            with calls.exported(self.folder, {}, step) as export:
-                self._generator = (weights, export.generator())
+        from launch._internal.program.rows import plain
+
+        given = [prompts] if isinstance(prompts, str) else plain(list(prompts))
+        is_chat = bool(given) and isinstance(given[0], Mapping)
         options = {"max_tokens": max_new_tokens, "temperature": temperature, "top_p": top_p, "stop": stop, "seed": seed}
-        completions: str | list[str] = self._generator[1](prompts, options)
-        return completions
+        arguments = {"prompts": [given] if is_chat else given, "step": step, "options": options}
+        completions: list[str] = calls.with_model(self._kept, "generate", self.folder, {}, **arguments)
+        return completions[0] if is_chat or isinstance(prompts, str) else completions
+
+    def close(self) -> None:
+        """Free the model that `evaluate`, `predict` and `generate` keep loaded. The run itself is not touched.
+
+        The end of a `with` block does the same, and so does the end of this object. A later call loads the model again.
+
+        Example:
+            >>> run.close()
+        """
+        self._kept.close()
 
 
 def train(file: str | os.PathLike[str] | None = None, /, *, wait: bool = True, **keys: Unpack[RunKeys]) -> Run:

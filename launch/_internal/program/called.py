@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass
 from io import StringIO
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from launch._internal.program.child import STOP_TIMEOUT, Mailbox
+from launch._internal.program.kept import Call, Reply, pause
 from launch._internal.runtime.signals import STOPPED
 from launch._internal.terminal.display import Display
 from launch._internal.training import train as runner
@@ -44,22 +45,29 @@ def main(path: str, parent: str) -> None:
     function, arguments = pickle.loads(mailbox.read("call") or b"")
     is_stopped = False
     try:
-        reply = _FUNCTIONS[function](mailbox, **arguments)
+        reply = _result_or_error(_FUNCTIONS[function], mailbox, **arguments)
     except (KeyboardInterrupt, runner.Stopped):
         is_stopped = True
-    except ZorayError as error:
-        if os.environ.get("ZORAY_DEBUG"):
-            traceback.print_exc()
-        reply = error
-    except Exception as error:
-        traceback.print_exc()
-        what = f"Zoray has failed: {type(error).__name__}: {reason(error)}."
-        reply = RunError(what, advice="the output has the traceback; unless it ends in code of yours, report this")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # Ray is still to be shut down
     if not is_stopped:
         mailbox.put("reply", reply)
     sys.exit(STOPPED if is_stopped else 0)
+
+
+def _result_or_error(function: Callable[..., object], /, *arguments: object, **named: object) -> object:
+    try:
+        return function(*arguments, **named)
+    except runner.Stopped:
+        raise
+    except ZorayError as error:
+        if os.environ.get("ZORAY_DEBUG"):
+            traceback.print_exc()
+        return error
+    except Exception as error:
+        traceback.print_exc()
+        what = f"Zoray has failed: {type(error).__name__}: {reason(error)}."
+        return RunError(what, advice="the output has the traceback; unless it ends in code of yours, report this")
 
 
 def _start_watchdog(parent: int, mailbox: Mailbox) -> None:
@@ -170,20 +178,19 @@ def _resume(mailbox: Mailbox, run: str, overrides: list[str], break_lock: bool, 
     runner.resume(run, overrides, break_lock=break_lock, repair=repair, host=_Program(mailbox, **program))
 
 
-def _evaluate(mailbox: Mailbox, run: str, overrides: list[str], step: int | None) -> dict[str, float]:
-    from launch._internal.results.evaluate import evaluation_by_class
+def _keep_loaded(mailbox: Mailbox) -> None:
+    """Answer the calls of `launch._internal.program.kept`, until the program ends this process."""
+    from launch._internal.program.loaded import Loaded
 
-    step, metric, result, by_class = evaluation_by_class(run, step, "runs", overrides)
-    scores = {"step": step, "loss": result.loss, metric.name: metric.value(result.loss)}
-    scores |= {"standard_error": result.standard_error, "count": result.count}
-    scores |= {name: by_class[name] for name in ("macro_f1", "majority_accuracy") if name in by_class}
-    return scores | {"accuracy": result.accuracy, "score": result.score}
-
-
-def _predict(mailbox: Mailbox, run: str, overrides: list[str], rows: str | list[Any], step: int | None) -> object:
-    from launch._internal.results.predict import predict_rows
-
-    return predict_rows(run, rows, step, overrides)
+    loaded = Loaded()
+    while True:
+        idle_since = time.monotonic()
+        while (content := mailbox.take("question")) is None:
+            pause(idle_since)
+        call: Call = pickle.loads(content)
+        os.chdir(call.folder)
+        value = _result_or_error(getattr(loaded, call.method), **call.arguments)
+        mailbox.put("answer", Reply(value, loaded.is_spent))
 
 
 def _export(mailbox: Mailbox, run: str, overrides: list[str], **options: Any) -> None:
@@ -202,8 +209,7 @@ def _export_to_load(mailbox: Mailbox, run: str, overrides: list[str], to: str, s
 _FUNCTIONS: dict[str, Any] = {
     "train": _train,
     "resume": _resume,
-    "evaluate": _evaluate,
-    "predict": _predict,
+    "keep_loaded": _keep_loaded,
     "export": _export,
     "export_to_load": _export_to_load,
 }

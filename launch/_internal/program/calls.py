@@ -19,6 +19,7 @@ from zoray.errors import ConfigError, RunError, ZorayError
 if TYPE_CHECKING:
     # These are imported late: every command that looks at a run imports this module.
     from launch._internal.program.child import Child
+    from launch._internal.program.kept import KeptChild
     from launch._internal.program.screen import Screen
 
 _WATCH_INTERVAL = 0.5
@@ -119,7 +120,12 @@ def call(function: str, folder: RunFolder, keys: Mapping[str, Any], **arguments:
     return child.result(may_stop=False)
 
 
-def predict(folder: RunFolder, rows: object, keys: Mapping[str, Any], step: int | None) -> Any:
+def with_model(kept: KeptChild, method: str, folder: RunFolder, keys: Mapping[str, Any], **arguments: object) -> Any:
+    """Return the result of a method of `loaded.py` for a stored run, and print what it prints."""
+    return kept.call(method, keys, _keys_of(folder), run=folder.address, **arguments)
+
+
+def predict(kept: KeptChild, folder: RunFolder, rows: object, keys: Mapping[str, Any], **options: object) -> Any:
     """Return the rows of a list, a path or a data set, with their predictions."""
     from launch._internal.program.child import Mailbox
     from launch._internal.program.rows import plain, write_rows
@@ -133,7 +139,7 @@ def predict(folder: RunFolder, rows: object, keys: Mapping[str, Any], step: int 
             with place.writing():
                 place.inputs.mkdir()
                 rows = str(write_rows(rows, place.inputs, "rows"))
-        predicted = call("predict", folder, keys, rows=rows, step=step)
+        predicted = with_model(kept, "predict", folder, keys, rows=rows, **options)
     place.delete()
     return predicted
 

@@ -70,6 +70,7 @@ class Mailbox:
     """A private folder with the messages between a program and its child, and the inputs of the call.
 
     The program writes `call`. The child writes `run` once that has a folder, `status` again and again, and `reply`.
+    A child that stays takes any number of `question`, and puts an `answer` to each.
     """
 
     path: Path
@@ -117,6 +118,12 @@ class Mailbox:
             return (self.path / name).read_bytes()
         return None
 
+    def take(self, name: str) -> bytes | None:
+        """Do as `read`, and let the next look find nothing until another message is put."""
+        with suppress(FileNotFoundError):
+            return (self.path / name).replace(self.path / f"{name}.taken").read_bytes()
+        return None
+
     def delete(self) -> None:
         """Delete the folder."""
         remove_tree(self.path, Proof.made(self.path), ignore_errors=True)
@@ -159,7 +166,8 @@ class Child:
             advice = "check the free memory, and the limits on processes and open files (ulimit -a)"
             raise ResourceError(what, where=sys.executable, advice=advice) from error
         atexit.register(self._end_with_program)
-        threading.Thread(target=self._clean_up_after_end, daemon=True).start()
+        self._cleaner = threading.Thread(target=self._clean_up_after_end, daemon=True)
+        self._cleaner.start()
 
     def __del__(self) -> None:
         self._output.close()
@@ -202,6 +210,20 @@ class Child:
         self._interrupts += 1
         self._signal(signal.SIGINT if self._interrupts < 3 else signal.SIGKILL)
 
+    def end(self) -> None:
+        """Kill a process that has nothing to save, and wait for its end. In a fork of the program, do nothing."""
+        if os.getpid() == self._parent:
+            self.is_reported = True
+            atexit.unregister(self._end_with_program)
+            self._signal(signal.SIGKILL)
+            if threading.current_thread() is not self._cleaner:  # any thread may collect garbage
+                self.join()
+
+    def print_news(self, screen: Screen) -> None:
+        """Print the lines that the process has written since the last time."""
+        if lines := self._new_lines():
+            screen.print(lines)
+
     def join(self, timeout: float | None = None) -> None:
         """Wait until the process has ended."""
         self._ended.wait(timeout)
@@ -219,7 +241,7 @@ class Child:
         atexit.unregister(self._end_with_program)
         reply = self._message("reply")
         if isinstance(reply, ZorayError):
-            raise _as_of_call(reply)
+            raise as_of_call(reply)
         code = self._process.returncode
         is_stopped = code in _STOPPED or self._interrupts > 0
         if self._last_messages["reply"] is None and not (may_stop and is_stopped):
@@ -231,8 +253,7 @@ class Child:
     def _show(self, screen: Screen, until_begun: bool) -> None:
         while True:
             is_over = self._ended.wait(POLL_SECONDS) or (until_begun and self.address is not None)
-            if lines := self._new_lines():
-                screen.print(lines)
+            self.print_news(screen)
             if is_over:
                 return
             if status := self.status:
@@ -280,7 +301,7 @@ class Child:
             self._signal(signal.SIGKILL)
             self.join()
         if isinstance(reply := self._message("reply"), ZorayError):
-            print(f"error: {_as_of_call(reply)}", file=sys.stderr)
+            print(f"error: {as_of_call(reply)}", file=sys.stderr)
 
 
 def _wait_without_reaping(pid: int) -> None:
@@ -300,7 +321,7 @@ def _not_written(error: OSError, folder: Path) -> ResourceError:
     return ResourceError(what, where=str(error.filename or folder), advice=advice)
 
 
-def _as_of_call(error: ZorayError) -> ZorayError:
+def as_of_call(error: ZorayError) -> ZorayError:
     """Return the error of a command with the words of a call."""
 
     def reworded(text: str | None) -> str | None:

@@ -37,6 +37,10 @@ class TaskKeys(TypedDict, total=False):
     """Longest sequence, in tokens. The default rises to cover the longest row, up to the model's context
     (docs/data.md). Documents are packed to this length.
     """
+    predict_whole_rows: bool
+    """Predictions read a row up to the model's context, and not only `max_length` tokens. It is filled in with a
+    default `max_length`.
+    """
     functions_dir: Path | None
     """Folder with the modules of your own functions and classes. Default: the run file's folder."""
     text_column: str

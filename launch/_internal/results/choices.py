@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import groupby, islice
 from typing import Any, NamedTuple
 
-from launch._internal.results.predictor import Form, Prediction, Predictor, forms_of
+from launch._internal.results.predictor import Form, Load, Prediction, Predictor, forms_of
 from launch._internal.terminal.console import plain_console
 from zoray._core.data.class_labels.classes import read_classes
 from zoray._core.data.encoders import encoder_of_form
@@ -45,11 +45,13 @@ class _Question(NamedTuple):
         return ", ".join(short(self.names[number], _LONGEST_CELL) for number in sorted(numbers)) or "none"
 
 
-def show_choices(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None, count: int) -> None:
+def show_choices(
+    folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None, count: int, load: Load
+) -> None:
     """Print held-out rows with their label and their prediction: first the wrong ones of which the model is surest."""
     questions = list(islice(_questions(config, forms_of(folder, config, ledger)), _MOST_ROWS))
-    before = _predicted(Predictor(folder, config, ledger, 0), questions, config)
-    after = _predicted(Predictor(folder, config, ledger, step), questions, config)
+    before = _predicted(load(folder, config, ledger, 0), questions, config)
+    after = _predicted(load(folder, config, ledger, step), questions, config)
     was_right = list(map(_Question.is_answered_by, questions, before))
     is_right = list(map(_Question.is_answered_by, questions, after))
     console = plain_console()

@@ -93,6 +93,7 @@ def predict_rows(
     overrides: Sequence[str],
     *,
     column: str | dict[str, str] | None = None,
+    max_new_tokens: int | None = None,
     load: Load = Predictor,
 ) -> list[Cells]:
     """Return the rows of a data set or of a list, each with its prediction. A text stands for a row's only column.
@@ -108,7 +109,7 @@ def predict_rows(
             job.add([given_rows.of_program(rows, job.inputs)])
         else:
             return []
-        job.predict(load, results)
+        job.predict(load, results, max_new_tokens)
         return [{_plain(name): cell for name, cell in row.items()} for row in tables.joined(job.chunks(results))]
 
 
@@ -179,10 +180,12 @@ class _Job:
             self.added[field] = prefix + name
             self.columns.add(prefix + name, kind)
 
-    def predict(self, load: Load, results: IO[bytes]) -> None:
+    def predict(self, load: Load, results: IO[bytes], max_new_tokens: int | None = None) -> None:
         """Write each row's `Prediction` to a temporary file. A row without one is named in a warning, and gets None."""
         predictor = load(*self._run, self.step)
-        answers = (result for rows in self._given for _, result in predictor.predict(rows.form, rows.inputs()))
+        answers = (
+            result for rows in self._given for _, result in predictor.predict(rows.form, rows.inputs(), max_new_tokens)
+        )
         counts = Counter[str]()
         advised = set()
         with printing_progress(is_hidden=False):

@@ -1,4 +1,4 @@
-"""A run's model in the user's own process, for `Run.model` and `Run.generate`.
+"""A run's model in the user's own process, for `Run.model`.
 
 A child process exports it, and the program loads that. So the model is a plain one of transformers or peft, was
 compared with the trained one, and no stored optimizer runs in the program.
@@ -15,20 +15,16 @@ import torch
 
 from launch._internal.results.export import export
 from launch._internal.results.stored import labels_of, open_run
-from launch._internal.serving.generation import Delta, Prompts, complete
-from launch._internal.serving.request import RequestError, parse
 from zoray._core.data.prompting import with_stops
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.adapter_source import only_whole_weights
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.models.checkpoint import load_checkpoint, load_export
-from zoray._core.models.masked import is_masked
 from zoray._core.models.quiet import quiet
-from zoray._core.models.source import load_tokenizer
 from zoray._core.run.usage.conventions import prompting_of
 from zoray._core.schema import RunConfig
 from zoray._core.trainables import make_trainable
-from zoray.errors import ConfigError, RunError
+from zoray.errors import RunError
 
 
 @dataclass(frozen=True)
@@ -68,10 +64,6 @@ class Exported:
         on_gpu = self.config.gpus_per_replica and torch.cuda.is_available() and not stays
         return (model.to("cuda") if on_gpu else model).eval()
 
-    def generator(self) -> Generator:
-        """Load the model, with all that it needs to generate."""
-        return Generator(self)
-
 
 def export_to_load(run: str, to: str, step: int | None, overrides: Sequence[str]) -> Exported:
     """Export a run's adapter, or its whole model if it has none that fits the base model."""
@@ -83,46 +75,3 @@ def export_to_load(run: str, to: str, step: int | None, overrides: Sequence[str]
         is_adapter = False
     export(run, to, step, is_adapter, "runs", overrides, trust=True, check_base=True)  # its caller runs the model
     return Exported(Path(to), config, is_adapter, labels_of(ledger), prompting_of(ledger.header))
-
-
-class Generator:
-    """Generates completions as `zoray serve` does.
-
-    Raises:
-        RunError: The model is a classifier.
-    """
-
-    def __init__(self, exported: Exported) -> None:
-        config = exported.config
-        if config.task.architecture != "causal" or is_masked(config.model_keys):
-            raise RunError("This run's model is a classifier, and generates no text.", advice="use run.predict(rows)")
-        self._model = exported.model()
-        self._tokenizer = load_tokenizer(config.model_keys)
-        self._had_chats = exported.prompting is not None
-        variables = exported.prompting["chat_template_kwargs"] if exported.prompting else {}
-        self._prompts = Prompts(self._model, self._tokenizer, config, variables)
-
-    def __call__(self, prompts: Any, options: Mapping[str, Any]) -> str | list[str]:
-        """Return the completion of a text or a chat, or those of a list of them.
-
-        Args:
-            options: Parameters of a request to `zoray serve`.
-        """
-        prompts = prompts if isinstance(prompts, str) else list(prompts)
-        is_one = isinstance(prompts, str) or (bool(prompts) and isinstance(prompts[0], Mapping))
-        try:
-            return self._complete(prompts, options) if is_one else [self._complete(one, options) for one in prompts]
-        except RequestError as error:
-            what = str(error).replace("max_tokens", "max_new_tokens")
-            what = what.replace("Send a `prompt` to /v1/completions.", "Give a text.")
-            raise ConfigError(what, where="the arguments of generate") from None
-
-    def _complete(self, prompt: Any, options: Mapping[str, Any]) -> str:
-        if isinstance(prompt, str) and self._had_chats:
-            prompt = [{"role": "user", "content": prompt}]
-        request = parse({**options, "prompt" if isinstance(prompt, str) else "messages": prompt})
-        deltas: list[Delta] = []
-        gpus = range(torch.cuda.device_count() if self._model.device.type == "cuda" else 0)
-        with torch.random.fork_rng(devices=gpus):
-            complete(self._model, self._tokenizer, request, self._prompts.of(request), deltas.append)
-        return "".join(delta.text for delta in deltas)

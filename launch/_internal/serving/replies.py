@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from launch._internal.serving.generation import Delta
+from launch._internal.serving.batcher import Delta
 from launch._internal.serving.request import Request, RequestError
 from zoray.errors import ResourceError, ZorayError, reason
 
@@ -58,6 +58,7 @@ class Reply:
                 content = {"message": {"role": "assistant", "content": text}} if self._request.chat else {"text": text}
                 choices.append(_choice(delta, content))
             yield b""
+        choices.sort(key=lambda choice: choice["index"])
         kind = "chat.completion" if self._request.chat else "text_completion"
         yield json.dumps({**self._head, "object": kind, "choices": choices, "usage": self._usage()}).encode()
 

@@ -18,12 +18,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from actors._internal.worker.yielding import serving_request
-from launch._internal.serving.label_words import ServedLabelWords, ServedMaskedModel
+from launch._internal.serving.classify import ServedClassifier
 from launch._internal.serving.replies import EVENTS, error_reply, event, model_card
 from launch._internal.serving.request import RequestError
-from launch._internal.serving.served import Pieces, Served, ServedClassifier, VllmServedModel
+from launch._internal.serving.served import Pieces, Served, VllmServedModel
 from launch._internal.terminal.console import plain_console
-from zoray._core.models.masked import is_masked
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray.errors import LedgerError, ResourceError
@@ -49,12 +48,8 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
     config = RunFolder.find(run, output_dir).config(list(overrides))
     task = config.task
     served_class = VllmServedModel if task.engine_name == "vllm" else Served
-    if isinstance(task, ClassificationTask):
+    if isinstance(task, ClassificationTask) or type(task) is LabelWordsTask:
         served_class = ServedClassifier
-    elif is_masked(config.model_keys):
-        served_class = ServedMaskedModel
-    elif type(task) is LabelWordsTask:
-        served_class = ServedLabelWords
     plain_console().print(f"loading the model of {run} with its updates")  # it can take a minute on busy CPUs
     with closing(served_class(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from tokenizers.processors import TemplateProcessing
-from transformers import AutoTokenizer, GPT2Config, T5Config
+from transformers import AutoTokenizer, T5Config
 
 from launch._internal.serving.generation import Prompts
 from launch._internal.serving.request import Request
@@ -178,14 +178,14 @@ def test_an_encoder_decoder_is_trained_and_served_alike(tmp_path):
     task = opened(tmp_path, {"prompt": "a</s>", "completion": "b</s>"}, COMPLETION, (), "$A </s>", model)
     batch = task.batch([0])
     assert task.tokenizer.batch_decode([batch["input_ids"][0], batch["labels"][0]]) == ["a</s>", "b</s>"]
-    assert served(make_config(COMPLETION, model=model), "$A </s>", T5Config(), prompt="a</s>") == "a</s>"
+    assert served(make_config(COMPLETION, model=model), "$A </s>", prompt="a</s>") == "a</s>"
 
 
-def served(config, frame, settings, **request):
+def served(config, frame, **request):
     tokenizer = make_tokenizer(frame)
-    embeddings = SimpleNamespace(weight=SimpleNamespace(shape=[len(tokenizer)]))
-    model = SimpleNamespace(config=settings, get_input_embeddings=lambda: embeddings, named_modules=list)
-    (prompt,) = Prompts(model, tokenizer, config).of(Request(**request))
+    network = SimpleNamespace(vocabulary=len(tokenizer), context=512)
+    engine = SimpleNamespace(tokenizer=tokenizer, network=network, room_after=lambda _: 1)
+    (prompt,) = Prompts(engine, config, {}).of(Request(**request))
     return tokenizer.decode(prompt.tokens)
 
 
@@ -199,7 +199,7 @@ def served(config, frame, settings, **request):
     ],
 )
 def test_a_request_gets_the_tokens_of_training(request_keys, text):
-    assert served(make_config(COMPLETION), "<s> $A </s>", GPT2Config(), **request_keys) == text
+    assert served(make_config(COMPLETION), "<s> $A </s>", **request_keys) == text
 
 
 @pytest.mark.parametrize("source", [CHATML, WITH_DEFAULT_SYSTEM, INSTRUCTIONS, *TEMPLATES.values()])

@@ -22,6 +22,7 @@ from zoray._core.data.chat.messages import prompt_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.load import load_task
 from zoray._core.data.tokens import trained_mask
+from zoray._core.inference.generation import Sampling
 from zoray._core.schema import RunConfig
 from zoray.config import load
 from zoray.errors import ConfigError, DataError, ModelError
@@ -272,6 +273,6 @@ def test_a_run_is_exported_and_served_as_it_was_trained(tmp_path, message, adapt
     other = {"enable_thinking": message is not INLINE}
     switched = exported.apply_chat_template([QUESTION], add_generation_prompt=True, **other)["input_ids"]
     assert served_prompt() == prompt != switched == served_prompt(**other)
-    assert labels[-1] in served.model.generation_config.eos_token_id
+    assert labels[-1] in served.engine.generation(prompt, 1, [], Sampling()).stop_tokens
     with pytest.raises(RequestError, match="chat_template"):
         served_prompt(chat_template="{{ 1 }}")

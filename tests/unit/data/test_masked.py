@@ -16,7 +16,7 @@ from launch._internal.preparing.preview import preview
 from launch._internal.results.evaluate import evaluation, show_answers
 from launch._internal.results.export import export
 from launch._internal.runtime.preflight import check_inputs
-from launch._internal.serving.label_words import ServedMaskedModel
+from launch._internal.serving.classify import ServedClassifier
 from launch._internal.serving.request import RequestError
 from launch._internal.serving.served import Served
 from tests.support import private_runs
@@ -297,7 +297,7 @@ def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name:
         assert plain_loss(model, tokenizer, run.config.task.eval) == pytest.approx(loss, abs=rounding, rel=1e-5)
     assert (tmp_path / "whole" / "prompt.txt").read_text() == "{text} is<hole> film"
 
-    reply = ServedMaskedModel("tiny", run.output_dir).classify(b'{"input": ["a dog", {"text": "a dog"}]}')
+    reply = ServedClassifier("tiny", run.output_dir).classify(b'{"input": ["a dog", {"text": "a dog"}]}')
     expected = word_logits(exports[0], tokenizer, "a dog is<hole> film").softmax(0)
     assert reply["classes"] == list(WORDS)
     for answer in reply["data"]:
@@ -335,7 +335,7 @@ def test_a_run_shows_answers_and_refuses_wrong_requests(tmp_path: Path, capsys: 
     assert "answers are right" in capsys.readouterr().out
     with pytest.raises(RunError, match="classifier"):
         Served("tiny", run.output_dir)
-    served = ServedMaskedModel("tiny", run.output_dir)
+    served = ServedClassifier("tiny", run.output_dir)
     row = {"text": "a", "label": "b"}
     alone, listed = (served.classify(json.dumps({"input": given}).encode()) for given in (row, [row]))
     assert alone["data"] and alone == listed

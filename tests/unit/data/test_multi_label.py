@@ -7,8 +7,8 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from launch._internal.results.export import export
+from launch._internal.serving.classify import ServedClassifier
 from launch._internal.serving.request import RequestError
-from launch._internal.serving.served import ServedClassifier
 from tests.support.data_files import write_labels
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run

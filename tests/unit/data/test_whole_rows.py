@@ -110,7 +110,7 @@ def test_the_longest_row_is_that_with_most_tokens_in_any_chunk_and_file(monkeypa
 @pytest.mark.parametrize("form", ["labels", "completions", "answers", "rewards"])
 def test_short_rows_leave_the_run_as_it_is_with_the_usual_length(form):
     usual = 128 if form == "labels" else 512
-    assert of_texts(form, SHORT) == of_texts(form, SHORT, task={"max_length": usual})
+    assert of_texts(form, SHORT) == of_texts(form, SHORT, task={"max_length": usual, "predict_whole_rows": True})
 
 
 def test_documents_are_packed_to_the_usual_length_and_their_rest_is_trained():

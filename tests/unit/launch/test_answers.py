@@ -55,12 +55,12 @@ def shown(label, output):
     return [ast.literal_eval(text) for text in re.findall(rf"^ *{label}: +(.*)$", output, re.M)]
 
 
-def by_the_card(folder, step, rows):
+def by_the_card(folder, step, rows, most):
     zoray("export", "r", "--step", str(step), "--to", f"step-{step}")
     names = {"__name__": "card"}
     with chdir(folder / f"step-{step}"):
         exec(re.search(r"```python\n(.*?)```", Path("README.md").read_text(), re.S)[1], names)
-    return [names["generate"]([names["prompt_tokens"](row)])[0] for row in rows]
+    return [names["generate"]([names["prompt_tokens"](row)], most)[0] for row in rows]
 
 
 @pytest.mark.release
@@ -77,7 +77,8 @@ def test_completions_are_those_of_the_cards_code(name, tmp_path, monkeypatch):
         assert [question in prompt for (question, _), prompt in zip(PAIRS, shown("prompt", output), strict=False)] == [
             True
         ] * 2
-    before, after = (by_the_card(tmp_path, step, rows[:2]) for step in (0, 4))
+    most = task.get("max_new_tokens", 128 if name == "chats" else 64)
+    before, after = (by_the_card(tmp_path, step, rows[:2], most) for step in (0, 4))
     assert (shown("before", output), shown("after", output)) == (before, after) and (model or before != after)
 
 

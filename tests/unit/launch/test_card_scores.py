@@ -1,4 +1,4 @@
-"""The code of an export's card, run as written on the raw held-out rows, gives the scores of the run."""
+"""An export's card, run as written on the raw held-out rows, gives the scores of the run and of the engine."""
 
 import builtins
 import json
@@ -15,8 +15,10 @@ from torch.nn import functional
 
 from launch._internal.results import export as exporting
 from launch._internal.results.export import export
-from launch._internal.serving.label_words import ServedLabelWords, ServedMaskedModel
-from launch._internal.serving.served import Served, ServedClassifier
+from launch._internal.results.predictor import Predictor, forms_of
+from launch._internal.results.stored import open_run
+from launch._internal.serving.classify import ServedClassifier
+from launch._internal.serving.served import Served
 from tests.support.adapters import save_adapter
 from tests.support.chat_templates import CALLS, CONTENT, SWITCH, TOKENS, TOOLS, template
 from tests.support.chats import assistant, user
@@ -162,7 +164,6 @@ def served_reply(served, **request):
 
 
 def check_classification(card, run, rows, reported):
-    task = run.config.task
     has_words = "LABEL_WORDS" in card
     names = list(card["LABEL_WORDS"] if has_words else card["model"].config.id2label.values())
     scores = torch.stack(list(card["scores"](rows)))
@@ -176,11 +177,8 @@ def check_classification(card, run, rows, reported):
     probabilities = pytest.approx(
         (scores.sigmoid() if is_multi_label else scores.softmax(1)).flatten().tolist(), abs=1e-4
     )
-    server = ServedClassifier
-    if has_words:
-        server = ServedMaskedModel if "mask" in task.prompt.lower() else ServedLabelWords
     inputs = [[row["Text"], row["other"]] if "other" in row else row["Text"] for row in rows]
-    reply = server("tiny", run.output_dir).classify(json.dumps({"input": inputs}).encode())
+    reply = ServedClassifier("tiny", run.output_dir).classify(json.dumps({"input": inputs}).encode())
     assert [value for row in reply["data"] for value in row["probs"]] == probabilities
     if not has_words:
         classify = transformers.pipeline(
@@ -244,6 +242,16 @@ def check_reward(card, run, rows, reported):
         assert served_reply(Served("tiny", run.output_dir), messages=messages, max_tokens=5) == completions[0].strip()
 
 
+def check_engine(card, run, rows, options):
+    stored = open_run("tiny", run.output_dir)
+    results = Predictor(*stored, None).predict(forms_of(*stored)[0], [(row, "a row") for row in rows], **options)
+    predictions = [prediction for _, prediction in results]
+    assert [prediction.value for prediction in predictions] == card["predict"](rows, **options)
+    for prediction, scores in zip(predictions, card["scores"](rows) if "scores" in card else (), strict=False):
+        expected = scores.sigmoid() if isinstance(prediction.value, list) else scores.softmax(0)
+        assert prediction.probabilities == pytest.approx(expected.tolist(), abs=1e-4)
+
+
 CHECKS = {
     "classification": check_classification,
     "multiple_choice": check_multiple_choice,
@@ -271,6 +279,7 @@ def test_it_gives_the_scores_of_the_run(name, tmp_path, capsys):
             torch.testing.assert_close(
                 list(card["scores"](rows)), [card["scores"]([row])[0] for row in rows], atol=1e-4, rtol=1e-4
             )
+        check_engine(card, run, rows, options)
         with chdir(tmp_path / form):
             CHECKS[task["kind"]](card, run, rows, reported)
 

@@ -11,7 +11,6 @@ import pyarrow.parquet
 import pytest
 from typer.testing import CliRunner
 
-from launch._internal.results import predictor
 from launch._internal.results.predict import predict_rows
 from launch.cli import app
 from tests.support.tables import LABELS, labeled_rows, table_run, write_csv
@@ -89,7 +88,7 @@ def test_the_results_are_those_of_the_cards_code(name, zoray, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("to", ["out.csv", "out.jsonl", "new/out.parquet"])
 def test_rows_keep_their_columns_and_their_order_in_all_formats(to, run, zoray, monkeypatch):
-    monkeypatch.setitem(predictor._CHUNK_ROWS, "head", 4)
+    monkeypatch.setattr("zoray._core.inference.engine._CHUNK_ROWS", 4)
     write_csv(Path("in.csv"), ROWS)
     Path("in.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))
     pyarrow.parquet.write_table(

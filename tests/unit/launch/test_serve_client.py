@@ -13,11 +13,12 @@ import openai
 import pytest
 from transformers import AutoTokenizer
 
-from launch._internal.serving.generation import Detokenizer
 from launch._internal.serving.serve import Served
 from tests.support.paths import MODEL
+from tests.support.ray_nodes import until
 from tests.support.run_builder import build_run
 from tests.support.serving import address_of
+from zoray._core.inference.generation import Detokenizer
 
 # The client calls /v1/completions deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")
@@ -223,3 +224,19 @@ def test_an_encoder_decoder_model_is_served(tmp_path: Path) -> None:
         assert expected and texts(client, prompt=source) == [expected]
         reply = client.chat.completions.create(messages=[{"role": "user", "content": source}], **GREEDY)
         assert reply.choices[0].message.content == expected
+
+
+@pytest.mark.slow
+def test_a_request_joins_a_long_stream_and_ends_before_it(client: openai.OpenAI, served: Served, expected: str) -> None:
+    rows: list[int] = []
+
+    def hold_until_joined(_: Any, __: Any, inputs: dict[str, Any]) -> None:
+        rows.append(len(inputs["logits_to_keep"]))
+        if len(rows) == 2:
+            until(lambda: served._batcher._new, "the second request")
+
+    with served.model.register_forward_pre_hook(hold_until_joined, with_kwargs=True):
+        stream = client.completions.create(**GREEDY | {"max_tokens": 40}, prompt="A list", stream=True)
+        assert texts(client) == [expected]
+        assert [chunk.choices[0].finish_reason for chunk in stream][-1] == "length"
+    assert rows == [1] * 2 + [2] * 8 + [1] * 30

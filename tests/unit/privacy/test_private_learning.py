@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch._internal.serving.served import ServedClassifier
+from launch._internal.serving.classify import ServedClassifier
 from tests.support.families import check_exports, exported
 from tests.support.local_run import LocalRun
 from tests.support.private_classes import private_keys

@@ -385,7 +385,8 @@ def test_zoray_serve_can_be_the_judge(tmp_path, monkeypatch):
     replies = {tokens["x"]: tokens["A"], tokens["y"]: tokens["B"]}
 
     def prefer_x(model, args, kwargs, output):
-        for logits, token in zip(output.logits[:, -1], kwargs["input_ids"][:, -1].tolist(), strict=True):
+        last_tokens = kwargs["input_ids"][0, kwargs["logits_to_keep"]]
+        for logits, token in zip(output.logits[0], last_tokens.tolist(), strict=True):
             logits[replies.get(token, tokenizer.eos_token_id)] = torch.finfo(logits.dtype).max / 2
 
     served.model.register_forward_hook(prefer_x, with_kwargs=True)

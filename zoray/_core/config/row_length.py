@@ -50,6 +50,7 @@ def fill_in_length(data: dict[str, Any], where: str) -> None:
     task = data["task"]
     if "max_length" in task:
         return
+    task.setdefault("predict_whole_rows", True)
     try:
         config = RunConfig.model_validate({**data, "max_steps": 1})
         context = context_of(config)

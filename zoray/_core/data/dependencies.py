@@ -35,8 +35,9 @@ def attributes_of(instance: object) -> dict[str, str]:
 
 
 def of_section(task: TaskSection) -> dict[str, object]:
-    """Return all keys of a task but its paths, and the weights of its classes, which change no example."""
-    return task.model_dump(exclude={*_PLACES, "class_weight", *["eval_share"] * (task.eval_share is None)})
+    """Return all keys of a task but its paths, and those that change no example."""
+    unused = {"class_weight", "predict_whole_rows", *["eval_share"] * (task.eval_share is None)}
+    return task.model_dump(exclude={*_PLACES, *unused})
 
 
 def of_encoder(encoder: object) -> dict[str, str]:

@@ -61,6 +61,15 @@ def linear_forwards(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
     }
 
 
+def copied_forward(weight: torch.Tensor, bias: torch.Tensor | None) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Return a layer's forward for a weight of its own. In oneDNN's layout, few rows take a third less time."""
+    if _has_a_choice(weight, weight) and _prefers_onednn(1, weight):
+        packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), FEW_ROWS)
+        product = torch.ops.mkldnn._linear_pointwise.default
+        return lambda x: product(x.contiguous(), packed, bias, "none", [], "")
+    return lambda x: linear(x.reshape(-1, x.shape[-1]), weight, bias).view(*x.shape[:-1], len(weight))
+
+
 def _forward(layer: Any, input: torch.Tensor) -> torch.Tensor:  # the name is nn.Linear's
     outputs = linear(input.reshape(-1, input.shape[-1]), linear_weight(layer), layer._parameters.get("bias"))
     return outputs.view(*input.shape[:-1], outputs.shape[1])

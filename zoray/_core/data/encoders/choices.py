@@ -53,7 +53,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         # A row's choices are cut together. Label words reserve the same room in all rows instead.
         are_together = isinstance(config.task, MultipleChoiceTask) and Trait.SEPARATE_CHOICES not in config.traits
         self._shares_prompt = are_together and not self.seq2seq
-        self._are_answers = self._shares_prompt and _has_preferences(config)
+        self._are_answers = self._shares_prompt and has_preferences(config)
         self._eos = str(tokenizer.eos_token or "") if self._are_answers else ""
         self._template_text = template_text(config, tokenizer)
         if isinstance(self.task, LabelWordsTask):
@@ -78,23 +78,32 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         return noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
-        # After a line break, a word has no space before it and may be other tokens.
-        words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()
-        spellings = [f"{before}{word}" for word in words for before in " \n"]
-        reserved = max(map(len, token_ids(self.tokenizer, spellings)), default=0)
         for chunk in chunks(rows):
-            parsed = [self._items(cells, place) for cells, place in chunk]
-            all_items = [item for items, _ in parsed for item in self._as_answers(items)]
-            encoded = iter(self.encode_mixed(all_items, reserved, self._tokens_stay_in_words))
-            for (items, right), (_, place) in zip(parsed, chunk, strict=True):
-                whole = [_single_turn(next(encoded), place) for _ in items]
-                choices = self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
+            rights = [self._right(*row) for row in chunk]
+            for (items, whole, choices), right, (_, place) in zip(self._choices(chunk), rights, chunk, strict=True):
                 example = self._concatenate(choices, right)
                 fault = _fault(items, whole, choices, right)
                 if example["cut"][0] and isinstance(items[0], Chat) and getattr(self.task, "skip_long_chats", False):
                     fault = useless_rows.LONG_CHAT, ""
                 yield {**example, useless_rows.FAULT: useless_rows.fault_note(*fault, place)} if fault else example
+
+    def candidates(self, rows: Sequence[Row]) -> list[Example]:
+        """Return the examples of rows that need no answer, as if the first choice were the right one."""
+        return [self._concatenate(choices, {0}) for _, _, choices in self._choices(rows)]
+
+    def _choices(self, rows: Sequence[Row]) -> Iterator[tuple[Sequence[Pair | Chat], list[Example], list[Example]]]:
+        """Yield each row's prompt with each choice, and their examples before and after they are cut together."""
+        # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
+        # After a line break, a word has no space before it and may be other tokens.
+        words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()
+        spellings = [f"{before}{word}" for word in words for before in " \n"]
+        reserved = max(map(len, token_ids(self.tokenizer, spellings)), default=0)
+        parsed = [self._items(cells, place) for cells, place in rows]
+        all_items = [item for items in parsed for item in self._as_answers(items)]
+        encoded = iter(self.encode_mixed(all_items, reserved, self._tokens_stay_in_words))
+        for items, (_, place) in zip(parsed, rows, strict=True):
+            whole = [_single_turn(next(encoded), place) for _ in items]
+            yield items, whole, self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
 
     @property
     def _cut_length(self) -> int:
@@ -135,14 +144,19 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         """Return whether no token has parts of two words."""
         return not any(map(_TWO_WORDS.search, self.tokenizer.get_vocab()))
 
-    def _items(self, cells: Cells, place: str) -> tuple[Sequence[Pair | Chat], set[int]]:
-        """Return the prompt with each choice, and the indices of the right ones."""
+    def _right(self, cells: Cells, place: str) -> set[int]:
+        """Return the indices of a row's right choices."""
+        if isinstance(self.task, LabelWordsTask):
+            return {number_of_label(self.task, cells, place)}
+        return choices_of(self.task, cells, place)[1]
+
+    def _items(self, cells: Cells, place: str) -> Sequence[Pair | Chat]:
+        """Return the prompt with each choice."""
         task = self.task
         if isinstance(task, LabelWordsTask):
-            right = {number_of_label(task, cells, place)}
             prompt = self.text(task.prompt, cells, place)
-            return [(prompt, word, place) for word in task.label_words.values()], right
-        (question, choices, _, is_split), right = self._exchange(task, cells, place)
+            return [(prompt, word, place) for word in task.label_words.values()]
+        question, choices, _, is_split = self._exchange(task, cells, place)
         has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
         is_plain = not (has_messages or task.chat)
         if question is None and not has_messages:
@@ -152,30 +166,30 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         if is_plain:
             prompt = question or ""
             if is_split or (self._are_answers and self._is_continued(prompt)):
-                return [Verbatim(prompt, choice, place) for choice in choices], right
-            return [(prompt, choice, place) for choice in choices], right
+                return [Verbatim(prompt, choice, place) for choice in choices]
+            return [(prompt, choice, place) for choice in choices]
         chats = alternatives(question or None, choices, self.other_cells(cells), place)
-        return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
+        return [self.without_template(chat, required=has_messages) or chat for chat in chats]
 
-    def _exchange(self, task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[Exchange, set[int]]:
-        """Return a row's prompt and what continues it for each choice, and the indices of the right ones."""
-        choices, right = choices_of(task, cells, place)
+    def _exchange(self, task: MultipleChoiceTask, cells: Cells, place: str) -> Exchange:
+        """Return a row's prompt and what continues it for each choice."""
+        _, choices = _given_choices(task, cells, place)
         choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
         question = None if task.prompt is None else self.prompt(cells, place)
         if question is None or not self._are_answers:
-            return Exchange(question, choices), right
-        return with_one_prompt(question, choices, not task.chat, place), right
+            return Exchange(question, choices)
+        return with_one_prompt(question, choices, not task.chat, place)
 
     def _markup(self, cells: Cells, place: str) -> Iterator[str]:
         assert isinstance(self.task, MultipleChoiceTask)
-        exchange, _ = self._exchange(self.task, cells, place)
+        exchange = self._exchange(self.task, cells, place)
         yield from formatted.of_prompt(self, exchange.prompt)
         yield from formatted.of_ending(self, exchange.answers[0])
 
     def _notes(self, cells: Cells, place: str) -> Iterator[Note]:
         """Yield what the model does not read of a row, or reads otherwise than the row has it."""
         assert isinstance(self.task, MultipleChoiceTask)
-        exchange, _ = self._exchange(self.task, cells, place)
+        exchange = self._exchange(self.task, cells, place)
         if exchange.note:
             yield exchange.note
         yield from notes_of_chat(exchange.prompt, self._template_text, place, is_answer=False)
@@ -212,7 +226,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         }
 
 
-def _has_preferences(config: DataConfig) -> bool:
+def has_preferences(config: DataConfig) -> bool:
     """Return whether choices are whole answers: the loss is DPO's, or the right one is always in the same column."""
     task = config.task
     assert isinstance(task, MultipleChoiceTask)
@@ -226,14 +240,7 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[list
     Raises:
         DataError: There are no choices, or the answer names none of them, or may name either of two.
     """
-    if isinstance(task.choices, str):
-        given = evaluate(task.choices, cells, place)
-    else:
-        given = [evaluate(expression, cells, place) for expression in task.choices]
-    choices = as_texts(given)
-    are_choices = isinstance(choices, list) and all(isinstance(choice, str) or is_chat(choice) for choice in choices)
-    if not are_choices or len(choices) < 2:
-        raise refusals.no_choices(task, given, place)
+    given, choices = _given_choices(task, cells, place)
     answer = evaluate(task.answer, cells, place)
     has_numbers = isinstance(given, list) and given != choices
     if isinstance(task.choices, list) and task.answer in task.choices:  # it names a column, whatever that holds
@@ -248,6 +255,19 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[list
     if is_untyped and may_be_index and right != {int(named)}:
         raise _ambiguous(task, answer, given, place)
     return choices, right
+
+
+def _given_choices(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[Any, list[Any]]:
+    """Return the choices as a row has them, and each as a text or messages."""
+    if isinstance(task.choices, str):
+        given = evaluate(task.choices, cells, place)
+    else:
+        given = [evaluate(expression, cells, place) for expression in task.choices]
+    choices = as_texts(given)
+    are_choices = isinstance(choices, list) and all(isinstance(choice, str) or is_chat(choice) for choice in choices)
+    if not are_choices or len(choices) < 2:
+        raise refusals.no_choices(task, given, place)
+    return given, choices
 
 
 def _exactly(choices: list[Any], answer: Any) -> set[int]:

@@ -59,12 +59,19 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
             raise
 
         is_added = tokenizer("a", return_special_tokens_mask=True)["special_tokens_mask"]
-        self._kept_first = sum(takewhile(bool, is_added)) + self.prefix_length
-        self._kept_last = sum(takewhile(bool, reversed(is_added)))
-        self._room = self.task.max_length - self._kept_first - self._kept_last - 1
+        self._added_first: int = sum(takewhile(bool, is_added))
+        self._kept_last: int = sum(takewhile(bool, reversed(is_added)))
         if self._room < 1:
             what = f"{self.task.max_length} tokens leave no room for a text beside the mask and the special tokens."
             raise ConfigError(what, where="task.max_length", advice="Raise it.")
+
+    @property
+    def _kept_first(self) -> int:
+        return self._added_first + self.prefix_length
+
+    @property
+    def _room(self) -> int:
+        return self.task.max_length - self._kept_first - self._kept_last - 1
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
         """Yield the rows, and warn if the label words lack the space that a text would have before them."""

@@ -15,7 +15,7 @@ import torch
 from jinja2 import Environment, FileSystemLoader, Template
 
 from zoray._core.data.chat.renderer import Renderer, TemplateSource
-from zoray._core.data.chat.turns import ROLES, TAGS
+from zoray._core.data.chat.turns import ROLES
 from zoray._core.data.encoders.masked import MaskedEncoder
 from zoray._core.data.prompting import own_template, stop_tokens_of
 from zoray._core.data.tokens import closes_texts, token_ids
@@ -24,9 +24,16 @@ from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import padding_id
 from zoray._core.run.usage.conventions import (
+    class_names,
+    completion_length,
+    context_length,
+    end_of_thought,
     few_shot_length,
+    input_length,
+    keeps_special_tokens,
     merges_white_space,
     pair_separator,
+    reads_text_as_message,
     stop_texts,
     with_prompt,
 )
@@ -36,12 +43,6 @@ from zoray._core.schema.prompt import MASK, columns, evaluate, optional_columns,
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 from zoray._core.schema.traits import Trait
 from zoray.errors import DataError
-
-_NEW_TOKENS = 256
-"""Default length of a completion, for a task that generates none in training; at most half of `max_length`."""
-
-_FINAL_CHANNEL = "<|channel|>final<|message|>"
-"""What comes before the answer in harmony, the format of gpt-oss."""
 
 
 @dataclass(frozen=True)
@@ -97,8 +98,10 @@ def code_of(config: RunConfig, tokenizer: Any, header: Header) -> Code:
     """
     task = config.task
     facts: dict[str, Any] = {"task": task, "traits": config.traits, "pad": padding_id(tokenizer), "tools": None}
+    facts["context"] = context_length(config)
+    facts["max_length"] = input_length(task, facts["context"])
     if isinstance(task, ClassificationTask):
-        facts |= _of_head(config, task, tokenizer)
+        facts |= _of_head(config, task, tokenizer) | {"labels": class_names(config, header)}
     else:
         facts |= _of_prompt(config, tokenizer, header)
         facts |= _of_chats(config, tokenizer, header)
@@ -170,7 +173,9 @@ def _of_prompt(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, A
         "closes_texts": closes_texts(tokenizer),
         "merges_white_space": merges_white_space(config),
         "truncates": isinstance(task, GenerationTask),
-        "max_new_tokens": getattr(task, "max_new_tokens", min(_NEW_TOKENS, task.max_length // 2)),
+        "max_new_tokens": completion_length(task),
+        "text_is_message": reads_text_as_message(config, header),
+        "keeps_special_tokens": keeps_special_tokens(config, tokenizer, header),
         "stops": stops,
         "turned_off": off_in_sampler(config, header),
         "stop_tokens": sorted({*stop_tokens_of(config, header.get("prompting"), tokenizer), *single_tokens}),
@@ -198,11 +203,8 @@ def _of_chats(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, An
     texts = (text.lstrip(), text.removeprefix(tokenizer.bos_token or "").lstrip())
     added = sorted(tokenizer.get_added_vocab())
     opening = tuple(token for token in added if any(text.startswith(token) for text in texts))
-    end_of_thought = next((tag for tag in (_FINAL_CHANNEL, *TAGS.values()) if tag in source.text), "")
-    special = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
     return {
-        "end_of_thought": end_of_thought,
-        "has_special_thought": any(token in end_of_thought for token in special),
+        "end_of_thought": end_of_thought(config, tokenizer),
         "chats": True,
         "roles": roles,
         "has_template": True,

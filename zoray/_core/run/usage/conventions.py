@@ -1,15 +1,21 @@
-"""What a run has added around its rows. A model card and `zoray serve` both follow it, without the training data."""
+"""What a run has added around its rows. A model card and the engine both follow it, without the training data."""
 
 from __future__ import annotations
 
 import json
+import math
 from typing import Any
 
+from zoray._core.config.row_length import context_of
+from zoray._core.data.chat.turns import TAGS
+from zoray._core.data.prompting import template_text
 from zoray._core.data.tokens import token_ids
 from zoray._core.ledger.header import Header, Prompting
 from zoray._core.models.masked import is_masked
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema import RunConfig
+from zoray._core.schema.prompt import sole_expression
+from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import (
     CausalLMTask,
@@ -18,6 +24,71 @@ from zoray._core.schema.tasks.supervised import (
     LabelWordsTask,
     MultipleChoiceTask,
 )
+from zoray._core.schema.traits import Trait
+
+DEFAULT_CONTEXT = 8192
+"""The context length of a model that states none, such as T5."""
+
+_FINAL_CHANNEL = "<|channel|>final<|message|>"
+"""What comes before the answer in harmony, the format of gpt-oss."""
+
+
+def context_length(config: RunConfig) -> int:
+    """Return the most tokens that a run's model is given."""
+    context = context_of(config)
+    return int(context) if context < math.inf else max(DEFAULT_CONTEXT, config.task.max_length)
+
+
+def input_length(task: TaskSection, context: int) -> int:
+    """Return the most tokens that a prediction reads of a row."""
+    return context if task.predict_whole_rows else min(context, task.max_length)
+
+
+def completion_length(task: TaskSection) -> int | None:
+    """Return the `task.max_new_tokens` that a run has set. Its default limits only the run's own completions."""
+    field = type(task).model_fields.get("max_new_tokens")
+    limit: int | None = getattr(task, "max_new_tokens", None)
+    return None if field is None or limit == field.default else limit
+
+
+def class_names(config: RunConfig, header: Header) -> list[str]:
+    """Return the labels of a classification as its training data spell them, or none for another task."""
+    if isinstance(config.task, LabelWordsTask):
+        return list(config.task.label_words)
+    if not isinstance(config.task, ClassificationTask):
+        return []
+    labels = header["labels"]
+    names = {int(number): name for number, name in (labels["id2label"] or {}).items()}
+    return [names.get(number, str(number)) for number in range(labels["num_labels"] or 0)]
+
+
+def reads_text_as_message(config: RunConfig, header: Header) -> bool:
+    """Return whether a prompt that is a plain text is the user's message: with `task.chat`, or in a column of chats."""
+    task: Any = config.task
+    if not hasattr(task, "chat") or task.chat or "prompting" not in header:
+        return bool(getattr(task, "chat", False))
+    # The header does not say which of several forms has had the chats.
+    has_one_form = not task.with_all_forms.other_forms
+    if task.prompt is None:
+        return has_one_form or getattr(task, "text_column", "") != "text"
+    return has_one_form and sole_expression(task.prompt) is not None
+
+
+def end_of_thought(config: RunConfig, tokenizer: Any) -> str:
+    """Return the text after which a model that thinks gives its answer, or an empty text."""
+    template = template_text(config, tokenizer)
+    return next((tag for tag in (_FINAL_CHANNEL, *TAGS.values()) if tag in template), "")
+
+
+def keeps_special_tokens(config: RunConfig, tokenizer: Any, header: Header) -> bool:
+    """Return whether a predicted completion needs its special tokens, which mark calls of tools or a thought's end."""
+    if not template_text(config, tokenizer) or (
+        "prompting" not in header and Trait.UNRECORDED_CHATS not in config.traits
+    ):
+        return False
+    special = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
+    ending = end_of_thought(config, tokenizer)
+    return bool(json.loads(header.get("tools", "[]"))) or any(token in ending for token in special)
 
 
 def prompting_of(header: Header) -> Prompting | None:

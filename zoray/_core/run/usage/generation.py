@@ -46,6 +46,12 @@ def off_in_sampler(config: RunConfig, header: Header) -> dict[str, Any]:
     return _of_base(config, _OFF_IN_SAMPLERS) if has_sampler else {}
 
 
+def has_own_settings(config: RunConfig, header: Header) -> bool:
+    """Return whether the run has generated with settings that change a greedy completion."""
+    used = _of_base(config, _OFF_IN_SAMPLERS).keys() - turned_off(config, header).keys()
+    return bool(used - {"forced_eos_token_id"})
+
+
 def _of_base(config: RunConfig, off: Mapping[str, Any]) -> dict[str, Any]:
     has_file = model_file(find(config.model_keys, weights=False), _FILE) is not None
     base = base_generation(config) if has_file else read_config(config.model_keys)

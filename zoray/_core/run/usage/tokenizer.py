@@ -8,7 +8,7 @@ from typing import Any
 
 from zoray._core.data.tokens import token_ids
 from zoray._core.models.quiet import quiet
-from zoray._core.run.usage.conventions import pair_separator
+from zoray._core.run.usage.conventions import context_length, input_length, pair_separator
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.supervised import ClassificationTask
 
@@ -34,7 +34,7 @@ def fit_tokenizer(config: RunConfig, tokenizer: Any, folder: Path) -> list[str]:
     settings = json.loads((folder / _SETTINGS).read_bytes())
     # As another run's reward model, it still reads texts up to the base model's limit.
     settings.setdefault("base_model_max_length", tokenizer.model_max_length)
-    settings |= {"model_max_length": task.max_length, "padding_side": "right"}
+    settings |= {"model_max_length": input_length(task, context_length(config)), "padding_side": "right"}
     if tokenizer.pad_token is None and tokenizer.eos_token is not None:
         settings["pad_token"] = str(tokenizer.eos_token)
     _write(folder / _SETTINGS, settings)

@@ -140,6 +140,11 @@ class TaskSection(Section):
         fixed=True,
     )
     max_length: int = key(128, LENGTH_DESCRIPTION, fixed=True, ge=2)
+    predict_whole_rows: bool = key(
+        False,
+        "Predictions read a row up to the model's context, and not only `max_length` tokens. It is filled in with a "
+        "default `max_length`.",
+    )
     functions_dir: str | None = key(
         None, "Folder with the modules of your own functions and classes. Default: the run file's folder.", min_length=1
     )

@@ -1,0 +1,48 @@
+"""A run's objective on held-out batches. It is computed as in the run, so a step gets the figures that it recorded."""
+
+from __future__ import annotations
+
+from copy import copy
+
+from zoray._core.forward.batch import Batch, resize_batch, shorten_rows
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.objective import Objective
+from zoray._core.ledger.header import Header
+from zoray._core.recipe import make_recipe
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+
+_CHECKED_TOKENS = 16
+
+
+class HeldOut:
+    """Computes the losses of held-out batches.
+
+    Args:
+        replica: A replica that has evaluated nothing. It stays so, and can serve another task afterwards.
+    """
+
+    def __init__(self, replica: Replica, config: RunConfig, header: Header, objective: Objective) -> None:
+        self._replica = copy(replica)
+        self._replica.objective = objective
+        self._is_checked = False
+        self._estimator = make_recipe(config).estimator
+        self._header = header
+
+    def plain_losses(self, batch: Batch) -> RowLosses:
+        """Return the objective of each row, without what the run's estimator makes of it."""
+        self._check(batch)
+        return self._replica.evaluate(batch)
+
+    def losses(self, batch: Batch) -> RowLosses:
+        """Return what the run's evaluations report of each row."""
+        if not (self._estimator.has_own_evaluation or "prefix_tree" in self._header):
+            return self.plain_losses(batch)
+        self._check(batch)
+        return self._estimator.for_ledger(self._header).evaluate(self._replica, batch)
+
+    def _check(self, batch: Batch) -> None:
+        """Find out how the model computes its loss. That takes three forwards, so it gets a few tokens of one row."""
+        if not self._is_checked:
+            self._replica.loss_function(shorten_rows(resize_batch(batch, 1), _CHECKED_TOKENS))
+            self._is_checked = True
