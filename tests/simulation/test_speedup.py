@@ -1,6 +1,8 @@
 """What `zoray scale` says that more replicas will gain is what the real coordinator then gets out of them."""
 
+import random
 import re
+from dataclasses import replace
 from functools import cache
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from actors._internal.reporting.status import Progress
 from launch._internal.runtime.speedup import Fleet, gain_lines
 from tests.support.simulation.fleets import GROW, FleetSimulation
+from tests.support.simulation.timed import TimedSimulation
 from zoray._core.schema import RunConfig
 
 STEPS = 100_000
@@ -19,12 +22,12 @@ def throughput(replicas, passes, delay, kind, shards):
     return world.busy(60)
 
 
-def said(before, after, passes, delay, kind, shards):
+def said(before, after, passes, delay, kind, shards, progress=None):
     """Return the figures that are printed for a run that counts examples, as the simulation's throughput does."""
     keys = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "optimizer": "adamw", "delay": delay}
     keys |= {"batch_size": passes, "per_pass_batch_size": 1, "memory": {"kind": kind, "shards": shards}}
     config = RunConfig.model_validate(keys | {"max_steps": STEPS, "expected_examples": STEPS * passes})
-    lines = gain_lines(Fleet(config, before), Fleet(config, after), Progress(0, STEPS), "--grow")
+    lines = gain_lines(Fleet(config, before), Fleet(config, after), progress or Progress(0, STEPS), "--grow")
     return [float(figure) for figure in re.findall(r"([\d.]+) times", "\n".join(lines))]
 
 
@@ -67,3 +70,16 @@ def test_the_figure_of_growth_is_right_within_a_tenth(after, delay, kind, shards
     run = (delay, kind, shards)
     _, with_growth = said(2, after, 4, *run)
     assert with_growth == pytest.approx(throughput(after, GROW, *run) / throughput(2, 4, *run), rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.every(2)
+@pytest.mark.parametrize(("after", "delay"), [(16, 1), (8, 0)])
+def test_it_counts_the_uneven_passes_and_the_commit_that_the_run_has_measured(after, delay):
+    rng = random.Random(0)
+    times = [[rng.uniform(0.7, 1.3) for _ in range(8)] for _ in range(30)]
+    few, many = (TimedSimulation(times, replicas, delay, commit=0.25) for replicas in (2, after))
+    gain = many.busy_for(30) / few.busy_for(30)
+    run = (2, after, 8, delay, "resident", 1)
+    assert said(*run, replace(few.shown, max_steps=STEPS))[0] == pytest.approx(gain, rel=0.1)
+    assert said(*run)[0] > 1.2 * gain

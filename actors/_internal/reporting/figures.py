@@ -7,6 +7,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean, median
 
 import numpy as np
 
@@ -87,6 +88,27 @@ class StepTimes:
         return mean_split(without_stalls(self._recent))
 
 
+class ShortestStep:
+    """Measures `Progress.shortest_step`. A pass is compared with its replica's others, as machines may differ."""
+
+    def __init__(self) -> None:
+        self._usual: dict[str, tuple[float, int]] = {}  # each replica's mean seconds, and the passes in that mean
+        self._recent: deque[float] = deque(maxlen=RECENT)
+
+    def add(self, record: StepRecord) -> float:
+        """Note a step, and return the median of the recent ones."""
+        timed = [(replica, seconds) for replica, seconds in record.pass_seconds if seconds > 0]
+        for replica, seconds in timed:
+            mean, count = self._usual.get(replica, (0.0, 0))
+            count = min(count + 1, RECENT)
+            self._usual[replica] = (mean + (seconds - mean) / count, count)
+        if timed:
+            lengths = [seconds / self._usual[replica][0] for replica, seconds in timed]
+            commit = (record.durable - record.decided) / fmean(seconds for _, seconds in timed)
+            self._recent.append(max(lengths) / fmean(lengths) + commit)
+        return median(self._recent) if self._recent else 0.0
+
+
 class Speed:
     """The time left, and the goodput: the share of the replicas' time that went into committed passes.
 
@@ -101,6 +123,7 @@ class Speed:
     def __init__(self) -> None:
         self.next_step_seconds: float | None = None
         self._step_times = StepTimes()
+        self._shortest_step = ShortestStep()
         self._waiting = Waiting()
         self._first_warm_step = 0
         self._useful = 0.0
@@ -146,6 +169,7 @@ class Speed:
             progress,
             tokens_per_second=row["tokens"] * steps_per_second,
             split=mean,
+            shortest_step=self._shortest_step.add(record),
             remaining=math.fsum(steps * seconds for steps, seconds in ahead) if is_warm else None,
         )
 

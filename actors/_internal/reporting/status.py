@@ -78,6 +78,8 @@ class Progress:
             It follows only large changes of that scale.
         batch_limit: Examples at which a growing batch stops by itself, or 0 without `grow` or with `max_batch_size`.
         is_limited_by_noise: Whether the noise scale sets that limit, and not the number of steps.
+        shortest_step: Time of a recent step's longest pass and its commit, in times of a mean pass. More replicas do
+            not shorten it. 0 while it is not known.
     """
 
     step: int
@@ -135,6 +137,7 @@ class Progress:
     useful_batch_size: int = 0
     batch_limit: int = 0
     is_limited_by_noise: bool = False
+    shortest_step: float = 0.0
 
     @property
     def step_examples(self) -> int:

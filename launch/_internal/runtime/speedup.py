@@ -1,7 +1,8 @@
 """What `zoray scale`, `submit` and `render` say that a number of replicas will gain, and what growth would add.
 
 The figure is a ratio of the times for the rest of the run, without evaluations and starts. It assumes that each replica
-has devices of its own, and that all are alike.
+has devices of its own, and that all are alike. Until a run has measured otherwise, its passes are equally long, and a
+commit takes no time.
 """
 
 from __future__ import annotations
@@ -84,11 +85,12 @@ class Outlook:
         wanted = self.fleet.replicas * memory_kind(self.fleet.config).full_passes * self._pacing.first.pass_width
         return self.fleet.config.grow == "replicas" and max(self.size, self.limit.size) < wanted
 
-    def rounds(self, commit_rounds: float = 0.0) -> float:
+    def rounds(self, commit_rounds: float = 0.0, shortest_step: float = 0.0) -> float:
         """Return the time of all steps, in rounds: times in which each process of a replica works on one pass."""
         delay = self.fleet.config.delay
+        least = shortest_step / (1 + delay)
         return sum(
-            stretch.steps * step_seconds(self._replicas, self._passes(stretch), delay, commit_rounds)
+            stretch.steps * max(least, step_seconds(self._replicas, self._passes(stretch), delay, commit_rounds))
             for stretch in self._stretches
         )
 
@@ -110,11 +112,11 @@ class Outlook:
 
 
 def speedup(before: Outlook, after: Outlook, progress: Progress) -> float:
-    """Return how many times as fast the rest of a run gets. A commit stays as long as the run has measured it."""
+    """Return how many times as fast the rest of a run gets. Its commits and longest passes stay as it measured them."""
     split = progress.split
     commit_share = split.commit / split.total if split.commit < split.total else 0.0
     commit_rounds = before.rounds() / before.steps * commit_share / (1 - commit_share)
-    return before.rounds(commit_rounds) / after.rounds(commit_rounds)
+    return before.rounds(commit_rounds, progress.shortest_step) / after.rounds(commit_rounds, progress.shortest_step)
 
 
 def gain_lines(before: Fleet, after: Fleet, progress: Progress, grow_option: str) -> list[str]:

@@ -122,6 +122,11 @@ def a_loss_each_minute(delay: int, machines: int = 128, seed: int = 1) -> float:
 def spot_hour(passes: int, delay: int) -> float:
     """Return the share of the machine time of `SPOT_HOUR` in committed passes. A step always has 12 s of work."""
     world = FleetSimulation([1.0] * 5, passes, seconds=12 / passes, start=15.0, spare=1, delay=delay, round_trip=0.01)
+    return used_of_spot_hour(world)
+
+
+def used_of_spot_hour(world: FleetSimulation) -> float:
+    """Play `SPOT_HOUR` on five machines, with a spare replica. Return the share of its machine time that is used."""
     world.tick = 1.5
     names = [f"m{number}" for number in range(5)]
     for number, (minute, change) in enumerate(SPOT_HOUR):

@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from actors._internal.reporting.figures import ShortestStep
 from actors._internal.reporting.status import Progress, Split
 from launch._internal.runtime.speedup import Fleet, gain_lines, gain_notes
+from tests.support.journal import record
 from zoray._core.schema import RunConfig
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "optimizer": "adamw", "max_steps": 3000, "delay": 0}
@@ -51,6 +53,20 @@ def test_before_the_noise_is_measured_the_figure_of_growth_is_a_bound():
 def test_replicas_do_not_shorten_a_commit():
     progress = replace(MEASURED, split=Split(total=5.0, probe=4.0, commit=1.0))
     assert "about 2.5 times" in scaled(8, progress, per_pass_batch_size=2)[0]
+
+
+def test_a_commit_that_a_delay_hides_from_few_replicas_limits_many():
+    progress = replace(MEASURED, split=Split(total=4.0, probe=4.0), shortest_step=1.6)
+    assert "about 4.0 times" in scaled(8, progress, per_pass_batch_size=2, delay=1)[0]
+    assert "about 5.0 times" in scaled(16, progress, per_pass_batch_size=2, delay=1)[0]
+
+
+def test_a_long_pass_lengthens_the_shortest_step_and_a_slow_machine_does_not():
+    def shortest(*pass_seconds):
+        return ShortestStep().add(record(pass_seconds=pass_seconds, decided=11.0, durable=12.0))
+
+    assert shortest(("r0", 1.0), ("r0", 3.0)) == 1.5 + 0.5
+    assert shortest(("r0", 1.0), ("r1", 3.0)) == 1.0 + 0.5
 
 
 def test_the_rest_of_a_schedule_counts():

@@ -269,4 +269,9 @@ def _record(state: State, now: float) -> StepRecord:
         guest_passes=dict(by_guest),
         has_snapshot=has_snapshot,
         is_saved=has_snapshot and is_save_step(state),
+        pass_seconds=tuple(
+            (result.replica, result.payload.probe_seconds)
+            for result in state.results.values()
+            if isinstance(result.payload, PassResult)
+        ),
     )

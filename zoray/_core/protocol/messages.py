@@ -366,6 +366,7 @@ class StepRecord:
         passes: Number of passes of each owner that took part.
         guest_passes: Number of passes that each guest has contributed.
         has_snapshot, is_saved: Whether a snapshot of the step was asked for, and whether `save_steps` keeps it.
+        pass_seconds: The replica and the time of each pass.
     """
 
     step: int
@@ -389,6 +390,7 @@ class StepRecord:
     guest_passes: dict[str, int] = field(default_factory=dict)
     has_snapshot: bool = False
     is_saved: bool = False
+    pass_seconds: tuple[tuple[str, float], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
