@@ -1,9 +1,9 @@
-"""Play the hour of benchmarks.elasticity.spot in the simulation, with the default batches of GPUs and of CPUs.
+"""Play the hour of benchmarks.elasticity.spot in the simulation, with steps of few passes.
 
     python -m benchmarks.elasticity.simulated_hour TRACE
 
-AdamW's default batch has two passes on GPUs, and four on CPUs. The second was also played for real, and so shows how
-far the simulation can be trusted. A pass takes 10 s, and a join 30 s. It takes a few seconds.
+With short rows, AdamW's default batch has two passes on GPUs, and four on CPUs. The second was also played for real,
+and so shows how far the simulation can be trusted. A pass takes 10 s, and a join 30 s. It takes a few seconds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from benchmarks.elasticity.spot import CASES, thinned
 from benchmarks.support.figures import Figure, record
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
 
-PASSES = {"gpus": 2, "cpus": 4}
+RUNS = {"gpus": (2, 0), "gpus-delayed": (2, 1), "cpus": (4, 0)}
+"""The passes of a step, and the delay."""
 
 
 def measure(trace: list[Change], name: str) -> Figure:
@@ -27,7 +28,7 @@ def measure(trace: list[Change], name: str) -> Figure:
     changes = [Change(0.0, True, machine) for machine in filter(is_there.get, is_there)]
     changes += [change._replace(at=change.at - first + JOIN_SECONDS) for change in trace if first < change.at < last]
     end = last - first + JOIN_SECONDS
-    played = TraceSimulation(changes, end, PASSES[name], join_seconds=JOIN_SECONDS, tick=PASS_SECONDS).play()
+    played = TraceSimulation(changes, end, *RUNS[name], join_seconds=JOIN_SECONDS, tick=PASS_SECONDS).play()
     offered = sum((end - max(change.at, JOIN_SECONDS)) * (1 if change.is_added else -1) for change in changes)
     return Figure(name, used=PASS_SECONDS * sum(played.sizes) / offered)
 
@@ -39,7 +40,7 @@ def main() -> None:
     parser.add_argument("--trial", action="store_true", help="only print the figures")
     args = parser.parse_args()
     trace = thinned(read_trace(args.trace))
-    record(__file__, (measure(trace, name) for name in PASSES), is_trial=args.trial)
+    record(__file__, (measure(trace, name) for name in RUNS), is_trial=args.trial)
 
 
 if __name__ == "__main__":

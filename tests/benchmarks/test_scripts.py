@@ -26,6 +26,7 @@ SCRIPTS = [
 
 ARGUMENTS = {
     "elasticity.checks": [""],
+    "elasticity.default_scaling": ["DATA"],
     "elasticity.delay": ["FOLDER DATA --steps 3 --seeds 0"],
     "elasticity.faults": ["picture", "takeover", "pause", "liar", "shards"],
     "elasticity.first_commit": ["--pairs 1 max_steps=2"],
@@ -35,6 +36,7 @@ ARGUMENTS = {
     "elasticity.guests": ["step", "delay --steps 2", "many", "soak --minutes 0.01"],
     "elasticity.late_join": ["--steps 300 --repeats 1"],
     "elasticity.new_machine": ["shards --pairs 1"],
+    "elasticity.scale_command": ["--replicas 3"],
     "elasticity.scaling": ["--replicas 3 --padded"],
     "elasticity.sick": [""],
     "elasticity.simulated_hour": ["TRACE"],
@@ -66,6 +68,7 @@ ARGUMENTS = {
     "speed.host_time": [""],
     "speed.larger_model": ["DATA"],
     "speed.optimizer_share": ["DATA"],
+    "speed.pass_size": ["DATA"],
     "speed.pipeline": [""],
     "speed.real_length": [""],
     "speed.shared_prefix": [""],

@@ -19,7 +19,13 @@ SCRIPTS = [
     f"{chapter}/{path.name}" for chapter in results.CHAPTERS for path in sorted(FOLDER.glob(f"{chapter}/[a-z]*.py"))
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
-NOT_MEASURED = {"elasticity/growth.py": {r"limit\-.+"}, "learning/episodes.py": {"trl"}}
+NOT_MEASURED = {
+    "elasticity/default_scaling.py": {".+", r"hour\-.+"},
+    "elasticity/scale_command.py": {".+"},
+    "speed/pass_size.py": {".+", r".+\-.+"},
+    "elasticity/growth.py": {r"limit\-.+"},
+    "learning/episodes.py": {"trl"},
+}
 
 
 def declared_figures(script: str) -> Iterator[tuple[str, set[str]]]:
