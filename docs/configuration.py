@@ -53,8 +53,8 @@ A key that is "for `spsa`" or "for `backprop`" is refused in a run of the other 
 
 _FIXED = {True: "fixed", False: "", "content": "fixed content"}
 
-_DERIVED = {"task.kind": "from the data"}
-"""Keys that the schema requires, and that loading a run file fills in."""
+_DERIVED = {"task.kind": "from the data", "delay": "by the run"}
+"""Keys whose default is not that of the schema: loading a run file fills them in."""
 
 _SECTIONS: dict[str, tuple[str, type[BaseModel]]] = {
     "The run": ("", RunConfig),

@@ -92,7 +92,7 @@ class World(ExitStack):
         (work / "sleeping.py").write_text(SLEEPING_LOSS)
         self.keys = [*small_run(work), "optimizer=adamw", "per_pass_batch_size=1", f"batch_size={passes}"]
         self.keys += ["trainable={lora: {r: 72, target_modules: all-linear}}", "loss=sleeping:Sleeping"]
-        self.keys += [f"task.functions_dir={work}", "max_steps=100000", "lr_scheduler_type=constant"]
+        self.keys += [f"task.functions_dir={work}", "max_steps=100000", "delay=0", "lr_scheduler_type=constant"]
         self.keys += ["threads_per_replica=1", "learning_rate=0.001", f"output_dir={RUNS}", f"run_name={name}"]
 
     def lead(self, *keys: str) -> Machine:

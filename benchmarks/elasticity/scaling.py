@@ -32,6 +32,7 @@ KEYS = [
     "per_pass_batch_size=2",
     "max_batch_size=1024",
     "max_steps=100000",
+    "delay=0",
     f"replicas={FIRST_REPLICAS}",
 ]
 

@@ -25,8 +25,8 @@ TASKS = {
     "trec": ["task.template=trec", 'task.prompt="Question: {text}\\nType:"', "max_steps=60", ALL_HELD_OUT],
     "trec-roberta": ["task.kind=classification", "max_steps=60", "model=FacebookAI/roberta-base", ALL_HELD_OUT],
     "e2e": [*_E2E, "max_steps=30"],
-    "e2e-300": [*_E2E, "max_steps=300"],
-    "e2e-1000": [*_E2E, "max_steps=1000"],
+    "e2e-300": [*_E2E, "max_steps=300", "delay=0"],
+    "e2e-1000": [*_E2E, "max_steps=1000", "delay=0"],
     "e2e-gpt2": [*_E2E, "max_steps=150", "model=openai-community/gpt2"],
     "e2e-1.7b": [*_E2E, "max_steps=100", f"model={LARGER_MODEL}", "max_eval_samples=64"],
     "gsm8k": [

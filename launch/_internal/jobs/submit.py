@@ -84,7 +84,7 @@ def submit(
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
-    keys = keys_for_cluster(config) | run_file.default_pass.open_keys
+    keys = keys_for_cluster(config) | run_file.open_keys
     command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))

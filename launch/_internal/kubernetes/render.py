@@ -118,7 +118,7 @@ def render_run(
     size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
-    objects = [_config_map(name, config, run_file.default_pass.open_keys)]
+    objects = [_config_map(name, config, run_file.open_keys)]
     if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
     groups = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]

@@ -116,6 +116,8 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) ->
         if size != getattr(config, name):
             plain_console(stderr=True).print(f"note: the run keeps its {name} of {size}")
             config = config.model_copy(update={name: size})
+    if file.given.get("delay") is None:  # its default follows `max_steps` and `grow`, which may change
+        config = config.model_copy(update={"delay": begun.delay})
     config = lengthened(begun, as_settled(begun, with_threads_of(begun, config)), file.has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"

@@ -13,6 +13,7 @@ from launch._internal.runtime.speedup import Fleet, Outlook, gain_lines
 from launch._internal.stored.code import config_to_show
 from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
+from zoray._core.config.default_delay import ties_with_delay
 from zoray._core.config.load import with_memory
 from zoray._core.config.uploads import JOB_CONFIG
 from zoray._core.config.yaml12 import in_yaml
@@ -126,6 +127,8 @@ def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool, trust: bool)
         schedule = recorded_schedule(ledger, Pacing.of(config))
         keys[size_key] = schedule if len(schedule) > 1 else schedule[0]
     keys["grow"] = None
+    if ties_with_delay(config):  # those keys change its default
+        keys["delay"] = config.delay
     if as_json:
         print(to_json(keys))
     else:

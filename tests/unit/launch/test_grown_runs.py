@@ -133,6 +133,14 @@ def test_the_schedule_in_other_forms_and_states(folder: RunFolder, zoray: Zoray)
     assert said.out == "directions: 4\ngrow: null\n" and "up to step 2" in said.err
 
 
+def test_the_schedule_of_a_long_run_keeps_its_delay(zoray, tmp_path, monkeypatch):
+    monkeypatch.setattr("zoray._core.config.default_delay.LEAST_STEPS", 12)
+    built = build_grown(tmp_path, [1], optimizer="adamw", max_batch_size=None)
+    _, _, _, *overrides = shlex.split(zoray("ledger", built.folder.address, "--schedule").err.splitlines()[-1])
+    assert load(tmp_path / "tiny.yaml", ["grow=null"]).delay == 1
+    assert load(tmp_path / "tiny.yaml", overrides).delay == built.folder.config().delay == 0
+
+
 def test_a_laptop_is_advised_no_path_of_the_head(folder, zoray, monkeypatch):
     monkeypatch.setenv(JOB_CONFIG, "{}")
     advice = for_remote_user(zoray("ledger", folder.address, "--schedule").err, "head:8265")

@@ -96,7 +96,7 @@ def test_every_copy_keeps_the_schedule() -> None:
     ]
     assert all(other == config and other.later_sizes == LATER for other in copies)
     assert as_settled(config.with_dtype("float16"), config).later_sizes == LATER
-    assert config != config.with_fixed_batch() == loaded(ADAMW + "gpus_per_replica: 1")
+    assert config != config.with_fixed_batch() == loaded(ADAMW + "gpus_per_replica: 1\ndelay: 0")
 
 
 @pytest.mark.slow
@@ -264,7 +264,7 @@ def test_a_resumed_run_is_measured_by_its_progress(steps, start, progress, advic
 
 
 def test_trials_have_the_first_batch() -> None:
-    plain = loaded(ADAMW)
+    plain = loaded(ADAMW + "delay: 0")  # as the run that is tuned
     loaded(SCHEDULE + "grow: replicas\nmax_batch_size: 128")
     assert _load("run.yaml", ["task.eval=texts.jsonl"])[0] == again(plain, "task.eval=texts.jsonl", stored=False)
 

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from zoray._core.config.adapter import follow_adapter
+from zoray._core.config.default_delay import default_delay
 from zoray._core.config.default_pass import DefaultPass
 from zoray._core.config.no_secrets import refuse_secrets
 from zoray._core.config.other_trainers.table import follow
@@ -91,6 +92,11 @@ class RunFile:
         config, self.default_pass = _completed(self._document, self._folders)
         return config
 
+    @property
+    def open_keys(self) -> dict[str, None]:
+        """Return the keys whose defaults a cluster finds itself. A job that continues a run keeps the run's values."""
+        return self.default_pass.open_keys | ({"delay": None} if self.given.get("delay") is None else {})
+
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
     """Read a run file, complete it from its data, and check it, as `zoray.config.load` describes."""
@@ -152,6 +158,7 @@ def _completed(document: Document, folders: Sequence[Path]) -> tuple[RunConfig, 
     config = validate_keys(document)
     for warning in config.schedule_warnings():
         _log.warning("%s", warning)
+    config = config.model_copy(update={"delay": default_delay(config, document.data)})
     default_pass = DefaultPass.of(config, document.data)
     return default_pass.applied(config), default_pass
 

@@ -284,7 +284,8 @@ class TopLevelKeys(Section):
     delay: Literal[0, 1, 2] = key(
         0,
         "For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait "
-        "for stragglers and the network. The result still does not depend on the machines (docs/scaling.md).",
+        "for stragglers and the network. The result still does not depend on the machines (docs/scaling.md). "
+        "Default: 1 for `adamw` with a fixed batch, at least 300 steps and the memory for it, and otherwise 0.",
         fixed=True,
     )
     bytes_per_step: int = key(
@@ -405,6 +406,11 @@ class TopLevelKeys(Section):
             return value
         steps = info.data.get("max_steps", 1)  # if it is wrong, it has an error of its own
         return max(1, math.ceil(round(value * steps, 6)))  # in floats, 0.07 * 100 is above 7
+
+    @field_validator("delay", mode="before")
+    @classmethod
+    def _not_given(cls, value: object) -> object:
+        return 0 if value is None else value  # `zoray._core.config.default_delay` has the default of a new run
 
     @field_validator("save_total_limit", mode="before")
     @classmethod
