@@ -3,10 +3,10 @@
 The baseline is the largest default: 4 examples on CPUs, 8 on GPUs, and 8 directions. Both sides do the work of one such
 pass, in turn, on one thread. The figures are CPU time, and the first round is not counted.
 
-- `adamw`: GSM8K's answers, packed into rows just long enough for a smaller pass. Longer rows lose less.
+- `adamw`: GSM8K's answers, packed into rows of 448 tokens, where a smaller pass begins. Longer rows lose less.
 - `calibrated`: the passes that it has on ZeRO-3 shards, on resident weights, so without the time of a gather.
 - `gpus`: no GPU is used. It is the worst of all lengths of a row, by the estimate of `host_time`. That is finer than
-  the one which chooses the size, and assumes no checkpointing, which would hide more of a pass's fixed cost.
+  the one which chooses the size.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from zoray._core.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
 from zoray._core.step import Worker
 
 ROUNDS = sized(5, 1)
-LENGTHS = sized((208, 640), (16,))
+LENGTH = sized(448, 16)
 ZERO3 = "memory={kind: zero3, shards: 2}"
 
 
@@ -61,21 +61,19 @@ def compare(key: str, usual: RunConfig, size: int) -> Figure:
 
 
 def adamw(data: Path, folder: Path) -> Iterator[Figure]:
-    """Yield a figure for each length of rows."""
+    """Yield the figure of rows that are just long enough for a smaller pass."""
     keys = [f"model={MODEL}", "task.kind=causal_lm", f"task.train={data / 'gsm8k' / 'train.jsonl'}", "max_steps=20"]
-    for length in LENGTHS:
-        default = RunFile(None, [*keys, "task.text_column=answer", f"task.max_length={length}"]).complete()
-        usual = default.model_copy(update={"per_pass_batch_size": 4})
-        yield compare(f"adamw-{length}", usual, default.per_pass_batch_size)
+    default = RunFile(None, [*keys, "task.text_column=answer", f"task.max_length={LENGTH}"]).complete()
+    yield compare("adamw", default.model_copy(update={"per_pass_batch_size": 4}), default.per_pass_batch_size)
 
 
 def calibrated(data: Path, folder: Path) -> Iterator[Figure]:
-    """Yield a figure for each task and delay at which shards have smaller passes."""
-    for task, delay in (("e2e", 0), ("sst2", 0), ("sst2", 1)):
+    """Yield a figure for text and for labels, whose steps have fewer directions."""
+    for task in ("e2e", "sst2"):
         keys = ["max_steps=20", "trainable.calibrated.examples=8"]
         configure = partial(on_first_rows, data, folder, task, 256, *keys)
-        size = configure(ZERO3, f"delay={delay}").directions_per_pass
-        yield compare(f"calibrated-{task}-{delay}", configure("delay=0"), size)
+        size = configure(ZERO3).directions_per_pass
+        yield compare(f"calibrated-{task}", configure(), size)
 
 
 def gpus(data: Path, folder: Path) -> Iterator[Figure]:

@@ -56,7 +56,7 @@ def passes(path, *overrides):
     [
         (GSM8K, [L4], 8),
         (GSM8K, ["accelerator_type=H100"], 2),
-        (GSM8K, ["accelerator_type=A100-80G"], 4),
+        (300, ["accelerator_type=A100-80G"], 4),
         (GSM8K, ["accelerator_type=NEXT"], 2),
         (GSM8K, [], 2),
         (GSM8K, [L4, "per_pass_batch_size=8"], 2),
@@ -65,7 +65,7 @@ def passes(path, *overrides):
         (20, [L4], 2),
         (500, [L4], 16),
         (20, [CPU], 4),
-        (800, [CPU], 16),
+        (900, [CPU], 16),
         (GSM8K, [L4, "method=mezo", "learning_rate=1e-6"], 16),
     ],
 )

@@ -1,7 +1,7 @@
 """What the size of its passes costs a step on one replica. It is an estimate from the model's shapes, without torch.
 
 Each pass is launched by the host, reads all weights, and sends a message, however few its tokens are. A GPU computes
-while its host launches and its memory is read, so the longest of the three counts. A CPU does them in turn.
+while its host launches and its weights are read, so the longest of the three counts. A CPU does them in turn.
 """
 
 from __future__ import annotations
@@ -11,7 +11,14 @@ from collections.abc import Mapping
 
 from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import commit_bytes
-from zoray._core.loading.shapes import BYTES_PER_NUMBER, Shapes, parameter_bytes
+from zoray._core.loading.shapes import (
+    BYTES_PER_NUMBER,
+    ModelShapes,
+    Shapes,
+    main_blocks,
+    parameter_bytes,
+    weight_counts,
+)
 from zoray._core.loading.step_cost import (
     CPU_FLOPS,
     LINKS,
@@ -29,8 +36,11 @@ _KERNEL_SHARE = 0.085
 _LEAST_THREADS = 4
 """One thread of the fastest CPUs computes as much as this many usual ones."""
 
-_THREAD_BANDWIDTH = 8e9
-"""Bytes of weights that a CPU thread reads in a second."""
+_THREAD_BANDWIDTH = 2e9
+"""Bytes of weights that a usual CPU thread reads, and packs for its products, in a second."""
+
+_MOVED_STATES = 80
+"""What a block's forward reads and writes between its products, in hidden states (benchmarks/speed/host_time.py)."""
 
 
 def cpu_of(config: RunConfig) -> Device:
@@ -42,14 +52,19 @@ def cpu_of(config: RunConfig) -> Device:
 def pass_seconds(config: RunConfig, shapes: Shapes, device: Device, tokens: float) -> float:
     """Return the time of a pass whose forward has this many tokens, if no weights travel."""
     forwards = forwards_in_pass(config)
+    if config.gradient_checkpointing == "auto" and config.recipe_rules.backpropagates and config.memory.rules.is_whole:
+        forwards -= 1  # a small pass has room for its activations
+    number_bytes = BYTES_PER_NUMBER[config.dtype]
     computing = forwards * tokens * token_operations(config, shapes) / device.flops
-    weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
+    weights = sum(parameter_bytes(config.model_keys, shapes, number_bytes).values())
     reading = forwards * weights / device.bandwidth
     launching = launching_seconds(config, shapes)
     sending = commit_bytes(config, shapes) / min(LINKS.values())
     if not config.gpus_per_replica:
         return computing + reading + launching + sending
-    return max(max(computing, reading) + _KERNEL_SHARE * launching, launching) + sending
+    states = _MOVED_STATES * len(main_blocks(weight_counts(shapes))) * forwards * tokens
+    moving = states * ModelShapes.of(shapes).hidden * number_bytes / device.bandwidth
+    return max(max(computing, reading) + moving + _KERNEL_SHARE * launching, launching) + sending
 
 
 def seconds_by_link(config: RunConfig, shapes: Shapes, device: Device, tokens: float) -> Mapping[str, float]:
