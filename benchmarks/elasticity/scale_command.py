@@ -23,9 +23,9 @@ from benchmarks.support.raylets import Job
 from zoray._core.run.folder import RunFolder
 
 FIRST_REPLICAS = 2
-WARM_STEPS = sized(4, 1)
-STEPS_BEFORE = sized(6, 2)
-STEPS_AFTER = sized(24, 2)
+WARM_STEPS = sized(2, 1)
+STEPS_BEFORE = sized(4, 2)
+STEPS_AFTER = sized(12, 2)
 
 RECIPES = {
     "adamw": ["optimizer=adamw"],
@@ -55,17 +55,21 @@ def measure(folder: Path, recipe: str, replicas: int, pass_seconds: float) -> Fi
         assert said is not None
         after = step_seconds(job, replicas, STEPS_AFTER)
         load = os.getloadavg()[1]
+        print(zoray("status", recipe, folder=folder).stdout, flush=True)
         job.stop()
     finally:
         job.process.terminate()
         job.process.wait()
     config = RunFolder(job.path).config()
     passes = len(config.passes)
+    work = passes * pass_seconds / config.memory.shards
     return Figure(
         recipe,
         **compared(passes / after, passes / before),
         said=float(said[1]),
-        busy=passes * pass_seconds / after / (replicas * config.memory.shards),
+        busy_before=work / before / FIRST_REPLICAS,
+        busy=work / after / replicas,
+        processes=replicas * config.memory.shards,
         passes=passes,
         delay=config.delay,
         pass_seconds=pass_seconds,
@@ -78,7 +82,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES))
     parser.add_argument("--replicas", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=sized(8.0, 0.3), help="time of a pass")
+    parser.add_argument("--seconds", type=float, default=sized(16.0, 0.3), help="time of a pass")
     args = parser.parse_args()
     os.environ |= {"RAY_preload_python_modules": "benchmarks.support.spot_padding", "SPOT_MACHINE": f"@{args.seconds}"}
     is_trial = any(getattr(args, name) != parser.get_default(name) for name in ("replicas", "seconds"))
