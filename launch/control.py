@@ -200,7 +200,6 @@ class Run:
         Example:
             >>> run = run.resume(max_steps=8, wait=False)  # four more steps, in the background
         """
-        self.close()  # the replicas may need its memory
         calls.resume(self.folder, keys, wait, break_lock=break_lock, repair=repair)
         return self
 

@@ -245,9 +245,8 @@ class Replica:
             batch: Batch with which the first call finds out how the model computes its loss.
             losses: The model's loss function, if it is known already. Default: None.
         """
-        if losses is not None and self._evaluator is None:
-            self._evaluator = Prober(PerturbedModel(self.model, self.directions), losses)
-            self._evaluator.objective = self.objective
+        if losses is not None:
+            self._make_evaluator(losses)
         plain = self._unperturbed(batch)
         if self._runner is None:
             self._runner = BackwardRunner(self.model, self.memory, plain.run, self.objective)
@@ -264,6 +263,16 @@ class Replica:
     def loss_function(self, batch: Batch) -> Losses:
         """Return the function from a batch to its `RowLosses` that passes use. Call that within `memory.forwards()`."""
         return self._unperturbed(batch).run
+
+    def use_loss_function(self, losses: Losses) -> None:
+        """Take the model's `loss_function`, which is known already, and so save the forwards that find it."""
+        if self._engine is None:  # an engine's prober has its own
+            self._make_evaluator(losses)
+
+    def _make_evaluator(self, losses: Losses) -> None:
+        if self._evaluator is None:
+            self._evaluator = Prober(PerturbedModel(self.model, self.directions), losses)
+            self._evaluator.objective = self.objective
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows at the current weights, without gradients."""

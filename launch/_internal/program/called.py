@@ -190,7 +190,7 @@ def _keep_loaded(mailbox: Mailbox) -> None:
         call: Call = pickle.loads(content)
         os.chdir(call.folder)
         value = _result_or_error(getattr(loaded, call.method), **call.arguments)
-        mailbox.put("answer", Reply(value, loaded.is_spent))
+        mailbox.put("answer", Reply(value, loaded.is_spent, loaded.leaves_room))
 
 
 def _export(mailbox: Mailbox, run: str, overrides: list[str], **options: Any) -> None:

@@ -175,8 +175,10 @@ def _start_job(
 ) -> Child:
     from launch._internal.program.arguments import as_arguments
     from launch._internal.program.child import Child, Mailbox
+    from launch._internal.program.kept import KeptChild
     from launch._internal.program.screen import draws_progress
 
+    KeptChild.close_idle()  # the replicas may need their memory
     with Mailbox.new() as mailbox:
         with mailbox.writing():
             overrides, code = as_arguments(keys, base, beside, mailbox.inputs)

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from launch._internal.program.arguments import as_arguments
 from launch._internal.program.child import Child, Mailbox, as_of_call
@@ -25,10 +25,16 @@ class Call(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """The result or the error of a call, and whether the process should take no further one."""
+    """The result or the error of a call.
+
+    Attributes:
+        is_last: Whether the process should take no further call.
+        leaves_room: Whether another such model had room in memory when this one was loaded.
+    """
 
     value: Any
-    is_last: bool = False
+    is_last: bool
+    leaves_room: bool
 
 
 def pause(since: float) -> None:
@@ -39,11 +45,17 @@ def pause(since: float) -> None:
 class KeptChild:
     """Makes the calls for one run in one process. That starts with the first call, and ends with this object."""
 
+    _all: ClassVar = weakref.WeakSet["KeptChild"]()
+    _all_lock: ClassVar = threading.Lock()
+
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._process: tuple[Child, Mailbox] | None = None
         self._end: weakref.finalize[Any, Any] | None = None
         self._owner = os.getpid()
+        self._leaves_room = True
+        with self._all_lock:
+            self._all.add(self)
 
     def __reduce__(self) -> tuple[type[KeptChild], tuple[()]]:
         return KeptChild, ()  # a copy has a process of its own
@@ -70,6 +82,22 @@ class KeptChild:
             if self._end:
                 self._end()
             self._process = self._end = None
+            self._leaves_room = True
+
+    @classmethod
+    def close_idle(cls) -> None:
+        """End all of the program's processes that answer no call now, to free their memory."""
+        for kept in cls._of_program():
+            if kept._lock.acquire(blocking=False):
+                try:
+                    kept.close()
+                finally:
+                    kept._lock.release()
+
+    @classmethod
+    def _of_program(cls) -> list[KeptChild]:
+        with cls._all_lock:
+            return list(cls._all)
 
     def _exchange(self, call: Call) -> Any:
         if self._process is None or self._owner != os.getpid() or not self._process[0].is_alive:
@@ -91,12 +119,15 @@ class KeptChild:
         if content is None:
             return child.result(may_stop=False)
         reply: Reply = pickle.loads(content)
+        self._leaves_room = reply.leaves_room
         if reply.is_last:
             self.close()
         return reply.value
 
     def _start(self) -> None:
         self.close()
+        if not all(kept._leaves_room for kept in self._of_program()):
+            self.close_idle()
         with Mailbox.new() as mailbox:
             child = Child(mailbox, "keep_loaded")
         self._process = child, mailbox

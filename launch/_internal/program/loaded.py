@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from launch._internal.results.evaluate import evaluation_by_class
+from launch._internal.results.held import held_step
 from launch._internal.results.predict import predict_rows
 from launch._internal.results.predictor import Predictor, require_model_here
 from launch._internal.results.stored import open_run
@@ -34,6 +35,11 @@ class Loaded:
         self._kept: tuple[object, Predictor] | None = None
         self.is_spent = False
 
+    @property
+    def leaves_room(self) -> bool:
+        """Return whether another model of this size would fit into memory."""
+        return self._kept is None or self._kept[1].leaves_room
+
     def evaluate(self, run: str, overrides: list[str], step: int | None) -> dict[str, float]:
         """Return the result of `Run.evaluate`."""
         step, metric, result, by_class = evaluation_by_class(run, step, "runs", overrides, self._load_to_score)
@@ -53,11 +59,16 @@ class Loaded:
     ) -> list[str]:
         """Return the completion of each text or chat, as `zoray serve` gives it for a request with these options."""
         folder, config, ledger = open_run(run, "runs", overrides=overrides)
-        if not generates_text(config):
-            raise RunError("This run's model is a classifier, and generates no text.", advice="use run.predict(rows)")
-        require_model_here(folder, config)
-        step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
-        engine = self._load(folder, config, ledger, step).engine
+
+        def choose(ledger: Ledger) -> int | None:
+            if not generates_text(config):
+                what = "This run's model is a classifier, and generates no text."
+                raise RunError(what, advice="use run.predict(rows)")
+            require_model_here(folder, config)
+            return step_to_load(folder, config, ledger.next_step, step, ledger.floor)
+
+        with held_step(folder, config, ledger, choose) as (held, chosen):
+            engine = self._load(folder, config, held, chosen).engine
         prompting = prompting_of(ledger.header)
         reader = Prompts(engine, config, prompting["chat_template_kwargs"] if prompting else {})
         generations: list[Generation] = []

@@ -29,34 +29,38 @@ def held_step(
     """Yield a ledger and a step, which can be restored from it until the block ends, as can step 0.
 
     Args:
+        ledger: The run's ledger. It is closed at the end.
         choose: Function from the run's ledger to a step. None is its last one.
 
     Raises:
         RunError: The run has no such step.
     """
     may_lose = config.compact and folder.store.in_progress()
-    for attempt in count(1):
-        step = choose(ledger)
-        require_step(ledger, step)
-        step = ledger.next_step if step is None else step
-        if not may_lose:
-            yield ledger, step
-            return
-        with ExitStack() as stack:
-            try:
-                copy = copy_step(folder, config, ledger, step, stack.enter_context(scratch_folder()))
-            except (LedgerError, OSError) as error:
-                newer = folder.open_ledger(quick=True)
-                if newer.floor == ledger.floor or attempt == _ATTEMPTS:
-                    if isinstance(error, LedgerError):
-                        raise
-                    raise no_copy(error) from error
-                ledger.close()
-                ledger = newer
-                continue
-            with copy:
-                yield copy, step
-            return
+    try:
+        for attempt in count(1):
+            step = choose(ledger)
+            require_step(ledger, step)
+            step = ledger.next_step if step is None else step
+            if not may_lose:
+                yield ledger, step
+                return
+            with ExitStack() as stack:
+                try:
+                    copy = copy_step(folder, config, ledger, step, stack.enter_context(scratch_folder()))
+                except (LedgerError, OSError) as error:
+                    newer = folder.open_ledger(quick=True)
+                    if newer.floor == ledger.floor or attempt == _ATTEMPTS:
+                        if isinstance(error, LedgerError):
+                            raise
+                        raise no_copy(error) from error
+                    ledger.close()
+                    ledger = newer
+                    continue
+                with copy:
+                    yield copy, step
+                return
+    finally:
+        ledger.close()
 
 
 def no_copy(error: OSError) -> ResourceError:

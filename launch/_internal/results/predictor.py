@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple
@@ -31,10 +32,13 @@ from zoray._core.rollouts import rewards
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.system.devices import reuse_freed_memory
+from zoray._core.system.devices import free_bytes, reuse_freed_memory
 from zoray.errors import ConfigError, DataError
 
 __all__ = ["Form", "Load", "Prediction", "Predictor", "Rewarded", "Scores", "forms_of"]
+
+_PROCESS_BYTES = 2 << 30
+"""Room for a process's libraries and batches."""
 
 
 class Scores(NamedTuple):
@@ -89,6 +93,7 @@ class Predictor:
         self._folder = folder
         self._ledger = ledger
         self._tokenizer = load_tokenizer(config.model_keys)
+        self._scorer: HeldOut | None = None
         reuse_freed_memory()
 
     @cached_property
@@ -96,6 +101,14 @@ class Predictor:
         """Return the engine, for callers in this process."""
         header = completed_header(self._folder, self.config, self._ledger, self._tokenizer, trust=False)
         return Engine(self._replica.model, self._tokenizer, self.config, header)
+
+    @cached_property
+    def leaves_room(self) -> bool:
+        """Return whether another process could load such a model and merge its adapter, when this is first asked."""
+        sizes = Counter({torch.device("cpu"): 0})
+        for parameter in self._replica.model.parameters():
+            sizes[parameter.device] += parameter.nbytes
+        return all(free_bytes(device) > 2 * size + _PROCESS_BYTES for device, size in sizes.items())
 
     def predict(
         self, form: Form, rows: Iterable[Row], max_new_tokens: int | None = None
@@ -153,7 +166,8 @@ class Predictor:
     def _held_out(self, config: RunConfig) -> tuple[Task, Batches, HeldOut]:
         task = open_task(config, self._ledger, self._tokenizer, self._folder.address)
         batches = make_batches(config, task, self._replica.model, place_of(self._replica))
-        return task, batches, HeldOut(self._replica, config, self._ledger.header, task.objective)
+        self._scorer = HeldOut(self._replica, config, self._ledger.header, task.objective, self._scorer)
+        return task, batches, self._scorer
 
 
 Load = Callable[[RunFolder, RunConfig, Ledger, int | None], Predictor]

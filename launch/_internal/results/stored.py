@@ -65,7 +65,7 @@ def open_run(
     if folder.config_name != CONFIG:
         _warn(f"{CONFIG} is missing, damaged or incomplete: {folder.config_name} is used")
     stored = folder.config()
-    config = folder.config(list(overrides))
+    config = folder.config(list(overrides)) if overrides else stored
     for key, old, new in changed(stored, config):
         what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
         advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="

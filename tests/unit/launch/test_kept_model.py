@@ -2,12 +2,14 @@
 
 import gc
 import pickle
+from unittest.mock import Mock, patch
 
 import psutil
 import pytest
 
 import zoray
-from launch._internal.program import loaded
+from launch._internal.program import kept, loaded
+from launch._internal.results import predictor
 from launch._internal.results.predictor import Predictor
 from tests.support.run_builder import build_run
 from zoray.errors import ConfigError, RunError
@@ -34,9 +36,49 @@ def test_the_model_is_loaded_again_only_for_other_weights(built, monkeypatch, tm
     (row,) = calls.predict(run, [], ["a good film"], 2, max_new_tokens=4)
     assert row["completion"] == completion.strip()
     assert calls.evaluate(run, [f"task.eval={tmp_path / 'other.jsonl'}"], 2)["count"] == 1
-    assert calls.evaluate(run, [], 2) == first and first["loss"] == pytest.approx(built.evaluations[2].loss)
+    with patch("zoray._core.replica.evaluator", side_effect=AssertionError("the model is checked again")):
+        again = calls.evaluate(run, [], 2)
+    assert again == first and first["loss"] == pytest.approx(built.evaluations[2].loss)
     assert calls.evaluate(run, [], 0)["loss"] == pytest.approx(built.evaluations[0].loss)
     assert steps == [2, 0] and not calls.is_spent
+    for step, free in enumerate((2**40, 2**30)):
+        monkeypatch.setattr(predictor, "free_bytes", lambda _, free=free: free)
+        calls.evaluate(run, [], step)
+        assert calls.leaves_room == (free == 2**40)
+
+
+def test_calls_leave_no_file_open(built):
+    calls = loaded.Loaded()
+    run = built.folder.address
+    counts = []
+    for _ in range(3):
+        calls.generate(run, [], ["a good film"], 2, GREEDY)
+        calls.predict(run, [], ["a good film"], 2, max_new_tokens=1)
+        with pytest.raises(RunError):
+            calls.predict(run, [], ["a good film"], 9)
+        gc.collect()
+        counts.append(psutil.Process().num_fds())
+    assert counts[2] <= counts[1]
+
+
+def test_idle_models_give_way_to_training_and_when_memory_is_short(built, monkeypatch, tmp_path):
+    monkeypatch.setenv("ZORAY_CACHE", str(tmp_path))
+    children = []
+    leaves_room = iter([True, False, True])
+
+    def answering(mailbox, _):
+        mailbox.put("answer", kept.Reply({}, is_last=False, leaves_room=next(leaves_room)))
+        children.append(Mock())
+        return children[-1]
+
+    monkeypatch.setattr(kept, "Child", answering)
+    runs = [zoray.open(built.folder.address) for _ in range(3)]
+    for run, ended in zip(runs, ([False], [False, False], [True, True, False]), strict=True):
+        run.evaluate()
+        assert [child.end.called for child in children] == ended
+    with pytest.raises(ConfigError):
+        zoray.train(model=object())
+    assert children[2].end.called
 
 
 def test_the_process_stays_until_it_is_closed_or_dropped(built, monkeypatch, tmp_path):

@@ -14,7 +14,9 @@ import stat
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -147,11 +149,18 @@ class Document:
 
 def read_document(file: Path) -> Document:
     """Parse a file that holds a mapping. Raise `ConfigError` as `parse` does, or if it is unreadable or no mapping."""
-    document = Document(str(file), {})
-    data = parse(_read_text(file), str(file), document)
+    document = _parsed(_read_text(file), str(file))
+    return Document(document.source, deepcopy(document.data), dict(document.lines), spellings=dict(document.spellings))
+
+
+@lru_cache(maxsize=8)
+def _parsed(text: str, source: str) -> Document:
+    """Parsing takes as long as a small prediction, and each call of a program reads its run's file."""
+    document = Document(source, {})
+    data = parse(text, source, document)
     if not isinstance(data, dict):
         advice = "Write lines of the form `key: value`, with a space after the colon; see docs/configuration.md."
-        raise ConfigError("The configuration is not a mapping of keys to values.", where=str(file), advice=advice)
+        raise ConfigError("The configuration is not a mapping of keys to values.", where=source, advice=advice)
     document.data = data
     return document
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import copy
 
 from zoray._core.forward.batch import Batch, resize_batch, shorten_rows
@@ -20,12 +21,17 @@ class HeldOut:
 
     Args:
         replica: A replica that has evaluated nothing. It stays so, and can serve another task afterwards.
+        earlier: One for the same model and keys, with other data. What it has found out is not checked again.
     """
 
-    def __init__(self, replica: Replica, config: RunConfig, header: Header, objective: Objective) -> None:
+    def __init__(
+        self, replica: Replica, config: RunConfig, header: Header, objective: Objective, earlier: HeldOut | None = None
+    ) -> None:
         self._replica = copy(replica)
         self._replica.objective = objective
-        self._is_checked = False
+        self.loss_function: Callable[[Batch], RowLosses] | None = None
+        if earlier and earlier.loss_function:
+            self._replica.use_loss_function(earlier.loss_function)
         self._estimator = make_recipe(config).estimator
         self._header = header
 
@@ -43,6 +49,5 @@ class HeldOut:
 
     def _check(self, batch: Batch) -> None:
         """Find out how the model computes its loss. That takes three forwards, so it gets a few tokens of one row."""
-        if not self._is_checked:
-            self._replica.loss_function(shorten_rows(resize_batch(batch, 1), _CHECKED_TOKENS))
-            self._is_checked = True
+        if self.loss_function is None:
+            self.loss_function = self._replica.loss_function(shorten_rows(resize_batch(batch, 1), _CHECKED_TOKENS))
