@@ -66,6 +66,7 @@ ARGUMENTS = {
     "size.summing": ["--rounds 1"],
     "size.throughput": [""],
     "speed.host_time": [""],
+    "speed.inference": ["DATA FOLDER"],
     "speed.larger_model": ["DATA"],
     "speed.optimizer_share": ["DATA"],
     "speed.pass_size": ["DATA"],
