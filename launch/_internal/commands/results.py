@@ -78,6 +78,9 @@ def predict(
     column: Annotated[
         list[str] | None, typer.Option(help="Column with the model's input. For each of several inputs: INPUT=NAME.")
     ] = None,
+    max_new_tokens: Annotated[
+        int | None, typer.Option(min=1, help="Most tokens of a completion; by default it runs to its stop token.")
+    ] = None,
     step: Step = None,
     output_dir: Runs = "runs",
     overrides: Places = None,
@@ -91,14 +94,19 @@ def predict(
     from launch._internal.stored.result_files import require_new_table
 
     require_new_table(os.path.expanduser(to))
-    words = [*as_words(overrides, step=step), *(f"--column={name}" for name in column or ())]
+    words = [
+        *as_words(overrides, step=step, max_new_tokens=max_new_tokens),
+        *(f"--column={name}" for name in column or ()),
+    ]
     if read_on_cluster(address, output_dir, "predict", [run], words, ("--to", to), env, file):
         return
     from launch._internal.jobs.in_job import with_unpacked_paths
     from launch._internal.results import predict
 
     file = with_unpacked_paths({"file": file})["file"]
-    predict.predict(run, file, to, step, output_dir, overrides or [], column=column or ())
+    predict.predict(
+        run, file, to, step, output_dir, overrides or [], column=column or (), max_new_tokens=max_new_tokens
+    )
 
 
 def export(

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+import pyarrow as pa
+
 from launch._internal.results.predictor import Form
 from launch._internal.results.tables import Chunk, Columns, chunks_of
-from zoray._core.config.column_forms import CHAT_OPTION_COLUMNS
 from zoray._core.data.readers import columnar
 from zoray._core.data.readers.bad_rows import BadRow
 from zoray._core.data.readers.columns import Warn, clean_name, headings, normalized_name, repeated_column, short
@@ -87,8 +88,7 @@ class Inputs:
 
 def _readable(form: Form) -> set[str]:
     """Return the columns that the model reads if a row has them."""
-    of_chats = CHAT_OPTION_COLUMNS if hasattr(form.task, "chat") else ()
-    return {*form.columns, *form.task.optional_columns, *of_chats}
+    return {*form.columns, *form.optional}
 
 
 class Given:
@@ -172,7 +172,8 @@ class _Columnar(Given):
 
     def _batches(self) -> Iterator[Any]:
         with reading(self._file):
-            yield from (batch.rename_columns(self._names) for batch in columnar.read_batches(self.name))
+            for batch in columnar.read_batches(self.name):
+                yield pa.RecordBatch.from_arrays(batch.columns, names=self._names)
 
     def _rows(self, warn: Warn) -> Iterator[Cells]:
         with reading(self._file):

@@ -6,9 +6,9 @@ import os
 import pickle
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
+from itertools import chain, groupby, islice
 from pathlib import PurePosixPath
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -18,7 +18,7 @@ import pyarrow as pa
 from launch._internal.results import given_rows, tables
 from launch._internal.results.given_rows import Given, Inputs
 from launch._internal.results.held import held_step
-from launch._internal.results.predictor import Prediction, Predictor, forms_of
+from launch._internal.results.predictor import Load, Prediction, Predictor, forms_of
 from launch._internal.results.stored import open_run
 from launch._internal.stored.result_files import require_new_table
 from launch._internal.terminal.console import plain_console
@@ -26,13 +26,12 @@ from launch._internal.terminal.outcome import step_to_load
 from zoray._core.data.source import Cells, find_files
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.usage.conventions import completion_length
 from zoray._core.schema import RunConfig
 from zoray._core.system import files
 from zoray._core.system.progress import printing_progress, with_progress
 from zoray._upload_names import with_submitted_names
-from zoray.errors import DataError, RunError, reason
-
-Load = Callable[[RunFolder, RunConfig, Ledger, int], Predictor]
+from zoray.errors import ConfigError, DataError, RunError, reason
 
 _NAMED_ROWS = 50
 """Rows without a prediction that get a warning each. The others are only counted."""
@@ -47,6 +46,7 @@ def predict(
     overrides: Sequence[str] = (),
     *,
     column: Sequence[str] = (),
+    max_new_tokens: int | None = None,
     load: Load = Predictor,
 ) -> None:
     """Write the rows of a data set to a new file, each with its prediction. The file appears whole or not at all.
@@ -69,7 +69,7 @@ def predict(
         started = time.monotonic()
         try:
             with files.new_files(parent or ".") as staging, TemporaryFile(dir=staging) as results:
-                job.predict(load, results)
+                job.predict(load, max_new_tokens, results)
                 changed = tables.WRITERS[suffix](staging / name, job.columns, job.chunks(results))
                 require_new_table(to)
         except (OSError, pa.ArrowException) as error:
@@ -109,7 +109,7 @@ def predict_rows(
             job.add([given_rows.of_program(rows, job.inputs)])
         else:
             return []
-        job.predict(load, results, max_new_tokens)
+        job.predict(load, max_new_tokens, results)
         return [{_plain(name): cell for name, cell in row.items()} for row in tables.joined(job.chunks(results))]
 
 
@@ -180,30 +180,52 @@ class _Job:
             self.added[field] = prefix + name
             self.columns.add(prefix + name, kind)
 
-    def predict(self, load: Load, results: IO[bytes], max_new_tokens: int | None = None) -> None:
+    def predict(self, load: Load, max_new_tokens: int | None, results: IO[bytes]) -> None:
         """Write each row's `Prediction` to a temporary file. A row without one is named in a warning, and gets None."""
+        if max_new_tokens is not None and self._given[0].form.kind != "completion":
+            what = "The model generates no text for these rows, so there is nothing to limit."
+            raise ConfigError(what, where="--max-new-tokens", advice="leave it out")
         predictor = load(*self._run, self.step)
-        answers = (
-            result for rows in self._given for _, result in predictor.predict(rows.form, rows.inputs(), max_new_tokens)
-        )
         counts = Counter[str]()
         advised = set()
         with printing_progress(is_hidden=False):
+            answers = self._answers(predictor, max_new_tokens)
             for answer in with_progress(answers, "predicting", share=lambda done: done / self.count):
-                if isinstance(answer, DataError):
-                    counts["failed"] += 1
-                    if counts["failed"] <= _NAMED_ROWS:
-                        advice = f" {answer.advice}" if answer.advice and answer.advice not in advised else ""
-                        _warn(f"{answer.where}: {answer.what} The row has no {self.added['value']}.{advice}")
-                        advised.add(answer.advice)
-                pickle.dump(None if isinstance(answer, DataError) else answer, results)
                 counts["all"] += 1
+                if isinstance(answer, Prediction):
+                    counts.update(input=answer.input_cut, completion=answer.completion_cut)
+                    pickle.dump(answer._replace(probabilities=()), results)
+                    continue
+                pickle.dump(None, results)
+                counts["failed"] += 1
+                if counts["failed"] <= _NAMED_ROWS:
+                    advice = f" {answer.advice}" if answer.advice and answer.advice not in advised else ""
+                    _warn(f"{answer.where}: {answer.what} The row has no {self.added['value']}.{advice}")
+                    advised.add(answer.advice)
         if counts["all"] != self.count:
             raise _changed()
         if counts["failed"] == self.count:
             raise DataError("No row can be predicted.", advice="The warnings above say why.")
         if counts["failed"]:
             _warn(f"{counts['failed']:,} of {self.count:,} rows have no {self.added['value']}")
+        if counts["input"] or counts["completion"]:
+            self._add_columns(cut=("cut", pa.string()))
+            self._warn_of_cuts(counts, predictor.input_limit(self._given[-1].form), max_new_tokens)
+
+    def _answers(self, predictor: Predictor, max_new_tokens: int | None) -> Iterator[Prediction | DataError]:
+        for form, of_form in groupby(self._given, lambda rows: rows.form):
+            rows = chain.from_iterable(map(Given.inputs, of_form))
+            yield from (answer for _, answer in predictor.predict(form, rows, max_new_tokens))
+
+    def _warn_of_cuts(self, counts: Counter[str], input_limit: str, max_new_tokens: int | None) -> None:
+        marked = f"The column {self.added['cut']} marks them"
+        if counts["input"]:
+            _warn(f"{counts['input']:,} of {self.count:,} rows were cut to {input_limit}. {marked}")
+        if counts["completion"]:
+            most = max_new_tokens or completion_length(self._given[0].form.task)
+            limit = f"{most} tokens, which --max-new-tokens sets, or at " if most else ""
+            cut = f"{counts['completion']:,} of {self.count:,} completions were cut"
+            _warn(f"{cut} at {limit}the end of the model's context. {marked}")
 
     def chunks(self, results: IO[bytes]) -> Iterator[tables.Extended]:
         """Yield the rows with what `predict` has written."""

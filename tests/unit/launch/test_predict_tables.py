@@ -196,3 +196,21 @@ def test_a_run_that_compacts_meanwhile_costs_no_prediction(moment, tmp_path, mon
         monkeypatch.setattr(predict, "step_to_load", after_going_on(predict.step_to_load))
     result = predict.predict_rows(str(run), [GOOD], None, [], load=after_going_on(Predictor))
     assert result == (earlier if moment == "load" else later)
+
+
+def test_a_text_that_was_cut_is_counted_and_marked(run, zoray):
+    Path("in.csv").write_text(f"text,cut\n{GOOD},fair\n{GOOD * 40},ideal\n")
+    said = zoray("predict", run, "in.csv", "--to", "out.jsonl")
+    rows = list(map(json.loads, Path("out.jsonl").read_text().splitlines()))
+    assert [(row["cut"], row["model_cut"]) for row in rows] == [("fair", None), ("ideal", "input")]
+    assert "1 of 2 rows" in said.err and "task.max_length (32)" in said.err
+    assert zoray("predict", run, "in.csv", "--to", "other.jsonl", "--max-new-tokens", "3").status
+
+
+def test_an_option_limits_completions(zoray, tmp_path):
+    task = {"kind": "causal_lm", "prompt": "{text}", "text_column": "label"}
+    command("train", table_run(tmp_path, optimizer="adamw", max_steps=1, task=task))
+    Path("in.csv").write_text(f"text\n{GOOD}\n")
+    words = [str(tmp_path / "runs" / "r"), "in.csv", "--to", "out.parquet", "--max-new-tokens", "1", "--step", "0"]
+    assert "1 of 1 completions" in zoray("predict", *words).err
+    assert pq.read_table("out.parquet")["cut"].to_pylist() == ["completion"]

@@ -88,7 +88,7 @@ def _repeated_bytes(stream: Any, metadata: Any, group: int, leaf: int, path: str
     file = pa.parquet.ParquetFile(stream, metadata=metadata, read_dictionary=[leaf], buffer_size=_BUFFER_BYTES)
 
     def encoded(rows: int) -> Iterator[Any]:
-        for batch in file.reader.iter_batches(rows, [group], column_indices=[leaf]):
+        for batch in file.iter_batches(rows, row_groups=[group], columns=[chunk.path_in_schema]):
             yield _leaf_of(batch.column(0))
 
     # The first value brings the whole dictionary. Arrow cannot add pages of deltas to it, which may follow much later.
