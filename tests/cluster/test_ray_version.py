@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import pkgutil
 import re
 import subprocess
 import sys
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 import pytest
 import ray
@@ -16,7 +14,10 @@ import torch
 
 from actors._internal.cluster import ray_private
 from launch._internal.jobs.job_client import JobServer
-from tests.support.ray_nodes import TIMEOUT, Cluster, until
+from launch.cli import app
+from tests.support.ray_nodes import TIMEOUT, Cluster, actor_names, free_port, until
+from tests.support.tables import labeled_rows, table_run, write_csv
+from tests.support.without_ray import without_ray
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
@@ -63,14 +64,10 @@ sys.stdin.read()
 """Holds four GPUs until its input ends, and reports two actors that die at their start: in their code, and in Ray's."""
 
 
-def actor_names(jobs: JobServer) -> list[str]:
-    """What Ray's dashboard lists."""
-    with urlopen(Request(f"{jobs.address}/api/v0/actors", headers=jobs.headers), timeout=TIMEOUT) as response:
-        return [actor["name"] for actor in json.load(response)["data"]["result"]["result"]]
-
-
 def test_this_ray_has_all_private_parts() -> None:
-    names = re.findall(r'(?<!f)"(ray\.(?:_|experimental)[\w.]+:[\w.]+)"', Path(ray_private.__file__).read_text())
+    names = re.findall(
+        r'(?<!f)"(ray\.(?:_|experimental|data\._)[\w.]+:[\w.]+)"', Path(ray_private.__file__).read_text()
+    )
     assert len(names) > 10
     for name in names:
         pkgutil.resolve_name(name.partition(".node.get_")[0])  # this process has no node
@@ -134,6 +131,20 @@ def test_replicas_get_their_gpus_and_are_counted(cluster: Cluster) -> None:
 
         until(refusals, "a replica's check of its GPU")
         assert re.search("built for CPUs|no NVIDIA driver", refusals()[0]), refusals()
+
+
+def test_a_worker_predicts_under_ray_data(cluster: Cluster) -> None:
+    start_head(cluster, **{"num-cpus": "1"})
+    cluster.add(**{"dashboard-agent-listen-port": free_port()})
+    del cluster.env["RAY_ADDRESS"]
+    path = table_run(cluster.folder / "table", optimizer="adamw", max_steps=1, output_dir=str(cluster.folder / "runs"))
+    with without_ray():
+        app(["train", str(path), "threads_per_replica=1"], standalone_mode=False)
+    rows = write_csv(cluster.folder / "new.csv", labeled_rows(200))
+    said = cluster.run("predict", "r", rows, "--to", "out.csv", "--address", cluster.http)
+    assert "200 rows" in said and "workers have room for 1 process" in said, said
+    assert not re.search(r"(?i)warning|\.cc:", said), said
+    assert "AutoscalingCoordinator" not in actor_names(JobServer(cluster.http))
 
 
 def test_a_run_needs_no_private_part(cluster: Cluster, undisturbed) -> None:

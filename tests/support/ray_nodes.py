@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 import psutil
 import pytest
@@ -270,6 +271,12 @@ class Cluster:
             return JobServer(self.http).runs() is not None
         except ResourceError:
             return False
+
+
+def actor_names(jobs: JobServer) -> list[str]:
+    """What Ray's dashboard lists."""
+    with urlopen(Request(f"{jobs.address}/api/v0/actors", headers=jobs.headers), timeout=TIMEOUT) as response:
+        return [actor["name"] for actor in json.load(response)["data"]["result"]["result"]]
 
 
 def free_port() -> int:

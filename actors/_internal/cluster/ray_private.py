@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from zoray._core.lookup.borrowed import find, replacing, warn_of_missing
@@ -202,6 +203,25 @@ def without_raylet_messages() -> AbstractContextManager[object]:
     and Ray's logs keep the rest. `log_to_driver` does not cover them.
     """
     return replacing("ray._private.worker:listen_error_messages", _do_nothing, "Ray prints its own reports of faults")
+
+
+def without_data_autoscaler() -> AbstractContextManager[object]:
+    """Keep Ray Data from asking for machines during the block.
+
+    The cluster has one request to its autoscaler. Ray Data would leave an actor on the head that replaces it every
+    20 s, for as long as the cluster lives, and so withdraws what the runs have asked for.
+    """
+    import ray
+    from ray.data import ExecutionResources
+
+    def all_resources() -> Any:
+        return ExecutionResources.from_resource_dict(ray.cluster_resources())  # type: ignore[no-untyped-call]
+
+    idle = SimpleNamespace(
+        try_trigger_scaling=_do_nothing, on_executor_shutdown=_do_nothing, get_total_resources=all_resources
+    )
+    name = "ray.data._internal.execution.streaming_executor:create_cluster_autoscaler"
+    return replacing(name, lambda *_, **__: idle, "Ray Data replaces the runs' requests for machines")
 
 
 def packed_paths(folder: Path, excludes: Collection[str]) -> set[Path]:

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from launch._internal.commands.options import Json
+from launch._internal.commands.options import ON_WORKERS, Json
 from zoray._upload_names import UPLOAD
 from zoray.errors import ZorayError
 
@@ -119,4 +119,5 @@ def offer(link: str, arguments: list[str], result: str | None = None) -> None:
         from zoray._core.run.folder import RunFolder
 
         policy_of(RunFolder.find(run).config()).check_distant_evaluation()
+    os.environ[ON_WORKERS] = "1"
     offering.offer(link, arguments, result)

@@ -72,6 +72,9 @@ Kubernetes = Annotated[
     typer.Option("--kubernetes", help="The run is on a Kubernetes volume: read it in a new pod, with kubectl."),
 ]
 
+ON_WORKERS = "ZORAY_ON_WORKERS"
+"""Variable by which a command knows that it runs on a head for `read_on_cluster`, and must load no model there."""
+
 DEFAULT_IMAGE = f"zoray:{__version__}"
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from launch._internal.commands.options import (
     DEFAULT_IMAGE,
+    ON_WORKERS,
     Address,
     Claim,
     Env,
@@ -32,6 +33,9 @@ from launch._internal.commands.options import (
     require_one_run,
 )
 
+if TYPE_CHECKING:
+    from launch._internal.results.predictor import Load
+
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
 CheckBase = Annotated[bool, typer.Option("--check-base", help="Load and check the base weights, also for an adapter.")]
 
@@ -45,13 +49,13 @@ def evaluate(
     address: Address = None,
     env: Env = None,
 ) -> None:
-    """Evaluate a run's weights on all of its held-out data, in one process."""
+    """Evaluate a run's weights on all of its held-out data. With --address, the cluster's workers do it."""
     words = as_words(overrides, step=step, json=as_json)
     if read_on_cluster(address, output_dir, "eval", [run], words, env=env):
         return
     from launch._internal.results import evaluate
 
-    evaluate.evaluate(run, step, as_json, output_dir, overrides or [])
+    evaluate.evaluate(run, step, as_json, output_dir, overrides or [], _load())
 
 
 def answers(
@@ -68,7 +72,7 @@ def answers(
         return
     from launch._internal.results import evaluate
 
-    evaluate.show_answers(run, count, output_dir, overrides or [])
+    evaluate.show_answers(run, count, output_dir, overrides or [], _load())
 
 
 def predict(
@@ -89,7 +93,7 @@ def predict(
 ) -> None:
     """Write the rows of a file with the model's prediction and its probability, or with its completion.
 
-    With --address, a file of this machine is uploaded, and the result is copied to this machine.
+    With --address, a file of this machine is uploaded, the cluster's workers compute, and the result comes back.
     """
     from launch._internal.stored.result_files import require_new_table
 
@@ -105,8 +109,27 @@ def predict(
 
     file = with_unpacked_paths({"file": file})["file"]
     predict.predict(
-        run, file, to, step, output_dir, overrides or [], column=column or (), max_new_tokens=max_new_tokens
+        run,
+        file,
+        to,
+        step,
+        output_dir,
+        overrides or [],
+        column=column or (),
+        max_new_tokens=max_new_tokens,
+        load=_load(),
     )
+
+
+def _load() -> Load:
+    """Return what loads a run's model: in this process, or on the workers if this is the job of an --address."""
+    if os.environ.get(ON_WORKERS):
+        from launch._internal.results.workers import on_workers
+
+        return on_workers()
+    from launch._internal.results.predictor import Predictor
+
+    return Predictor
 
 
 def export(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import sys
 import tempfile
@@ -25,6 +26,9 @@ from launch._internal.stored.result_files import require_replaceable
 from zoray._core.system.deleting import remove_dead_drafts, temporary_folder
 from zoray._core.system.files import create_file, flush_to_disk
 from zoray.errors import ResourceError, RunError, shorten
+
+_RAY_LOG = re.compile(r"\[[\d :,-]+ [IWE] \d+ \d+\] [\w.]+:\d+: ")
+"""A line of Ray's C++ code that is not fatal. It logs an error even for a sound start of Ray Data's actors."""
 
 
 def fetch(server: JobServer, arguments: Sequence[str], runtime_env: dict[str, Any], to: Path | None = None) -> None:
@@ -90,7 +94,8 @@ def _receive(
     variables = runtime_env.get("env_vars", {}) | {PIECE_VARIABLE: str(PIECE_BYTES)}
     with server.running(words, runtime_env | {"env_vars": variables}, label=arguments[:2]) as job_id:
         for line in server.follow(job_id, seconds=0.2):
-            if text := line.removesuffix(READY):
+            text = line.removesuffix(READY)
+            if text and not _RAY_LOG.match(text):
                 print(for_remote_user(text, server.address), file=sys.stderr, flush=True)
             if text != line:
                 break

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import groupby, islice
 from typing import Any, NamedTuple
 
-from launch._internal.results.predictor import Form, Load, Prediction, Predictor, forms_of
+from launch._internal.results.predictor import AnyPredictor, Form, Load, Prediction, forms_of
 from launch._internal.terminal.console import plain_console
 from zoray._core.data.class_labels.classes import read_classes
 from zoray._core.data.encoders import encoder_of_form
@@ -97,7 +97,7 @@ def _ignore(warning: str) -> None:
     """Drop a warning about the data, which the run has given already."""
 
 
-def _predicted(predictor: Predictor, questions: list[_Question], config: RunConfig) -> list[Prediction]:
+def _predicted(predictor: AnyPredictor, questions: list[_Question], config: RunConfig) -> list[Prediction]:
     """Return the prediction of each question. A row without one has no class, and so is wrong."""
     predictions = []
     with printing_progress(config.hides_data):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from actors._internal.worker.redaction import redacted_unless_terminal
 from launch._internal.policy import policy_of
 from launch._internal.results.choices import show_choices
 from launch._internal.results.completions import show_completions
+from launch._internal.results.held import held_step
 from launch._internal.results.predictor import Load, Predictor, Rewarded, forms_of
 from launch._internal.results.stored import open_for_held_out
 from launch._internal.terminal.class_lines import class_details, class_summary
@@ -17,8 +19,11 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_evaluate
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.evaluation import Evaluation, Metric
+from zoray._core.ledger.log import Ledger
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.run.class_report import ClassReporter
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray.errors import ConfigError
 
@@ -52,13 +57,11 @@ def evaluation_by_class(
     run: str, step: int | None, output_dir: str, overrides: Sequence[str], load: Load = Predictor
 ) -> tuple[int, Metric, Evaluation, dict[str, Any]]:
     """Return what `evaluation` does, and the fields of `ClassReporter.report`."""
-    folder, config, ledger = open_for_held_out(run, output_dir, overrides)
-    step = step_to_evaluate(folder, config, ledger.next_step, step, ledger.floor)
-    predictor = load(folder, config, ledger, step)
-    result, warnings = predictor.evaluate()
+    with _opened(run, output_dir, overrides, step) as (folder, config, ledger, step):
+        result, warnings = load(folder, config, ledger, step).evaluate()
     _warn(warnings)
     by_class = ClassReporter.of(config, ledger.header).report(result.class_counts)
-    return predictor.step, config.task.metric, result, by_class
+    return step, config.task.metric, result, by_class
 
 
 def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = (), load: Load = Predictor) -> None:
@@ -67,8 +70,24 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     Raises:
         ConfigError: The run has a task of its own without rewards, or lacks the held-out data that it needs.
     """
+    with _opened(run, output_dir, overrides, None) as opened:
+        _show_answers(*opened, count, load)
+
+
+@contextmanager
+def _opened(
+    run: str, output_dir: str, overrides: Sequence[str], step: int | None
+) -> Iterator[tuple[RunFolder, RunConfig, Ledger, int]]:
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
-    step = step_to_evaluate(folder, config, ledger.next_step, None, ledger.floor)
+
+    def choose(ledger: Ledger) -> int | None:
+        return step_to_evaluate(folder, config, ledger.next_step, step, ledger.floor)
+
+    with held_step(folder, config, ledger, choose) as (held, chosen):
+        yield folder, config, held, chosen
+
+
+def _show_answers(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int, count: int, load: Load) -> None:
     task = config.task
     if isinstance(task, RewardTask) and task.held_out is not None:
         before, warnings = load(folder, config, ledger, 0).rewarded()

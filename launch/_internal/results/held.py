@@ -11,11 +11,11 @@ from launch._internal.results.stored import require_step
 from zoray._core.ledger.floor import Floor, first_kept
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.only_copy import SnapshotError, secure
-from zoray._core.run.retention import snapshot_steps
-from zoray._core.run.snapshot import require_reach
+from zoray._core.run.only_copy import SnapshotError, is_whole, secure
+from zoray._core.run.retention import MANIFEST, snapshot_place, snapshot_steps
+from zoray._core.run.snapshot import Agreed, require_reach
 from zoray._core.schema import RunConfig
-from zoray._core.system.files import cache_root, scratch_folder
+from zoray._core.system.files import cache_root, is_uri, list_names, scratch_folder
 from zoray.errors import LedgerError, ResourceError, reason
 
 _ATTEMPTS = 100
@@ -72,7 +72,7 @@ def no_copy(error: OSError) -> ResourceError:
 def copy_step(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int, to: Path) -> Ledger:
     """Make a ledger in a new folder that has only what a step needs: the nearest snapshot, and the commits after it.
 
-    The snapshot's files are links where the disk allows that.
+    A run in progress may delete that snapshot. Then the copy has its own, made of links where the disk allows that.
 
     Raises:
         RunError: The step is out of reach.
@@ -80,25 +80,42 @@ def copy_step(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int, t
         OSError: A store fails.
     """
     require_reach(ledger, step)
-    floor = _secured_floor(folder.snapshots_of(config), folder.agreed_digests(ledger), ledger, step, f"{to}/floor")
+    own = str(to / "floor") if folder.store.in_progress() else None
+    floor, place = _nearest_floor(folder.snapshots_of(config), folder.agreed_digests(ledger), ledger, step, own)
     to.mkdir(exist_ok=True)
-    return ledger.excerpt(to, floor, max(step, floor.step if floor else 0))
+    copy = ledger.excerpt(to, floor, max(step, floor.step if floor else 0))
+    copy.floor_folder = own or place
+    return copy
 
 
-def _secured_floor(
-    snapshots: str, agreed: dict[int, tuple[str, bytes]], ledger: Ledger, step: int, to: str
-) -> Floor | None:
-    """Copy the newest whole snapshot up to a step, and return the floor of a ledger that begins with it."""
+def _nearest_floor(
+    snapshots: str, agreed: Agreed, ledger: Ledger, step: int, copies: str | None
+) -> tuple[Floor | None, str]:
+    """Return the floor of a ledger that begins with the newest whole snapshot up to a step, and that one's folder.
+
+    Args:
+        copies: Folder into which to copy the snapshot.
+    """
+
+    def take(place: str, start: int, digest: str) -> bool:
+        with suppress(SnapshotError, FileNotFoundError):  # damaged, or deleted meanwhile
+            if copies:
+                return bool(secure(copies, place, start, digest, lambda: None))
+            if is_uri(place):  # only those who load it download it
+                return MANIFEST in list_names(snapshot_place(place, start, digest))
+            return is_whole(place, start, digest)
+        return False
+
     for start in reversed(snapshot_steps(snapshots)):
         if start in agreed and ledger.floor_step < start <= step:
             digest, head = agreed[start]
-            with suppress(SnapshotError, FileNotFoundError):  # damaged, or pruned meanwhile
-                secure(to, snapshots, start, digest, lambda: None)
-                return Floor(start, head, ledger.hash_before(first_kept(start)), {start: digest})
-    if ledger.floor and step:
-        start = min(step, ledger.floor.step)
-        try:
-            secure(to, ledger.floor_folder, start, ledger.floor.digests[start], lambda: None)
-        except SnapshotError:
-            secure(to, snapshots, start, ledger.floor.digests[start], lambda: None)
-    return ledger.floor
+            if take(snapshots, start, digest):
+                return Floor(start, head, ledger.hash_before(first_kept(start)), {start: digest}), snapshots
+    if ledger.floor is None or not step:
+        return ledger.floor, snapshots
+    start = min(step, ledger.floor.step)
+    for place in (ledger.floor_folder, snapshots):
+        if take(place, start, ledger.floor.digests[start]):
+            return ledger.floor, place
+    what = f"The snapshot of step {start}, which stands in for dropped commits, is missing or damaged."
+    raise SnapshotError(what, where=ledger.floor_folder, advice="`zoray verify` says what is left of it")

@@ -18,6 +18,12 @@ _SPARE_BYTES = 512 << 20
 """Room for activations, and for the machine's other processes."""
 
 
+def needed_bytes(config: RunConfig) -> int:
+    """Return the host memory of a process that loads the run's whole model."""
+    shapes = quick_shapes(config.model_keys)
+    return int(sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())) + _SPARE_BYTES
+
+
 def require_room(folder: RunFolder, config: RunConfig) -> None:
     """Raise a `ResourceError` if the run's whole model does not fit into this machine's free memory.
 
@@ -25,9 +31,7 @@ def require_room(folder: RunFolder, config: RunConfig) -> None:
     """
     if not (JOB_CONFIG in os.environ or "ZORAY_JOB" in os.environ or folder.store.in_progress()):
         return
-    shapes = quick_shapes(config.model_keys)
-    weights = sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())
-    needed = weights + _SPARE_BYTES
+    needed = needed_bytes(config)
     free = free_host_bytes()
     if needed > free:
         name = shlex.quote(folder.reference)

@@ -18,7 +18,7 @@ import pyarrow as pa
 from launch._internal.results import given_rows, tables
 from launch._internal.results.given_rows import Given, Inputs
 from launch._internal.results.held import held_step
-from launch._internal.results.predictor import Load, Prediction, Predictor, forms_of
+from launch._internal.results.predictor import AnyPredictor, Load, Prediction, Predictor, forms_of
 from launch._internal.results.stored import open_run
 from launch._internal.stored.result_files import require_new_table
 from launch._internal.terminal.console import plain_console
@@ -212,7 +212,7 @@ class _Job:
             self._add_columns(cut=("cut", pa.string()))
             self._warn_of_cuts(counts, predictor.input_limit(self._given[-1].form), max_new_tokens)
 
-    def _answers(self, predictor: Predictor, max_new_tokens: int | None) -> Iterator[Prediction | DataError]:
+    def _answers(self, predictor: AnyPredictor, max_new_tokens: int | None) -> Iterator[Prediction | DataError]:
         for form, of_form in groupby(self._given, lambda rows: rows.form):
             rows = chain.from_iterable(map(Given.inputs, of_form))
             yield from (answer for _, answer in predictor.predict(form, rows, max_new_tokens))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from rich.console import Console
@@ -35,7 +35,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.system.devices import free_bytes, reuse_freed_memory
 from zoray.errors import ConfigError, DataError
 
-__all__ = ["Form", "Load", "Prediction", "Predictor", "Rewarded", "Scores", "forms_of"]
+__all__ = ["AnyPredictor", "Form", "Load", "Prediction", "Predictor", "Rewarded", "Scores", "forms_of"]
 
 _PROCESS_BYTES = 2 << 30
 """Room for a process's libraries and batches."""
@@ -170,5 +170,23 @@ class Predictor:
         return task, batches, self._scorer
 
 
-Load = Callable[[RunFolder, RunConfig, Ledger, int | None], Predictor]
+class AnyPredictor(Protocol):
+    """What the commands use of a `Predictor`, whose methods these are."""
+
+    step: int
+
+    def predict(
+        self, form: Form, rows: Iterable[Row], max_new_tokens: int | None = None
+    ) -> Iterator[tuple[Row, Prediction | DataError]]: ...
+
+    def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]: ...
+
+    def input_limit(self, form: Form) -> str: ...
+
+    def evaluate(self) -> Scores: ...
+
+    def rewarded(self) -> tuple[list[Rewarded], list[str]]: ...
+
+
+Load = Callable[[RunFolder, RunConfig, Ledger, int | None], AnyPredictor]
 """`Predictor`, or a function that returns one that is loaded already, or one that works elsewhere."""

@@ -24,6 +24,9 @@ class BadRow(dict[str, Any]):
         super().__init__(cells)
         self.error = error
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return BadRow, (self.error, dict(self))
+
 
 def bad_row(error: DataError, cells: Any = ()) -> BadRow:
     """Return what a reader yields in place of an error, within `keeping_bad_rows`. Otherwise raise the error."""
