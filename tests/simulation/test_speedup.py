@@ -74,7 +74,7 @@ def test_the_figure_of_growth_is_right_within_a_tenth(after, delay, kind, shards
 
 @pytest.mark.slow
 @pytest.mark.every(2)
-@pytest.mark.parametrize(("after", "delay"), [(16, 1), (8, 0)])
+@pytest.mark.parametrize(("after", "delay"), [(16, 1), (12, 1), (8, 0), (6, 0)])
 def test_it_counts_the_uneven_passes_and_the_commit_that_the_run_has_measured(after, delay):
     rng = random.Random(0)
     times = [[rng.uniform(0.7, 1.3) for _ in range(8)] for _ in range(30)]
@@ -82,4 +82,5 @@ def test_it_counts_the_uneven_passes_and_the_commit_that_the_run_has_measured(af
     gain = many.busy_for(30) / few.busy_for(30)
     run = (2, after, 8, delay, "resident", 1)
     assert said(*run, replace(few.shown, max_steps=STEPS))[0] == pytest.approx(gain, rel=0.1)
-    assert said(*run)[0] > 1.2 * gain
+    if after == 8 * (1 + delay):  # no replica has a second pass to go on with
+        assert said(*run)[0] > 1.2 * gain

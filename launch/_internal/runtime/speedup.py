@@ -88,9 +88,9 @@ class Outlook:
     def rounds(self, commit_rounds: float = 0.0, shortest_step: float = 0.0) -> float:
         """Return the time of all steps, in rounds: times in which each process of a replica works on one pass."""
         delay = self.fleet.config.delay
-        least = shortest_step / (1 + delay)
+        late = max(0.0, shortest_step - 1 - commit_rounds)
         return sum(
-            stretch.steps * max(least, step_seconds(self._replicas, self._passes(stretch), delay, commit_rounds))
+            stretch.steps * step_seconds(self._replicas, self._passes(stretch), delay, commit_rounds, late)
             for stretch in self._stretches
         )
 

@@ -49,14 +49,20 @@ def best_passes(replicas: Sequence[Timed], least: int, most: int) -> tuple[int, 
     return bisect(ends, ends[passes - 1] * _SAME_END), throughput
 
 
-def step_seconds(replicas: Sequence[Timed], passes: int, delay: int = 0, commit_seconds: float = 0.0) -> float:
-    """Return the mean time of a step. Its passes may begin when all but `delay` earlier steps are committed."""
+def step_seconds(
+    replicas: Sequence[Timed], passes: int, delay: int = 0, commit_seconds: float = 0.0, late_seconds: float = 0.0
+) -> float:
+    """Return the mean time of a step. Its passes may begin when all but `delay` earlier steps are committed.
+
+    Args:
+        late_seconds: Time by which a step's last pass ends later than planned, while other replicas go on.
+    """
     free = [0.0] * len(replicas)
     commits = [0.0] * (1 + delay)
     steps = _PLAYED_STEPS if delay else 1
     for _ in range(steps):
         ends, free = _planned(replicas, passes, [max(time, commits[-1 - delay]) for time in free])
-        commits.append(max(ends[-1], commits[-1]) + commit_seconds)
+        commits.append(max(ends[-1] + late_seconds, commits[-1]) + commit_seconds)
     return commits[-1] / steps
 
 
