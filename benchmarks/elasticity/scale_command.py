@@ -4,8 +4,8 @@
 
 Two replicas train the tiny model on a real Ray. The run file names the recipe and a long run, and nothing about its
 batch, its passes or a delay. Each pass computes, and then sleeps for the rest of its time, as if a GPU ran it. That
-time is long, so that a few busy cores carry all replicas. The figure is wall time between commits, with the default
-checks. It needs half a gigabyte of memory for each process.
+time is long, so that a few busy cores carry all replicas. The figure is wall time between commits. A replica's first
+check of slopes comes early, and is over before the clock starts. It needs half a gigabyte of memory for each process.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from benchmarks.support.commands import rows, zoray
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.raylets import Job
+from launch.control import Run
 from zoray._core.run.folder import RunFolder
 
 FIRST_REPLICAS = 2
@@ -36,7 +37,7 @@ RECIPES = {
 def step_seconds(job: Job, replicas: int, steps: int) -> float:
     """Wait until a number of replicas work, and return the mean time of the next steps."""
     job.until(lambda: len(job.active()) == replicas)
-    job.go_on(WARM_STEPS)
+    job.go_on(WARM_STEPS * (1 + RunFolder(job.path).config().delay))
     first = job.step
     job.until(lambda: job.step >= first + steps)
     before, *measured = rows(job.path)[first - 1 : first + steps]
@@ -48,6 +49,9 @@ def measure(folder: Path, recipe: str, replicas: int, pass_seconds: float) -> Fi
     """Train, scale, and return the figure, in passes a second."""
     job = Job(folder, recipe, [*small_run(folder), *RECIPES[recipe], "max_steps=100000", f"replicas={FIRST_REPLICAS}"])
     try:
+        job.go_on(1)
+        while not Run(str(job.path)).status().checks:
+            job.go_on(1)
         before = step_seconds(job, FIRST_REPLICAS, STEPS_BEFORE)
         scaled = zoray("scale", recipe, str(replicas), folder=folder)
         print(scaled.stdout, scaled.stderr, flush=True)
@@ -82,7 +86,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES))
     parser.add_argument("--replicas", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=sized(16.0, 0.3), help="time of a pass")
+    parser.add_argument("--seconds", type=float, default=sized(10.0, 0.3), help="time of a pass")
     args = parser.parse_args()
     os.environ |= {"RAY_preload_python_modules": "benchmarks.support.spot_padding", "SPOT_MACHINE": f"@{args.seconds}"}
     is_trial = any(getattr(args, name) != parser.get_default(name) for name in ("replicas", "seconds"))
