@@ -38,6 +38,7 @@ from actors._internal.reporting.frontend import Frontend
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.reporting.trackers import Trackers, require
+from actors._internal.storage.doubts import DoubtsTable
 from actors._internal.storage.handover import HandoverFile, remove_handover
 from actors._internal.storage.keeper import Keeper
 from actors._internal.storage.scaling import (
@@ -59,6 +60,7 @@ from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
 from zoray._core.protocol.assign import usual_step
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
+from zoray._core.protocol.doubts import Doubts
 from zoray._core.protocol.guests import is_believed
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import MachinesChosen, check_target
@@ -144,6 +146,7 @@ class Coordinator:
         self._reception = Reception(self.folder.store.mailboxes(), self.fleet, self.journal, self.status)
         self._keeper = Keeper(self.folder, config, lambda: self.term.check(), self.journal.warn)
         self._handover_file: HandoverFile | None = None
+        self._doubts = DoubtsTable(self.folder)
         self._was_scaled = False
         self._waits_for_store = False
         self._last_read: dict[tuple[int, int, bytes], bytes] = {}
@@ -211,6 +214,7 @@ class Coordinator:
                 self._compute(action)
             case messages.AppendCommit(commit):  # write
                 self.term.check()
+                self._record_doubts()
                 await self._in_store(self.ledger.append, commit)
                 self.events.put_nowait(messages.CommitDurable(commit.step))
                 if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
@@ -223,15 +227,28 @@ class Coordinator:
             case messages.Rewind(step):
                 await self._rewind(step)
             case messages.Release():
+                if action.fault:
+                    self._record_doubts()
                 self.fleet.release(action)
             case messages.Avoid():
                 self.fleet.avoid(action)
             case messages.Warn(text):
                 self.journal.warn(text)
             case Finish("done"):
+                self._record_doubts(action)
                 self.finish = await self._judged(action)
             case Finish():
+                self._record_doubts(action)
                 self.finish = replace(action, text=self.fleet.failed_passes.explained(action.text))
+
+    def _record_doubts(self, finish: Finish | None = None) -> None:
+        """Write down what a resume must know of the checks. Call it before a commit, and after a rewind."""
+        assert self.state is not None
+        self.term.check()
+        reason = finish and finish.reason
+        doubts = Doubts() if reason == "done" else Doubts.of(self.state)
+        # A run that has given up on its digests has taken their steps back.
+        self._doubts.update(self.state.step, replace(doubts, digests=()) if reason == "numerics" else doubts)
 
     async def _require_signal(self, record: messages.StepRecord) -> None:
         """End a run that has had no signal, once this coordinator has made `STEPS_WITHOUT_SIGNAL` steps of it."""
@@ -553,6 +570,9 @@ class Coordinator:
             reached=end.reached,
         )
         state.floor = ledger.floor_step
+        doubts = self._doubts.read()
+        if handover is None or not handover.step:  # otherwise the last coordinator knew them, and more
+            state = doubts.continued(state)
         return state if handover is None else handover.continued(state)
 
     def _record_dtype(self) -> None:

@@ -109,7 +109,8 @@ spec:
             summary: Replicas of the run {{ $labels.run }} disagreed on a pass.
             description: >-
               Two replicas ran the same pass and sent different slopes. If a third could tell which was wrong, that GPU or
-              machine is avoided and its steps are computed again. The run's log says which it was.
+              machine is avoided and its steps are computed again. Otherwise both replicas are replaced, and their steps
+              are computed again. The run's log names them.
         - alert: ZorayFaultyDevice
           expr: zoray_device_faulty > 0
           labels:

@@ -148,6 +148,23 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stops", [False, True])
+def test_the_steps_of_two_replicas_that_disagree_are_computed_again(stops, undisturbed, inputs, launch):
+    async def disturb(coordinator):
+        await until_active(coordinator, 2)
+        (actor,) = coordinator.fleet._replicas["r1"].actors
+        await actor.__ray_call__.remote(negate_slopes)
+
+    stop = {16: lambda run: run.stop()} if stops else {}
+    ran = launch(inputs.config(replicas=2, check_share=1e-6, **LONG), at=after({12: disturb, **stop}))
+    assert ran.coordinator.state.counters.undecided == 1 and ran.logged("r0", "r1", "disagree")
+    if stops:
+        assert ran.finish.reason == "stopped" and undisturbed.ledger.startswith(ran.ledger)
+        ran = launch(inputs.config(replicas=1, check_share=1e-6, **LONG), ran.folder)
+    assert_same_result(ran, undisturbed)
+
+
+@pytest.mark.slow
 def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:

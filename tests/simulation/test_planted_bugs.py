@@ -23,7 +23,7 @@ from tests.support.simulation.replica import Replica
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import steady
 from tests.support.simulation.simulator import Simulation, with_a_liar
-from zoray._core.protocol import assign, checks, decide, state_machine
+from zoray._core.protocol import assign, checks, decide, disputes, state_machine
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import AppendCommit, CommitDurable
 from zoray._core.protocol.tolerance import Tolerance
@@ -110,7 +110,7 @@ def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeyp
         (Handover, "continued", forget_who_is_unchecked),
         (decide, "note_unchecked", lambda state: None),
         (checks, "_convict", blame_the_majority),
-        (checks, "discard_results", lambda state, names: None),
+        (disputes, "discard_results", lambda state, names: None),
     ],
 )
 @pytest.mark.slow

@@ -214,12 +214,10 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(count):
     assert happened["wrong_slopes"] and happened["rewinds"] and happened["takeovers"]
 
 
-def test_two_replicas_that_disagree_cannot_be_told_apart_and_the_run_says_so():
-    settings = replace(SIX_STEPS, check_share=1.0)
-    simulation = Simulation(0, Problem(settings), Faults(replicas=2), liars={"r1": 0})
-    with pytest.raises(AssertionError, match="the ledger differs"):
-        simulation.run()
-    assert simulation.happened["undecided"] and not simulation.happened["wrong_slopes"]
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [473929457, 612012879, 700000027, 700000031])
+def test_schedules_that_have_shown_a_fault_of_the_checks_need_no_excuse(seed):
+    assert not any_schedule(seed).run().happened["undetectable wrong results"]
 
 
 @schedules(5, 20)

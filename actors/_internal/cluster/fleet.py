@@ -103,6 +103,7 @@ class Fleet:
         self._under_way: dict[str, list[tuple[tuple[Item, ...], Extent | None]]] = {}
         self._ready: list[messages.ReplicaReady] = []
         self._starting = 0  # replicas that had not joined when the first of those was ready
+        self._starting_owners: frozenset[str] = frozenset()
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
@@ -552,6 +553,14 @@ class Fleet:
         except (MalformedRecord, ValueError, OverflowError) as error:  # the metrics refuse some numbers
             self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
 
+    def _note_starting(self) -> None:
+        """Tell the state machine whose replicas are starting. A check may need one of them."""
+        places = self.members.everyone.items()
+        starting = (name for name, one in places if one.phase is membership.ReplicaPhase.STARTING and one.can_work)
+        if (owners := frozenset(map(replica_owner, starting))) != self._starting_owners:
+            self._starting_owners = owners
+            self._events.put_nowait(messages.ReplicasStarting(owners))
+
     def _rebalance(self, event: membership.MembershipEvent) -> None:
         silent = self.members.silent
         self.members, actions = membership.rebalance(self.members, event, time.monotonic())
@@ -559,6 +568,7 @@ class Fleet:
         if isinstance(event, membership.Stalled | membership.ReplicaGone | membership.NodesSeen):
             self._journal.exporter.count_sick(self.members)
         self.on_change()
+        self._note_starting()
         for action in actions:
             match action:
                 case membership.Launch(name, node, others):

@@ -209,16 +209,17 @@ class WatchedCoordinator(Coordinator):
         world = self.process.world
         match action:
             case m.Assign(name, items):
-                world.work.needed += self.state.repeating.get(name) in items
+                deferred = self.state.deferred.get(name)
+                world.work.needed += (deferred.item if deferred else self.state.repeating.get(name)) in items
                 self._check_items(name, items)
             case m.Report(record):
                 if record.evaluation != world.expected.evaluations.get(record.step) and not world.wrong:
                     world.fail(f"the evaluation of step {record.step} differs from the undisturbed run's")
-            case m.Release(name, reason) if "differ" in reason and "majority" not in reason and name in world.named:
+            case m.Release(name, reason) if "differ" in reason and name in world.named:
                 replica = world.named[name]
-                has_bad_slopes = replica.lies_from != NEVER or replica.gives_nan
-                if "its weights" not in reason or not has_bad_slopes:  # a digest tells nothing of slopes
-                    world.result.convicted.add((world.job, replica))
+                # A digest tells nothing of slopes, and without a majority a successor breaks the tie.
+                if "its weights" not in reason or (replica.lies_from == NEVER and "majority" not in reason):
+                    world.result.convicted.add(replica)
             case m.Rewind():
                 world.happened["rewinds"] += 1
             case m.Finish():

@@ -28,7 +28,7 @@ LEAST_THROUGHPUT = 0.8
 """Share of the possible throughput that a run must reach once faults have ceased."""
 
 _MEASURED_STEPS = 30
-_WARNS_OF_RESULT = re.compile(r"no two agree|cannot be computed again")
+_WARNS_OF_RESULT = re.compile(r"cannot be computed again")
 _HANDSHAKE_MESSAGES = 24
 _MOST_CHECKS = 5
 
@@ -42,13 +42,12 @@ class RightResult:
 
     Checks are samples, and need a witness. Wrong numbers that docs/faults.md calls beyond their reach are counted as
     "undetectable": checks are off, no honest replica on another machine is there, or the faulty one has ended
-    before it was found. A guest's process may outlive a job, but its replica does not.
+    before it was found.
     """
 
     def __init__(self, world: Simulation) -> None:
         self.world = world
-        self.convicted: set[tuple[int, Replica]] = set()  # with the number of the job
-        self._jobs: dict[int, int] = {}
+        self.convicted: set[Replica] = set()
         self._culprits: dict[int, list[Replica]] = {}
         self._at_last_commit: list[Replica] = []
         self._at_end: list[Replica] = []
@@ -56,7 +55,6 @@ class RightResult:
     def note_commit(self, state: State) -> None:
         authors = ((item, self.world.named[result.replica]) for item, result in state.results.items())
         self._culprits[state.step] = [replica for item, replica in authors if item in replica.spoiled]
-        self._jobs[state.step] = self.world.job
         self._at_last_commit = self._alive(state)
 
     def note_end(self, state: State) -> None:
@@ -76,7 +74,7 @@ class RightResult:
             what = f"{difference}: {replica.name} has spoiled step {step}, and no warning says so"
             if self._has_warned(step, replica):
                 world.happened["wrong results with a warning"] += 1
-            elif not self._is_detectable(replica, self._jobs.get(step, world.job), finish):
+            elif not self._is_detectable(replica, finish):
                 world.happened["undetectable wrong results"] += 1
             else:
                 world.fail(what)
@@ -90,10 +88,10 @@ class RightResult:
             return True
         return any(text.startswith(of_nan) or _WARNS_OF_RESULT.search(text) for _, text in self.world.warnings)
 
-    def _is_detectable(self, replica: Replica, job: int, finish: m.Finish) -> bool:
-        if (job, replica) in self.convicted:
+    def _is_detectable(self, replica: Replica, finish: m.Finish) -> bool:
+        if replica in self.convicted:
             return True
-        if finish.reason != "done" or job != self.world.job:
+        if finish.reason != "done":
             return False
         if replica.is_corrupt:
             return replica in self._at_end and not all(other.is_corrupt for other in self._at_end)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -25,6 +26,7 @@ from tests.support.simulation.requirements import InvariantError, Progress, Righ
 from tests.support.simulation.seams import simulated
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.roster import machine_of
 from zoray._core.protocol.state import Settings, State
 from zoray._core.run.folder import table_name
 
@@ -345,8 +347,17 @@ class Simulation(Clock):
             self.faults = replace(self.faults, replicas=self.faults.replicas or 1)
             for replica in self.guests.values():
                 replica.die()
+            self._repair_named_devices(finish.text)
         self.progress.restart()
         self._end_job()
+
+    def _repair_named_devices(self, text: str) -> None:
+        """Do what a user must do if the run's error names the devices of a dispute: replace the faulty one."""
+        named = re.findall(r" on (.+?)(?= and | disagree)", text.partition(" on the ")[0])
+        for device in (device for devices in named for device in devices.split(", ")):
+            for liar in {device, machine_of(device)} & self.liars.keys():
+                self.happened["runs ended by a dispute"] += 1
+                del self.liars[liar]
 
     def _has_cause(self, finish: m.Finish) -> bool:
         faults = self._of_job

@@ -347,4 +347,4 @@ def test_neither_checks_nor_a_stop_wait_for_a_snapshot_that_hangs() -> None:
     run.play(todo + of(Assign, run.feed(StopRequested())))
     assert not of(Finish, run.log)
     run.feed(Tick(), 11.0)
-    assert (run.end.reason, run.end.step, run.end.digest) == ("stopped", 9, 7)
+    assert (run.end.reason, run.end.step, run.end.digest) == ("stopped", 9, None)  # nobody confirms the only digest

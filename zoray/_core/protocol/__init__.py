@@ -31,7 +31,7 @@ Each replica has one `member.Status`, and the rest of the package asks that what
 - `is_present`: The items that it has stay its own, and it counts where the run needs a second replica.
 - `gets_work`: It has a share in the plan, and counts for a batch that grows.
 - `is_sound`: A result can be expected of it, so its site counts as being there, and it can confirm a snapshot.
-- `owes_check`: A check waits for it until it is late, and the run's last check until it has ended.
+- `owes_check`: Unless it is slow, a check waits for it until it is late. The last check waits until it has ended.
 - `owes_digest`: A comparison of all weights waits for it.
 
 Of several conditions, the lowest in the table counts. Speed is no status: a slow replica works, and gets a small share.
@@ -43,10 +43,11 @@ Read in this order:
 2. `state_machine`: the handler of each event.
 3. The life of a step: `opening` lists its work, `planner` hands that out by the replicas' `speeds`, `assign` keeps the
    books, and `decide` makes the commit.
-4. Faulty replicas: `digests` finds wrong weights, `checks` and `tolerance` wrong gradients, and `nonfinite` NaN.
-   `failures` handles errors, and `suspects` the replicas on silent machines.
+4. Faulty replicas: `digests` finds wrong weights, and `nonfinite` NaN. `checks` finds wrong gradients, with `pairing`,
+   `tolerance` and `disputes`. `failures` handles errors, and `suspects` the replicas on silent machines.
 5. `membership`: starting, replacing and ending replicas, by the `roster`, each `machine_record`, and the free
-   `room` in their `zones`. `handover`: what the next coordinator needs.
+   `room` in their `zones`. `handover`: what the next coordinator needs. `stopping` ends a job, and `doubts` is
+   what the next job needs.
 6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas, by their
    `throughput`), `guests`, `attendance` (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 

@@ -216,17 +216,18 @@ def release(
         actions.append(Warn(f"replica {name} is released: {reason}"))
 
 
-def request_rewind(state: State, first: int, fault: str, actions: list[Action]) -> None:
+def request_rewind(state: State, first: int, who: str, actions: list[Action], ends: bool = False) -> None:
     """Ask to remove the commits from step `first` on, if there are any. Call `await_rewind` afterward.
 
     Call this before any replica is released. Otherwise, a coordinator that crashes in between would forget the fault,
     and keep its commits.
 
     Args:
-        fault: What the replica had, for the warning: "wrong weights" or "wrong slopes".
+        who: The culprits, for the warning, as in "a replica with wrong weights".
+        ends: Whether the run ends with this.
     """
     if first < state.floor:
-        text = f"a replica with {fault} took part after step {first}, when nobody could check it"
+        text = f"{who} took part after step {first}, when nobody could check it"
         actions.append(Warn(f"{text}; the steps before {state.floor} are compacted, and cannot be computed again"))
         first = state.floor
     if first < state.step:
@@ -236,7 +237,8 @@ def request_rewind(state: State, first: int, fault: str, actions: list[Action]) 
             state.furthest = state.step
             state.setbacks = 0
         state.setbacks += 1
-        text = f"steps {first} to {state.step - 1} are computed again: a replica with {fault} took part in them"
+        fate = "are removed, and a resume computes them again" if ends or state.stopping else "are computed again"
+        text = f"steps {first} to {state.step - 1} {fate}: {who} took part in them"
         actions += [Warn(text), Rewind(first)]
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from zoray._core.evaluation import LOSS, Evaluation
 from zoray._core.protocol.assign import discard_results, queue_again, release
 from zoray._core.protocol.checks import check_passes, note_unchecked
-from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
+from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests, missed_digests
 from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.messages import (
     Action,
@@ -188,20 +188,26 @@ def close(state: State, now: float, actions: list[Action]) -> None:
         return
     state.decided = now
     record = _record(state, now)
+    _warn_of_missed_checks(state, actions)
     if state.stopping:
         state.end(Finish("stopped", state.step, f"stopped at step {state.step}", digest=record.digest), actions)
     else:
         actions.append(Report(record))
-        _warn_of_missed_checks(state, actions)
         text = "the only step is committed" if state.step == 1 else f"all {state.step} steps are committed"
-        state.end(Finish("done", state.step, text, digest=record.digest), actions)
+        digest = next(iter(state.digests.values()))  # all are the same by now, but there may be only one
+        state.end(Finish("done", state.step, text, digest=digest), actions)
 
 
 def _warn_of_missed_checks(state: State, actions: list[Action]) -> None:
-    for what, names in (("slopes", state.missed_check), ("weights", state.unproven.keys() - state.digests.keys())):
+    for what, names in (("slopes", state.missed_check), ("weights", missed_digests(state))):
         if names:
             text = f"the last check of {what} has missed {shorten(sorted(names))}, for lack of a second valid result"
             actions.append(Warn(f"{text}. A fault there since the check before would not have been found"))
+    if state.agreed is None:
+        text = f"the last check of weights has no second result for {shorten(sorted(state.digests))}"
+        if Item(Kind.SNAPSHOT, state.step) in state.work:
+            text += f", so the snapshot of step {state.step} is not used: commands replay the ledger"
+        actions.append(Warn(text))
 
 
 def give_up(state: State, actions: list[Action]) -> None:

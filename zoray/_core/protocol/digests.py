@@ -4,7 +4,8 @@ The digest that more than half of the replicas have is right. A replica with ano
 that it contributed to since its digest last agreed with another's are computed again.
 
 Without a majority, as with two replicas that differ, all replicas are released. The next replica replays the ledger,
-and its digest breaks the tie. A replica that is alone cannot be compared, so its snapshots are trusted.
+and its digest breaks the tie. A replica that is alone cannot be compared, so its snapshots are trusted. Beside
+a silent or a stuck one it is not alone: its digest is not recorded then, so nobody loads that snapshot.
 """
 
 from __future__ import annotations
@@ -44,13 +45,10 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
             if state.disagreements >= _MAX_DISAGREEMENTS and all(map(may_end_run, state.digests)):
                 # The run ends, so no successor breaks the tie. Only what one replica has done alone stays trusted.
                 first = sorted(state.unproven.get(name, state.step) for name in state.digests)[1]
-                request_rewind(state, first, "wrong weights", actions)
+                request_rewind(state, first, "a replica with wrong weights", actions, ends=True)
             _release_wrong(state, state.step, list(state.digests), others, first, actions)
         return False
-    working = sum(member.status is not Status.STUCK for member in awaited(state.present).values())
-    is_only_one = working == 1 and not state.expected and not expected_back(state, now)
-    is_alone = is_only_one and has_trusted_digest(state.present, state.digests)
-    if len(right) > 1 or is_alone or state.phase is Phase.CLOSING:
+    if len(right) > 1 or _is_alone(state):
         state.agreed = state.digests[right[0]]
     if wrong := [name for name, digest in state.digests.items() if digest != state.digests[right[0]]]:
         _undo(state, state.step, wrong, len(right), actions)
@@ -91,6 +89,11 @@ def awaits_digest(state: State, name: str) -> bool:
     return name in awaited(state.present)
 
 
+def missed_digests(state: State) -> set[str]:
+    """Return the replicas that have contributed since their last good digest, and have given none in this step."""
+    return state.unproven.keys() - state.digests.keys()
+
+
 def inherit_unproven(state: State, name: str) -> None:
     """Let a guest's replica that joins soon after a takeover answer for what it may have done under its former name."""
     guest = replica_guest(name)
@@ -105,6 +108,14 @@ def keep_digests(state: State) -> None:
         state.late_digests[state.step] = state.digests
         while len(state.late_digests) > _KEPT_STEPS:
             del state.late_digests[next(iter(state.late_digests))]
+
+
+def _is_alone(state: State) -> bool:
+    """Return whether the only digest is trusted, because no other replica could confirm it, be it silent or stuck."""
+    if state.phase is Phase.CLOSING:
+        return not missed_digests(state) and len(awaited(state.members)) <= 1
+    is_only_one = len(awaited(state.members)) == 1 and not state.expected
+    return is_only_one and has_trusted_digest(state.members, state.digests)
 
 
 def _snapshot_needs_digests(state: State, now: float) -> bool:
@@ -149,7 +160,7 @@ def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
 def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[Action]) -> None:
     """Release replicas with wrong weights, and go back to the first step that they may have spoiled."""
     first = min((state.unproven[name] for name in wrong if name in state.unproven), default=state.step)
-    request_rewind(state, first, "wrong weights", actions)
+    request_rewind(state, first, "a replica with wrong weights", actions)
     _release_wrong(state, step, wrong, f"those of {right} other replicas", first, actions, is_proven=True)
     for name in wrong:
         state.digests.pop(name, None)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from zoray._core.protocol.membership import FailingMachine, Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Counters
-from zoray._core.protocol.state import State, Unchecked
+from zoray._core.protocol.state import Dispute, State, Unchecked
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class Handover:
         joining, leaving: Replicas that have not worked yet, and those that were asked to end or were replaced.
         proven: Replicas whose digest has agreed with another's.
         unproven, unchecked, rounds_unchecked, counters, step, stopping: Copies from `State`.
-        distrusted, furthest, setbacks: More of those.
+        distrusted, furthest, setbacks, disputes, self_checked: More of those.
         disputed: The replicas' digests at `step` if they differ, and otherwise empty.
     """
 
@@ -46,6 +46,8 @@ class Handover:
     distrusted: tuple[str, ...] = ()
     furthest: int = 0
     setbacks: int = 0
+    disputes: dict[str, Dispute] = field(default_factory=dict)
+    self_checked: dict[str, int] = field(default_factory=dict)
 
     def with_members(self, members: Membership) -> Handover:
         """Return a copy with the current replicas. One that has worked and is being adopted is not `joining`."""
@@ -72,7 +74,7 @@ class Handover:
             self,
             leaving=tuple(sorted({*self.leaving, *released})),
             step=state.step,
-            disputed=state.digests if len(set(state.digests.values())) > 1 else {},
+            disputed=state.disputed_digests,
             proven=(*awaited, *(name for name, member in state.members.items() if member.proven)),
             unproven=state.unproven,
             unchecked=state.unchecked,
@@ -82,6 +84,8 @@ class Handover:
             distrusted=tuple(sorted(state.distrusted)),
             furthest=state.furthest,
             setbacks=state.setbacks,
+            disputes=state.disputes,
+            self_checked=state.self_checked,
         )
 
     def members(self, shards: int, now: float) -> Membership:
@@ -106,7 +110,7 @@ class Handover:
         state = state.copy()
         # Any replica may have taken part in the last commit, and the ledger may have been cut since.
         last = max(0, state.step - 1)
-        state.unproven = {name: min(last, self.unproven.get(name, last)) for name in (*self.replicas, *self.unproven)}
+        state.unproven |= {name: min(last, self.unproven.get(name, last)) for name in (*self.replicas, *self.unproven)}
         if self.disputed and self.step == state.step:
             state.digests = dict(self.disputed)
             state.comparing = True
@@ -115,10 +119,12 @@ class Handover:
         if state.settings.check_share:
             devices = {name: self.devices.get(name) or nodes for name, nodes in self.replicas.items()}
             unchecked = {name: Unchecked(last, own) for name, own in devices.items()} | self.unchecked
-            state.unchecked = {name: Unchecked(min(last, since), nodes) for name, (since, nodes) in unchecked.items()}
+            state.unchecked |= {name: Unchecked(min(last, since), nodes) for name, (since, nodes) in unchecked.items()}
         state.rounds_unchecked = self.rounds_unchecked
         state.distrusted = frozenset(self.distrusted)
         state.furthest = self.furthest
         state.setbacks = self.setbacks
+        state.disputes |= self.disputes
+        state.self_checked |= {device: since for device, since in self.self_checked.items() if since < state.step}
         state.counters = replace(self.counters, takeovers=self.counters.takeovers + 1)
         return state

@@ -130,6 +130,13 @@ class ReplicaStuck:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicasStarting:
+    """The set of owners that have a replica which is starting has changed."""
+
+    owners: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
 class Reply:
     """A replica has run `item`.
 
@@ -207,7 +214,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """End the run at this step, without waiting for its passes. A second request ends it without final digests."""
+    """End the run at this step, after a check. A second request ends it without that, and without final digests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,7 +254,7 @@ class Computed:
     error: Exception | None = None
 
 
-ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent | ReplicaStuck
+ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed | MachinesSilent | ReplicaStuck | ReplicasStarting
 SizeEvent = WorkersCounted | GrowthRequested | NoiseMeasured
 LedgerEvent = CommitDurable | Rewound | Compacted
 Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested | RemoveReplica
@@ -331,7 +338,7 @@ class Counters:
         takeovers: Times that another coordinator took over.
         checks: Passes that were repeated to check them. These are no faults.
         wrong_slopes: Replicas released because their result differed from that of two others.
-        undecided: Checks in which no two results agreed.
+        undecided: Checks in which results differed, and no two machines agreed.
         steps_redone: Steps that those rewinds have removed from the ledger.
     """
 

@@ -102,6 +102,7 @@ def set_out_work(state: State, now: float) -> None:
     state.has_lost_pass = False
     state.due = frozenset()
     state.votes = {}
+    state.contested = {}
     state.asked = {}
     state.repeating = {}
     state.computing = None

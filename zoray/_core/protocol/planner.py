@@ -29,7 +29,7 @@ from zoray._core.protocol import assign, speeds
 from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.member import MOST_SWEPT_ROUNDS, Member, Status
 from zoray._core.protocol.messages import Action, Item, Kind
-from zoray._core.protocol.state import State
+from zoray._core.protocol.state import Phase, State
 
 _WITNESSES = 2
 """Number of proven replicas whose digests a newcomer's is compared with."""
@@ -352,4 +352,5 @@ def _lacks_digest(state: State, name: str, now: float) -> bool:
 
 
 def _ask_for_digest(state: State, name: str, now: float, actions: list[Action]) -> None:
-    assign.give(state, name, (Item(Kind.DIGEST, state.step, assign.AT_STOP if state.stopping else 0),), now, actions)
+    part = assign.AT_STOP if state.stopping and state.phase is Phase.CLOSING else 0
+    assign.give(state, name, (Item(Kind.DIGEST, state.step, part),), now, actions)

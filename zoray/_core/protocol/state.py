@@ -72,6 +72,7 @@ class Settings:
         delay: Number of steps after the one in progress whose passes may run already.
         trusted_check_share: What replaces `check_share` while no guest takes part, if anything does.
         is_repeatable: Whether a pass gives the same bits on like machines, and repeating it costs only time.
+        results_vary: Whether honest results of a pass may differ beyond any tolerance, as generated text does.
         glance_steps: Steps between the evaluations of a run without `eval_steps` (`zoray._core.run.glances`).
     """
 
@@ -99,6 +100,7 @@ class Settings:
     trusted_check_share: float | None = None
     is_repeatable: bool = False
     glance_steps: int | None = None
+    results_vary: bool = False
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""
@@ -185,6 +187,29 @@ class Unchecked(NamedTuple):
     nodes: tuple[str, ...]
 
 
+class Deferred(NamedTuple):
+    """The vote of a slow replica, which no step waits for.
+
+    Attributes:
+        item, extent, committer: The pass that it repeats, and what that step has had.
+        first, own: The result of the pass's author, and its own once that has arrived.
+    """
+
+    item: Item
+    extent: Extent | None
+    committer: Commits
+    first: Result
+    own: Result | None = None
+
+
+class Dispute(NamedTuple):
+    """A pass on which replicas have disagreed without a majority, their devices, and one device's good checks since."""
+
+    item: Item
+    devices: tuple[str, ...]
+    good_checks: int = 0
+
+
 @dataclass(slots=True)
 class State:
     """Everything the coordinator knows. `transition` never changes the state it is given.
@@ -260,6 +285,11 @@ class State:
         bits_differed_at: Number of checks when a replica was last convicted by its bits alone, if one was.
         owing: Replicas whose work this step's check should cover, and has not covered yet.
         missed_check: Replicas that the check of the last step has not covered, for lack of a second result.
+        lagging, deferred: Slow replicas that are due for a check, and the votes that they have been asked for.
+        contested: For each pass whose results differ without a verdict, its voters, or none if only bits differ.
+        disputes: The last dispute of each device that has had one recently.
+        self_checked: For each device, the first step whose checks have had no witness on another device.
+        starting: Owners of which a replica is starting.
     """
 
     settings: Settings
@@ -348,10 +378,20 @@ class State:
     furthest: int = 0
     setbacks: int = 0
     too_small: dict[Item, frozenset[str]] = field(default_factory=dict)
+    lagging: frozenset[str] = frozenset()
+    deferred: dict[str, Deferred] = field(default_factory=dict)
+    contested: dict[Item, tuple[str, ...]] = field(default_factory=dict)
+    disputes: dict[str, Dispute] = field(default_factory=dict)
+    self_checked: dict[str, int] = field(default_factory=dict)
+    starting: frozenset[str] = frozenset()
 
     def devices_of(self, name: str) -> tuple[str, ...]:
         """Return a replica's GPUs, or else its machines."""
         return self.devices.get(name) or self.machines.get(name, ())
+
+    def is_disputed(self, name: str) -> bool:
+        """Return whether one of a replica's devices has had a dispute recently."""
+        return not self.disputes.keys().isdisjoint(self.devices_of(name))
 
     def status(self, name: str) -> Status:
         """Return a replica's status."""
@@ -385,6 +425,16 @@ class State:
         """Return whether the step in progress can complete the run."""
         _, passes = self.progress_of(Kind.PASS)  # a step's progress depends on its number of passes
         return self.stride.furthest(max(1, passes)) >= self.settings.max_steps
+
+    @property
+    def has_final_check(self) -> bool:
+        """Return whether this job may have no check after that of the step in progress."""
+        return self.stopping or self.may_be_last
+
+    @property
+    def disputed_digests(self) -> dict[str, int]:
+        """Return this step's digests if they differ, and otherwise none."""
+        return self.digests if len(set(self.digests.values())) > 1 else {}
 
     @property
     def extent(self) -> Extent | None:

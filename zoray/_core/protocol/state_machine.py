@@ -19,21 +19,20 @@ from dataclasses import replace
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages, planner, speeds
-from zoray._core.protocol.checks import check_while_idle, take_vote
+from zoray._core.protocol.checks import check_while_idle
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, drop_lost, give_up
 from zoray._core.protocol.digests import compare_late_digests, inherit_unproven
 from zoray._core.protocol.failures import handle_failure
 from zoray._core.protocol.growth import note_loss
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of, trusted
-from zoray._core.protocol.member import Member, Status
-from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
-from zoray._core.protocol.opening import has_newcomers, open_step, set_out_work
+from zoray._core.protocol.member import Member
+from zoray._core.protocol.messages import Action, DigestValue, Event, Kind, Release, Warn, replica_owner
+from zoray._core.protocol.opening import has_newcomers, open_step
+from zoray._core.protocol.pairing import deferred_vote, take_vote
 from zoray._core.protocol.state import Phase, Result, State
+from zoray._core.protocol.stopping import check_before_stop, leave_stragglers, stop
 from zoray._core.protocol.suspects import follow_silence, stranded_slices
 from zoray._core.records import PassesLost, PassResult
-
-_STOP_TIMEOUT = 10.0
-"""Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
 
 _REVIEWS = 16
 """A review is due when the events since the last one are 1 in this many of the replicas and queued items."""
@@ -91,8 +90,8 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             state.postponed += (event,)
         case messages.Reply():
             _reply(state, event, now, actions)
-        case messages.Tick():
-            _tick(state, now, actions)
+        case messages.Tick() if state.stopping:
+            leave_stragglers(state, now, actions)
         case messages.CommitDurable():
             committed(state, event.step, now, actions)
         case messages.ReplicaReady():
@@ -115,7 +114,9 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
         case messages.Failed():
             handle_failure(state, event, now, actions)
         case messages.StopRequested():
-            _stop(state, now, actions)
+            stop(state, now, actions)
+        case messages.ReplicasStarting(owners):
+            state.starting = owners
         case messages.RemoveReplica(name) if name in state.members:
             state.members[name] = replace(state.members[name], draining=True)
             assign.end_items(state, name, (), actions)
@@ -134,7 +135,7 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
 
 
 def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> None:
-    """Commit the step if all its results are in, or end the run. Then give replicas work."""
+    """Look after late digests, lost passes, idle replicas and a stop, and then let the run advance."""
     while state.uncompared and state.takes_results:
         step = min(state.uncompared)
         state.uncompared -= {step}
@@ -148,14 +149,20 @@ def _review(state: State, is_tick: bool, now: float, actions: list[Action]) -> N
     for name in tuple(state.idle):
         assign.catch_up(state, name, now, actions)
     state.settings.attend(state, now, actions)
+    if state.stopping and state.phase is Phase.PROBING:
+        check_before_stop(state, now, actions)
+    if state.takes_results:
+        _advance(state, is_tick, now, actions)
+
+
+def _advance(state: State, is_tick: bool, now: float, actions: list[Action]) -> None:
+    """Commit the step if all its results are in, or end the run. Then give replicas work."""
     if state.skipped >= MAX_SKIPPED_STEPS:
         give_up(state, actions)
     elif state.phase is Phase.CLOSING:
         close(state, now, actions)
-    elif state.missing == 0:
-        decide(state, now, actions)
-    else:
-        add_early(state, now, actions)
+    elif not state.stopping:
+        (add_early if state.missing else decide)(state, now, actions)
     if state.takes_results:
         (planner.assign_late_items if is_tick else planner.assign_work)(state, now, actions)
         if state.has_lost_pass:
@@ -235,9 +242,10 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
 
     A well-formed result with wrong numbers is left to `checks` and `digests`.
     """
-    committer = state.settings_of(reply.item).committer
+    deferred = deferred_vote(state, reply)
+    committer = deferred.committer if deferred else state.settings_of(reply.item).committer
     match reply.item.kind, reply.payload:
-        case Kind.PASS, PassResult() if not _is_of_a_present_step(state, reply):
+        case Kind.PASS, PassResult() if not (deferred or _is_of_a_present_step(state, reply)):
             return None  # its step may have had another size, and nothing reads it
         case Kind.PASS, PassResult() as result:
             if reply.item.part not in range(len(committer.passes)):
@@ -270,6 +278,8 @@ def _accept(state: State, event: messages.Reply, now: float) -> None:
     if item.step in state.late_digests and isinstance(payload, DigestValue) and item.kind is Kind.DIGEST:
         state.late_digests[item.step] = {**state.late_digests[item.step], name: payload.digest}
         state.uncompared |= {item.step}
+    elif deferred := deferred_vote(state, event):
+        state.deferred[name] = deferred._replace(own=Result(name, payload))
     elif not _is_of_a_present_step(state, event) or not (state.takes_results or item in state.ahead):
         if item.kind is not Kind.SNAPSHOT:  # no step waits for it
             state.count("stale")
@@ -322,26 +332,6 @@ def _ready(state: State, event: messages.ReplicaReady, now: float, actions: list
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
-def _tick(state: State, now: float, actions: list[Action]) -> None:
-    """Keep a run that is stopped from waiting for a stuck replica or a slow snapshot."""
-    for name, member in tuple(state.present.items()) if state.stopping else ():
-        is_slow_writer = member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT
-        if is_slow_writer or (member.status is Status.STUCK and member.items):
-            text = f"the run stops without the {member.items[0]}, which {name} has not finished"
-            actions.append(Warn(f"{text}; the weights of {name} are not compared with the others"))
-            assign.release(state, name, "the run stops", actions)
-
-
-def _stop(state: State, now: float, actions: list[Action]) -> None:
-    new = state.step - state.started
-    if state.stopping or not new:  # without a new step there are no new weights to compare
-        text = f"stopped at step {state.step}" + (", without a final check of the weights" if new else "")
-        state.end(Finish("stopped", state.step, text), actions)
-        return
-    state.stopping = True
-    set_out_work(state, now)
-
-
 def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.step = event.step
     state.previous = event.previous
@@ -352,8 +342,11 @@ def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.replay_seconds = 0.0
     state.late_digests = {}
     state.early = {}
+    state.deferred = {}
+    state.missed_check = frozenset()
     state.guesses = {}
     state.contributions = ()
     state.unproven = {name: since for name, since in state.unproven.items() if name in state.expected}
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}
+    state.self_checked = {device: since for device, since in state.self_checked.items() if since < event.step}
     open_step(state, now)

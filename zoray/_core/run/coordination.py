@@ -62,6 +62,7 @@ def protocol_settings(
         delay=config.delay,
         trusted_check_share=_trusted_check_share(config),
         is_repeatable=config.minimizes_loss and not config.privacy,
+        results_vary=not config.minimizes_loss,
     )
     return with_sites(settings, committer, config, header)
 

@@ -4,7 +4,7 @@
 config.yaml      the configuration as resolved; a compacted run has it again in config.spare.yaml
 ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshots in their place
 core.safetensors the scale of a linear probe, or what adapters take from the data
-metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl, events.jsonl: one JSON object a line
+metrics/         the tables steps, evaluations, digests, checks, scaling and events: NAME.jsonl, one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 inputs/          the tokenizer, the adapter that the run continues, uploads, and the objects given to `zoray.train`
 data/            for a run of an earlier release: the digests of its data as today's code reads them
@@ -65,7 +65,7 @@ _LAST_ROWS = 1 << 14
 _DRAWS = 20
 """Number of names that are tried for a new run: an earlier one may have drawn the same digits."""
 
-Table = Literal["steps", "evaluations", "digests", "scaling", "events"]
+Table = Literal["steps", "evaluations", "digests", "scaling", "events", "checks"]
 
 _COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",)}
 """The columns without which a row is damaged, in the tables that choose a step or a snapshot."""
