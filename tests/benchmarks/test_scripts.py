@@ -95,6 +95,7 @@ NEEDS_ROOT = {
     "elasticity.soak": "network namespaces and nftables",
     "elasticity.spot": "network namespaces",
     "elasticity.unlike": "network namespaces",
+    "size.head_pod": "a Kubernetes node",
     "speed.slow_link": "network namespaces with slow links",
     "spsa.stores": "a network namespace with a slow link",
 }

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 from launch.cli import app
 from tests.integration.kubernetes import Kubectl, api_server
 from tests.integration.operator_schemas import validate
+from tests.support.crds import schemaless_crd
 from tests.support.paths import ROOT
 
 K8S = ROOT / "k8s"
@@ -25,23 +26,6 @@ CRDS = os.environ.get("ZORAY_CRDS", "")
 CUSTOM_KINDS = {"RayJob": "ray.io", "PodMonitor": "monitoring.coreos.com", "PrometheusRule": "monitoring.coreos.com"}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-
-
-def schemaless_crd(kind: str, group: str) -> dict[str, Any]:
-    """Return a definition with which the server stores objects of a kind, and checks only their metadata."""
-    plural = f"{kind.lower()}s"
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    return {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{plural}.{group}"},
-        "spec": {
-            "group": group,
-            "scope": "Namespaced",
-            "names": {"kind": kind, "plural": plural},
-            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-        },
-    }
 
 
 @pytest.fixture(scope="module")

@@ -67,7 +67,8 @@ class Cluster:
         self.laptop = laptop
         self.is_broken = False
         path = f"{WORK / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.environment = {**os.environ, "PATH": path, "ZORAY_IMAGE": IMAGE}
+        kubeconfig = str(WORK / "state" / "kubeconfig")  # never a context of whoever runs the tests
+        self.environment = {**os.environ, "PATH": path, "KUBECONFIG": kubeconfig, "ZORAY_IMAGE": IMAGE}
 
     def set_up(self) -> None:
         self.add_volume("zoray", owner=1000)

@@ -113,6 +113,8 @@ def test_one_command_uploads_and_one_starts_a_run(cluster: Cluster, prometheus: 
     assert stat.S_IMODE((cluster.volume / "runs" / "first").stat().st_mode) & 0o777 == 0o750
     assert stat.S_IMODE((cluster.volume / "train.jsonl").stat().st_mode) == 0o640
     assert "run first" in cluster.run("kubectl -n zoray logs job/first")
+    limit = cluster.run("kubectl -n zoray exec job/first -- cat /sys/fs/cgroup/memory/memory.limit_in_bytes")
+    assert int(limit) <= 2.3 * 2**30, "all steps run on a head that fits GKE's default node"
 
 
 def test_the_run_follows_kubectl_scale_and_a_raylet_that_aborts_is_replaced(cluster: Cluster) -> None:

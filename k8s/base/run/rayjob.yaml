@@ -34,8 +34,8 @@ spec:
         - trap 'exit 0' TERM; $KUBERAY_GEN_AUTOSCALER_START_CMD & wait $!
       resources:
         requests:
-          cpu: 500m
-          memory: 512Mi
+          cpu: 50m
+          memory: 128Mi
         limits:
           cpu: 500m
           memory: 512Mi
@@ -120,13 +120,14 @@ spec:
                 - secretRef:
                     name: zoray-env
                     optional: true
+              # A run takes about half, and an export beside it the rest. The pod must fit GKE's default node.
               resources:
                 requests:
-                  cpu: "1"
-                  memory: 4Gi
+                  cpu: 250m
+                  memory: 2Gi
                 limits:
                   cpu: "2"
-                  memory: 4Gi
+                  memory: 2Gi
               securityContext: *security
               ports:
                 - name: gcs-server

@@ -130,7 +130,8 @@ def render(
         str | None, typer.Option(help="Disk that a worker pod requests, as 100Gi; by default an estimate.")
     ] = None,
     any_zone: Annotated[
-        bool, typer.Option("--any-zone", help="With --pods-per-replica: let a replica's pods be in different zones.")
+        bool,
+        typer.Option("--any-zone", help="With --pods-per-replica: let every replica's pods be in different zones."),
     ] = False,
     provider: Annotated[
         str | None, typer.Option(help="With --spot: gke, eks, karpenter or aks. The pods then name only its label.")
@@ -141,6 +142,12 @@ def render(
             min=0, help="Minutes that a start waits for a worker; 0 is no limit. By default 30, or 0 on spot."
         ),
     ] = None,
+    head_memory: Annotated[
+        str | None, typer.Option(help="Memory of Ray's container on the head, as 4Gi; by default 2Gi, or an estimate.")
+    ] = None,
+    head_on_gpu_nodes: Annotated[
+        bool, typer.Option("--head-on-gpu-nodes", help="Let the head tolerate the workers' taints. It takes no GPU.")
+    ] = False,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
     from launch._internal.kubernetes.guest import join_options, render_guest
@@ -148,7 +155,18 @@ def render(
     from launch._internal.kubernetes.render import render_run
     from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
-    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas, any_zone, wait)
+    cluster = ClusterOptions(
+        plain,
+        queue or None,
+        auth,
+        network_policy,
+        pods_per_replica,
+        max_replicas,
+        any_zone,
+        wait,
+        head_memory or None,
+        head_on_gpu_nodes,
+    )
     for_join = join_options(guest, pin, site, lead, for_cluster=cluster != ClusterOptions())
     pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret, disk)
     nodes = WorkerNodes(node_selector or (), toleration or (), spot, spot_only, provider)

@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 from filelock import FileLock
 
+from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.jobs.pieces import split
 from launch._internal.terminal.console import size
 from zoray._core.system.deleting import Proof, remove_file, remove_tree, start_of
@@ -88,7 +89,10 @@ def run_within_memory(command: Sequence[str], output: Path) -> int:
         finally:
             process.kill()
     what = f"The command was ended to protect the head's runs: only {size(max(free, 0))} of its memory were left."
-    raise ResourceError(what, advice="fetch the run with `zoray copy`, and use it on a larger machine")
+    advice = "fetch the run with `zoray copy`, and use it on a larger machine"
+    if JOB_VARIABLE in os.environ:
+        advice = f"export with --kubernetes in place of --address, which takes a pod of its own; or {advice}"
+    raise ResourceError(what, advice=advice)
 
 
 def write_index(folder: Path, status: int, path: str | None, piece_bytes: int) -> int:

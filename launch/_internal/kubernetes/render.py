@@ -17,6 +17,7 @@ from launch._internal.inputs import local_files, with_cluster_paths, with_inputs
 from launch._internal.kubernetes import templates
 from launch._internal.kubernetes.disk import cache_on_volume, disk_notes, model_bytes, request_disk, worker_disk
 from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes
+from launch._internal.kubernetes.head import head_note, size_head, tolerate_as_workers
 from launch._internal.kubernetes.nodes import ZONE_NOTE, WorkerNodes, keep_in_one_zone
 from launch._internal.kubernetes.sizing import (
     checked_shapes,
@@ -25,7 +26,7 @@ from launch._internal.kubernetes.sizing import (
     pods_for,
     processes_per_pod,
     replicas_on,
-    size_stores,
+    size_store,
     size_workers,
     worker_memory,
 )
@@ -112,10 +113,14 @@ def render_run(
     request_disk(worker_group(job)["template"], disk)
     if claim and any(is_uri(model or "") for model in (uploaded.model, uploaded.teacher)):
         cache_on_volume(job)
+    autoscales = not (cluster.plain or cluster.queue)
     wait = 0 if cluster.wait is None and nodes.spot else cluster.wait
     if wait is not None:
-        _wait_for_workers(job, wait, autoscales=not (cluster.plain or cluster.queue))
-    size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
+        _wait_for_workers(job, wait, autoscales)
+    size_store(worker_group(job), local, traffic, per_replica)
+    head_needs = size_head(job, local, traffic, cluster.head_memory)
+    if cluster.head_on_gpu_nodes:
+        tolerate_as_workers(job)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
     objects = [_config_map(name, config, run_file.open_keys)]
@@ -139,7 +144,8 @@ def render_run(
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
     notes = count_notes(local, limit, per_replica) + [ZONE_NOTE] * in_one_zone
-    notes += scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
+    notes.append(head_note(job, head_needs, autoscales, cluster.head_on_gpu_nodes))
+    notes += scaling_notes(local, limit, autoscales) + policy.cluster_notes()
     if shapes is not None:
         notes += volume_notes(local, shapes, model_bytes(local) if claim else 0)
     notes += disk_notes(disk) + nodes.spot_notes()

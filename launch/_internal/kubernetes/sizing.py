@@ -1,4 +1,4 @@
-"""How many worker pods a run has, and the CPUs, GPUs and memory of its pods."""
+"""How many worker pods a run has, and their CPUs, GPUs and memory."""
 
 from __future__ import annotations
 
@@ -22,11 +22,7 @@ UNKNOWN_MEMORY = "8Gi"
 _UNKNOWN_GIB_PER_PROCESS = 16
 """GiB in that case for each process with CUDA or vLLM, whose libraries alone take up to 10 GiB."""
 
-_SUMMING_CPUS = "8"
-"""CPU limit of a head that sums much. A step's passes end together, and the coordinator adds them in threads."""
-
 _MIB = 2**20
-_STORE = "object-store-memory"
 
 
 def replicas_per_pod(config: RunConfig) -> int:
@@ -112,17 +108,9 @@ def worker_memory(
     return f"{math.ceil(need / _MIB) + 1024}Mi"
 
 
-def size_stores(head: Object, workers: Object, config: RunConfig, traffic: Traffic, pods_per_replica: int) -> None:
-    """Give both groups' object stores, and the head's memory, room for the messages of the largest step."""
-    workers["rayStartParams"][_STORE] = str(_worker_store(config, traffic, pods_per_replica))
-    if traffic.store == LEAST_STORE or config.coordinator_node == "worker":
-        return
-    head["rayStartParams"][_STORE] = str(traffic.store)
-    resources = container(head["template"])["resources"]
-    mebibytes = 1024 * int(resources["limits"]["memory"].removesuffix("Gi"))
-    mebibytes += math.ceil((traffic.store + traffic.coordinator) / _MIB)
-    resources["requests"]["memory"] = f"{mebibytes}Mi"
-    resources["limits"] = {"cpu": _SUMMING_CPUS, "memory": f"{mebibytes}Mi"}
+def size_store(workers: Object, config: RunConfig, traffic: Traffic, pods_per_replica: int) -> None:
+    """Give the workers' object stores room for the messages of the largest step."""
+    workers["rayStartParams"]["object-store-memory"] = str(_worker_store(config, traffic, pods_per_replica))
 
 
 def _worker_store(config: RunConfig, traffic: Traffic, pods_per_replica: int) -> int:

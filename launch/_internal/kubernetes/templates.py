@@ -34,9 +34,24 @@ OPTION_FORMATS = {
     "--service-account": (_OBJECT_NAME, "write a name that `kubectl get serviceaccounts` lists"),
     "--image-pull-secret": (_OBJECT_NAME, "write a name that `kubectl get secrets` lists"),
     "--memory": (_SIZE, "write a number and a unit, such as 16Gi or 2500Mi"),
+    "--head-memory": (_SIZE, "write a number and a unit, such as 4Gi"),
     "--disk": (_SIZE, "write a number and a unit, such as 100Gi"),
 }
 """The pattern that an option must match, and the advice if it does not."""
+
+_UNITS = {"m": 1e-3, "": 1, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+
+
+def _check_format(option: str, value: str | None) -> None:
+    pattern, advice = OPTION_FORMATS[option]
+    if value is not None and not re.fullmatch(pattern, value):
+        raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
+
+
+def amount(quantity: str) -> float:
+    """Return the CPUs or bytes of a quantity of Kubernetes, such as 250m or 2Gi."""
+    number = quantity.rstrip("mkKMGTi")
+    return float(number) * _UNITS[quantity.removeprefix(number)]
 
 
 @dataclass(frozen=True)
@@ -53,10 +68,7 @@ class PodOptions:
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
-            option = f"--{name.replace('_', '-')}"
-            pattern, advice = OPTION_FORMATS[option]
-            if value is not None and not re.fullmatch(pattern, value):
-                raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
+            _check_format(f"--{name.replace('_', '-')}", value)
 
     def give_credentials(self, pod: Object) -> None:
         """Let a pod reach a bucket and pull its image. Without an account, KubeRay gives each head a random new one."""
@@ -78,6 +90,11 @@ class ClusterOptions:
     max_replicas: int | None = None
     any_zone: bool = False
     wait: int | None = None
+    head_memory: str | None = None
+    head_on_gpu_nodes: bool = False
+
+    def __post_init__(self) -> None:
+        _check_format("--head-memory", self.head_memory)
 
 
 def read_template(file: str, name: str) -> list[Object]:

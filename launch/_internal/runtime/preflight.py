@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import re
 import socket
+import sys
+from collections.abc import Callable
+from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 from importlib.util import find_spec
+from typing import TypeVar
 
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import Storage
@@ -30,6 +35,8 @@ from zoray._core.user_code.judges import JudgeProcess
 from zoray._core.user_code.rewards import RewardProcess
 from zoray._core.user_code.tools import ToolProcesses
 from zoray.errors import ConfigError, ModelError, ResourceError
+
+_T = TypeVar("_T")
 
 
 def check_inputs(config: RunConfig) -> None:
@@ -64,9 +71,36 @@ def check_inputs(config: RunConfig) -> None:
     needs_dry_run = config.trainable_rule.trains_scales or config.from_adapter
     if not needs_dry_run and (shapes := small_shapes(config.model_keys)):
         _check_disk(config, shapes)
-    elif not why_no_dry_run(config):
+    else:
+        _apart(_check_by_dry_run, config)
+    if config.adapter_keys:
+        _apart(_check_head_of_adapter, config)
+
+
+def _apart(check: Callable[[_T], None], subject: _T) -> None:
+    """Run a check that imports torch. On a cluster's head it gets a fork, so that the run does not keep it."""
+    if sys.platform == "darwin" or "torch" in sys.modules or not os.environ.get("RAY_ADDRESS"):
+        check(subject)
+        return
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        try:
+            process.submit(check, subject).result()
+        except BrokenProcessPool:
+            advice = "if memory is short there, give the head more; `zoray render` has --head-memory"
+            raise ResourceError(
+                "The check of the model was killed.", where=socket.gethostname(), advice=advice
+            ) from None
+
+
+def _check_by_dry_run(config: RunConfig) -> None:
+    if not why_no_dry_run(config):
         _check_disk(config, dry_run(config))
-    _check_head_of_adapter(config)
+
+
+def _check_reward_model(name: str) -> None:
+    from zoray._core.rollouts.reward_model import check_reward_model
+
+    check_reward_model(name)
 
 
 def _check_head_of_adapter(config: RunConfig) -> None:
@@ -85,9 +119,7 @@ def _try_imports(task: RewardTask) -> None:
     """Import each of the task's functions in a process of its own, as replicas will."""
     for name in listed(task.reward):
         if is_model(name):
-            from zoray._core.rollouts.reward_model import check_reward_model
-
-            check_reward_model(name)
+            _apart(_check_reward_model, name)
         else:
             RewardProcess(name, task.reward_timeout, task.functions_dir).close()
     if task.has_turns:

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 
 from launch._internal.kubernetes.disk import worker_disk
 from launch._internal.kubernetes.nodes import SPOT_LABELS
-from launch._internal.kubernetes.templates import PodOptions
+from launch._internal.kubernetes.templates import PodOptions, amount
 from launch._internal.kubernetes.transfer import ExportPod, VolumePod
 from launch.cli import app
 from tests.support.paths import ROOT
@@ -32,6 +32,7 @@ from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError, DataError
 
 Write = Callable[..., str]
+KINDS = ("memory", "cpu")
 TWO_PASSES = {
     "method": "curvature",
     "replicas": 2,
@@ -345,14 +346,58 @@ def test_the_head_has_room_for_the_messages_of_many_replicas(write: Write) -> No
         return int(group["rayStartParams"]["object-store-memory"]), group["template"]["spec"]["containers"][0]
 
     store, few = head()
-    assert (store, few["resources"]["limits"]["memory"]) == (100 * 2**20, "4Gi")
+    assert (store, few["resources"]["limits"]["memory"]) == (100 * 2**20, "2Gi")
     store, many = head("grow=replicas")
     assert store == 64 * 2 * 2**22
-    assert many["resources"]["requests"]["memory"] == many["resources"]["limits"]["memory"] == "5120Mi"
+    assert many["resources"]["requests"]["memory"] == many["resources"]["limits"]["memory"] == "3072Mi"
     (plain,) = objects(path, "--memory=1Gi", "grow=replicas", "--plain")["Job"]["spec"]["template"]["spec"][
         "containers"
     ]
     assert plain["resources"] == many["resources"] and f"--ray=--object-store-memory={store}" in plain["command"]
+
+
+def head_of(path: str, *words: str) -> tuple[dict[str, Any], str]:
+    """Return the spec of the head's pod with all its containers, and the note about it."""
+    result = CliRunner().invoke(app, ["render", path, "--memory=1Gi", *words], catch_exceptions=False)
+    kinds = {one["kind"]: one["spec"] for one in yaml.safe_load_all(result.stdout) if "spec" in one}
+    (note,) = (line for line in result.stderr.splitlines() if "the head's pod" in line)
+    if "Job" in kinds:
+        return kinds["Job"]["template"]["spec"], note
+    cluster = kinds["RayJob"]["rayClusterSpec"]
+    pod = cluster["headGroupSpec"]["template"]["spec"]
+    pod["containers"] += filter(None, [cluster.get("autoscalerOptions")])
+    return pod, note
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [[], ["--plain"], ["--queue=q"]], ids=str)
+def test_the_head_fits_a_default_node_of_gke_and_its_whole_request_is_printed(form: list[str], write: Write) -> None:
+    pod, note = head_of(write(), "gpus_per_replica=1", *form)
+    memory, cpus = (sum(amount(one["resources"]["requests"][kind]) for one in pod["containers"]) for kind in KINDS)
+    assert memory <= 2200 * 2**20 and cpus <= 0.5
+    assert f"{memory / 2**20:.0f}Mi and {cpus:g} CPUs" in note and "GKE" not in note
+    assert "nvidia.com/gpu" not in json.dumps(pod)
+
+
+@pytest.mark.slow
+def test_a_head_that_needs_more_says_so_and_can_go_to_the_gpu_nodes(write: Write) -> None:
+    path = write(gpus_per_replica=1, report_to="tensorboard")
+    pod, note = head_of(path)
+    assert amount(pod["containers"][0]["resources"]["limits"]["memory"]) > 2.3 * 2**30
+    assert "report_to" in note and "--head-on-gpu-nodes" in note
+    pod, note = head_of(path, "--head-on-gpu-nodes", "--toleration=team=ml", "--head-memory=6G", "--plain")
+    assert {"nvidia.com/gpu", "team", "node.kubernetes.io/unreachable"} <= {one["key"] for one in pod["tolerations"]}
+    resources = pod["containers"][0]["resources"]
+    assert resources["requests"] == {"cpu": "250m", "memory": "6G"} and resources["limits"]["memory"] == "6G"
+    assert "5722Mi" in note and "--head-on-gpu-nodes" not in note
+    assert "spot" in head_of(path, "--head-on-gpu-nodes", "--spot")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", ["4", "4GB", "512Mi"])
+def test_a_head_memory_that_cannot_work_is_refused(size: str, write: Write) -> None:
+    with pytest.raises(ConfigError, match="--head-memory"):
+        head_of(write(), f"--head-memory={size}")
 
 
 @pytest.mark.slow

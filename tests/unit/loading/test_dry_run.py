@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from math import prod
 from pathlib import Path
@@ -173,7 +176,7 @@ def test_all_object_stores_and_the_head_follow_the_bytes_of_a_step(write: Write,
     assert message > 40e6 and store >= 8 * message
     assert int(job["workerGroupSpecs"][0]["rayStartParams"]["object-store-memory"]) >= 3 * message
     limit = head["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
-    assert int(limit.removesuffix("Mi")) << 20 > 4 * GIB + store + 16 * message
+    assert int(limit.removesuffix("Mi")) << 20 > 2 * GIB + store + 16 * message
 
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=64 * GIB))
     monkeypatch.setattr(cluster, "free_host_bytes", lambda: 64 * GIB)
@@ -214,3 +217,25 @@ def test_a_model_that_only_the_replicas_can_make_is_left_to_them(write: Write) -
     with pytest.raises(ModelError):
         dry_run(load(path))
     check_inputs(load(path))
+
+
+ON_A_HEAD = """
+import sys
+from launch._internal.runtime.preflight import check_inputs
+from zoray._core.config.load import load
+from zoray.errors import ZorayError
+
+try:
+    check_inputs(load(sys.argv[1]))
+except ZorayError as error:
+    print(error)
+print("has torch:", "torch" in sys.modules)
+"""
+
+
+def test_a_head_makes_the_dry_run_and_does_not_keep_torch(write: Write) -> None:
+    published = LLAMA | {"architectures": ["LlamaForCausalLM"]}  # without it, only transformers knows the model's kind
+    path = write(published, optimizer="adamw", trainable={"lora": {"target_modules": ["no_such_layer"]}})
+    environment = os.environ | {"RAY_ADDRESS": "auto"}
+    said = subprocess.check_output([sys.executable, "-c", ON_A_HEAD, path], env=environment, text=True)
+    assert "no_such_layer" in said and said.endswith("has torch: False\n")
