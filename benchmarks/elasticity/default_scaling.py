@@ -123,10 +123,13 @@ def scaling(name: str, case: Case) -> Figure:
     )
 
 
-def measure(runs: dict[str, Case]) -> Iterator[Figure]:
-    """Yield each case's scaling, and the share of the hour's machine time in committed passes."""
-    for name, case in runs.items():
-        yield scaling(name, case)
+def speeds(runs: dict[str, Case]) -> Iterator[Figure]:
+    """Yield each case's scaling."""
+    return (scaling(name, case) for name, case in runs.items())
+
+
+def hours(runs: dict[str, Case]) -> Iterator[Figure]:
+    """Yield the share of the hour's machine time in committed passes."""
     for name in HOURS:
         world = runs[name].on(5, spare=1)
         used = used_of_spot_hour(world)
@@ -135,12 +138,16 @@ def measure(runs: dict[str, Case]) -> Iterator[Figure]:
 
 def main() -> None:
     """Measure, and record the figures."""
+    parts = {part.__name__: part for part in (speeds, hours)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
+    parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--trial", action="store_true", help="only print the figures")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        record(__file__, measure(cases(args.data, Path(folder))), is_trial=args.trial)
+        runs = cases(args.data, Path(folder))
+    for name in args.parts:
+        record(__file__, parts[name](runs), is_trial=args.trial)
 
 
 if __name__ == "__main__":
