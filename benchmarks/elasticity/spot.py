@@ -20,7 +20,7 @@ workers at each change, here on shared cores, so `without_restarts` leaves the t
 | TRAINER | is | Ray's health checks |
 |---|---|---|
 | `zoray` | AdamW with the default checks of slopes, which take up to 1 % | at their defaults |
-| `zoray-fixed` | the same with AdamW's default of four passes in each step, in place of `grow` | at their defaults |
+| `zoray-fixed` | the same with four passes in each step and no delay, in place of `grow` | at their defaults |
 | `zoray-delayed` | as `zoray-fixed`, with `delay: 1` | at their defaults |
 | `zoray-unchecked` | as `zoray`, with `check_share: 0`, since the peers check nothing | short |
 | `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
@@ -69,7 +69,7 @@ CASES = {"hour": Case(398, 458), "notice": Case(397, 411, notice=30.0), "fast": 
 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
     "zoray": lambda folder, keys: Zoray(folder, False, keys),
-    "zoray-fixed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", *keys]),
+    "zoray-fixed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", "delay=0", *keys]),
     "zoray-delayed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", "delay=1", *keys]),
     "zoray-unchecked": lambda folder, keys: Zoray(folder, False, ["check_share=0", *keys]),
     "zoray-shards": lambda folder, keys: Zoray(folder, True, keys),

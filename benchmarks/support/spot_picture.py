@@ -14,7 +14,7 @@ INTERVAL = 15.0
 
 _TRAINERS = {
     "zoray-delayed": ("Zoray with a fixed batch and delay: 1", "#4c78a8"),
-    "zoray-fixed": ("Zoray with its default, a fixed batch", "#b279a2"),
+    "zoray-fixed": ("Zoray with a fixed batch and no delay", "#b279a2"),
     "torchft": ("torchft", "#54a24b"),
 }
 
