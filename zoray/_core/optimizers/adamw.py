@@ -370,7 +370,8 @@ class Moments(OptimizerState):
 
     def set_delay(self, delay: int) -> float:
         self._earlier_sizes = [self._write_sizes(self._zeros(len(self._decays))) for _ in range(delay)]
-        return self._rule.repeated_share(delay)
+        # One step further than the delay, as Nesterov's momentum looks: that damps the swings from old gradients.
+        return self._rule.repeated_share(delay + 1)
 
     @property
     def earlier(self) -> dict[str, torch.Tensor]:
