@@ -29,7 +29,7 @@ from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import private_paths
 from launch._internal.runtime.idle_replicas import idle_notes
 from launch._internal.runtime.speedup import gain_notes
-from zoray._core.config.load import RunFile
+from zoray._core.config.load import RunFile, open_keys
 from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.uploads import within_upload
 from zoray._core.run.folder import new_name
@@ -84,7 +84,7 @@ def submit(
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
-    keys = keys_for_cluster(config) | run_file.open_keys
+    keys = keys_for_cluster(config) | open_keys(run_file, config)
     command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))

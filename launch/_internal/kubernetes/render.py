@@ -43,7 +43,7 @@ from launch._internal.kubernetes.templates import (
 )
 from launch._internal.policy import policy_of
 from launch._internal.runtime.volume import volume_notes
-from zoray._core.config.load import RunFile
+from zoray._core.config.load import RunFile, open_keys
 from zoray._core.config.row_length import keys_for_cluster, leaving_remote_data
 from zoray._core.config.yaml12 import dump_manifests, dump_yaml
 from zoray._core.run.folder import new_name
@@ -123,7 +123,7 @@ def render_run(
         tolerate_as_workers(job)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
-    objects = [_config_map(name, config, run_file.open_keys)]
+    objects = [_config_map(name, config, open_keys(run_file, config))]
     if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
     groups = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
@@ -185,9 +185,9 @@ def _check_combination(config: RunConfig, cluster: ClusterOptions) -> None:
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
 
 
-def _config_map(name: str, config: RunConfig, open_keys: dict[str, None]) -> Object:
+def _config_map(name: str, config: RunConfig, not_given: dict[str, None]) -> Object:
     """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
-    keys = keys_for_cluster(config) | open_keys | config.scheduled_keys  # in JSON, steps are texts
+    keys = keys_for_cluster(config) | not_given | config.scheduled_keys  # in JSON, steps are texts
     data = {"run.yaml": dump_yaml(keys), "ray_bootstrap_config.yaml": "{}"}
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 

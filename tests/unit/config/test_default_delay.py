@@ -11,7 +11,7 @@ from launch.cli import app
 from tests.support.continuing import begun_run
 from tests.support.large_model import write_llama_8b
 from zoray._core.config.default_delay import _GPU_GIB
-from zoray._core.config.load import RunFile, dump, load
+from zoray._core.config.load import RunFile, dump, load, open_keys
 from zoray._core.loading.step_cost import GPUS
 from zoray._core.schema.fixed import changed
 from zoray.errors import RunError
@@ -46,6 +46,8 @@ def path(tmp_path):
         (["memory={kind: zero3, shards: 2}"], 1),
         (["delay=null"], 1),
         (["max_steps=null", "num_train_epochs=75"], 1),
+        ([L4, "trainable=calibrated"], 1),
+        ([L4, "trainable=calibrated", "max_steps=299"], 0),
         (["delay=0"], 0),
         (["delay=2"], 2),
         (["max_steps=299"], 0),
@@ -97,6 +99,13 @@ def test_render_leaves_a_default_to_the_head(path, tmp_path, overrides, written,
     (tmp_path / "head.yaml").write_text(text)
     local = yaml.safe_load(path.read_text())["model"]
     assert load(tmp_path / "head.yaml", [f"model={local}", f"task.train={tmp_path / 'rows.jsonl'}"]).delay == delay
+
+
+def test_calibrated_on_shards_has_work_for_16_processes_at_any_length(path):
+    keys = ["trainable=calibrated", "memory={kind: zero3, shards: 2}"]
+    short, long = (load(path, [*keys, f"max_steps={steps}"]) for steps in (9, 300))
+    assert (len(short.passes), short.delay, len(long.passes), long.delay) == (16, 0, 8, 1)
+    assert open_keys(RunFile(path, keys), long) == {"delay": None, "directions_per_pass": None}
 
 
 def test_each_known_gpu_has_a_size():

@@ -129,7 +129,7 @@ def test_without_rounding_it_is_torchs_adamw_with_gradients_at_predicted_weights
     past = [weights.clone()] * (delay + 2)
     for commit in run.steps():
         known, before = past[-1 - delay], past[-2 - delay]
-        torch.nn.utils.vector_to_parameters(known + {1: 0.8, 2: 1.44}[delay] * (known - before), trained(model))
+        torch.nn.utils.vector_to_parameters(known + {1: 1.44, 2: 1.952}[delay] * (known - before), trained(model))
         (batch,) = run.batches.of_pass(commit.step, 0)
         gradients = torch.autograd.grad(model(**batch).loss, trained(model))
         weights.grad = torch.cat([gradient.reshape(-1) for gradient in gradients])

@@ -16,6 +16,7 @@ from zoray._core.loading.memory_plan import needs
 from zoray._core.loading.shapes import ModelShapes, rough_shapes
 from zoray._core.loading.step_cost import gpu_named
 from zoray._core.schema import RunConfig
+from zoray._core.schema.pass_size import PASS_SIZE_KEYS
 from zoray.errors import ConfigError, ModelError
 
 _log = logging.getLogger(__name__)
@@ -64,14 +65,16 @@ def default_delay(config: RunConfig, written: Mapping[str, Any]) -> int:
 def ties_with_delay(config: RunConfig) -> bool:
     """Return whether the run learns as much with a delay, if its batch does not grow. Growth leaves fewer steps."""
     is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw" and config.lower_blocks != "spsa"
-    return is_adamw and config.max_steps >= LEAST_STEPS
+    is_calibrated = config.trainable_name == "calibrated" and not config.task.generates
+    return (is_adamw or is_calibrated) and config.max_steps >= LEAST_STEPS
 
 
 def _has_memory(delayed: RunConfig, shapes: ModelShapes) -> bool:
     """Return whether the delay's copies add little on CPUs, or fit on each GPU on which the run would fit without."""
-    # A pass is split if memory is short, so only one example must fit.
+    # A pass is split if memory is short, so only the smallest must fit.
     without, with_delay = (
-        needs(delayed.model_copy(update={"delay": delay, "per_pass_batch_size": 1}), shapes) for delay in (0, 1)
+        needs(delayed.model_copy(update={"delay": delay, PASS_SIZE_KEYS[delayed.estimator]: 1}), shapes)
+        for delay in (0, 1)
     )
     if not delayed.gpus_per_replica:
         return sum(with_delay.host.values()) <= _MOST_HOST_MEMORY * sum(without.host.values())

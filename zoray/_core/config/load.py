@@ -92,10 +92,11 @@ class RunFile:
         config, self.default_pass = _completed(self._document, self._folders)
         return config
 
-    @property
-    def open_keys(self) -> dict[str, None]:
-        """Return the keys whose defaults a cluster finds itself. A job that continues a run keeps the run's values."""
-        return self.default_pass.open_keys | ({"delay": None} if self.given.get("delay") is None else {})
+
+def open_keys(file: RunFile, config: RunConfig) -> dict[str, None]:
+    """Return the keys whose defaults a cluster finds itself. A job that continues a run keeps the run's values."""
+    follow_length = ["delay", "directions_per_pass"] if config.trainable_name == "calibrated" else ["delay"]
+    return file.default_pass.open_keys | {key: None for key in follow_length if file.given.get(key) is None}
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
@@ -158,7 +159,8 @@ def _completed(document: Document, folders: Sequence[Path]) -> tuple[RunConfig, 
     config = validate_keys(document)
     for warning in config.schedule_warnings():
         _log.warning("%s", warning)
-    config = config.model_copy(update={"delay": default_delay(config, document.data)})
+    if (delay := default_delay(config, document.data)) != config.delay:
+        config = RunConfig.model_validate(document.data | {"delay": delay})  # a default pass may follow it
     default_pass = DefaultPass.of(config, document.data)
     return default_pass.applied(config), default_pass
 

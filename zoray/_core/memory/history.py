@@ -1,8 +1,9 @@
 """The trained weights of a replica's last steps, from which the passes of a run with a `delay` take theirs.
 
 With a delay of d, a pass of step t runs at the prediction w + f (w - w'). Here w are the weights of step t - d, w' are
-those of the step before it, and f is the share of that change which momentum will repeat. Steps before 0 count as 0.
-So the prediction follows from the commits up to t - d - 1, and a replica at any step from t - d to t can make it.
+those of the step before it, and f is the share of that change which momentum will repeat in d + 1 steps. Steps before 0
+count as 0. So the prediction follows from the commits up to t - d - 1, and a replica at any step from t - d to t can
+make it.
 """
 
 from __future__ import annotations
