@@ -46,8 +46,10 @@ def test_the_figures_of_the_readmes_claims_are_those_that_were_measured() -> Non
     claims = re.sub(r"\]\(.*?\)|`.*?`|Llama-3-8B", "", listed)
     _, adamw, spsa, _ = table_rows(sections(README)["Three recipes"])
     sources = [f"{{spot/hour-{name}/used:.0%}}" for name in ("zoray-shards-delayed", "torchft", "zoray-fixed")]
-    sources += ["{simulated_hour/gpus/used:.0%}", "{spot/hour-zoray-delayed/losses}"]
+    sources += ["{default_scaling/hour-default/used:.0%}", "{simulated_hour/gpus-delayed/used:.0%}"]
+    sources += ["{spot/hour-zoray-delayed/losses}"]
     stored = results.stored_figures()
+    assert results.filled("{scale_command/adamw/ratio:.1f} times", stored) in scaling
     assert results.filled("{scaling/computing/ratio:.1f} times", stored) in scaling
     assert figures(claims) == figures(f"{spsa[-1]} {adamw[-1]} {results.filled(' '.join(sources), stored)}")
     for name in ("zoray-delayed", "zoray-shards-delayed"):

@@ -20,9 +20,7 @@ SCRIPTS = [
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
 NOT_MEASURED = {
-    "elasticity/default_scaling.py": {".+", r"hour\-.+"},
-    "elasticity/scale_command.py": {".+"},
-    "speed/pass_size.py": {".+", r".+\-.+"},
+    "speed/pass_size.py": {".+"},
     "elasticity/growth.py": {r"limit\-.+"},
     "learning/episodes.py": {"trl"},
 }
