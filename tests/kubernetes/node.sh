@@ -97,7 +97,8 @@ down() {
     while read -r cgroup; do
         [[ ! -d $cgroup ]] || await find "$cgroup" -depth -type d -delete
     done <"$state/cgroups"
-    rm -rf --one-file-system "$state" "$work/bin/kubectl"
+    # bin/kubectl stays, and now fails. Without it, a late command would find the kubectl of the machine.
+    rm -rf --one-file-system "$state"
 }
 
 isolate() {
