@@ -22,8 +22,15 @@ from zoray.errors import RunError, reason
 _MOST_PICKLED = 256
 """References in the calls of one job above which its order is stored once. Each takes time to pickle."""
 
-_TEST_BYTES = 200_000
-"""Size of the object with which summers test their links. A smaller one would not go through the object store."""
+_TEST_OBJECTS = 16
+"""Objects that a summer fetches from each other one to test their link.
+
+Two raylets have four connections each way, and use them in turn. An outage of about 20 s can leave some of them closed
+at one end only. Ray notices that when it next uses one, loses that request, and repeats it 10 s later. So the test must
+use them all, or a sum would meet the next.
+"""
+
+_TEST_BYTES = 12_500
 
 _TEST_TIMEOUT = 10.0
 
@@ -49,12 +56,12 @@ class SummerActor:
         self._is_wanted = False
 
     def offer(self) -> list[object]:
-        """Hold an object as a replica holds its slices, and return its place, in a list that Ray does not resolve."""
-        return [objects.hold([bytes(_TEST_BYTES)])]
+        """Hold objects as a replica holds its slices, and return their place, in a list that Ray does not resolve."""
+        return [objects.hold([bytes(_TEST_BYTES)] * _TEST_OBJECTS)]
 
     def fetches(self, *offers: list[object]) -> bool:
         """Return whether all these objects of `offer` arrive."""
-        wanted = {number: (place, range(1)) for number, (place,) in enumerate(offers)}
+        wanted = {number: (place, range(_TEST_OBJECTS)) for number, (place,) in enumerate(offers)}
         return len(objects.fetch(wanted, _TEST_TIMEOUT)) == len(wanted)
 
     def pull(self, references: list[Any]) -> None:
