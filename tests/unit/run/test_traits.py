@@ -33,7 +33,8 @@ def tokenizer():
 def card_tokens(tokenizer, task, row, *traits):
     """Return what the code of a run's model card makes of a row."""
     config = task_config({"train": "t", **task}, **inheriting(*traits))
-    return code_of(config, tokenizer, {}).encoder(tokenizer)(row)
+    header = {"labels": {"id2label": None, "num_labels": 2}}
+    return code_of(config, tokenizer, header).encoder(tokenizer)(row)
 
 
 def test_the_card_repeats_bos_only_for_such_a_run(tokenizer):
