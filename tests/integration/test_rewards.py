@@ -84,7 +84,9 @@ def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launc
 def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs, launch: Launch) -> None:
     ran = launch(inputs.config(replicas=2, method="evolution", task=task(inputs, "text"), directions_per_pass=2))
     assert ran.finish.reason == "failed"
-    assert all("not used: judge" in text or "calibrated" in text for text in ran.coordinator.progress().warnings)
+    warnings = ran.coordinator.progress().warnings
+    of_the_inputs = ("not used: judge", "calibrated", "<unk>")  # the tiny tokenizer knows few words
+    assert [text for text in warnings if not any(cause in text for cause in of_the_inputs)] == []
     assert "'xx" in ran.finish.text and "number" in ran.finish.advice
 
 

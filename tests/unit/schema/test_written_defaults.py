@@ -139,6 +139,8 @@ def changes_by_writing(folder, keys):
         expected = defaults
         if name == "max_steps":  # a number of steps is no number of epochs, which this key marks
             expected = defaults | {("expected_examples",): None}
+        if name == "task.max_length":  # a limit that the user writes holds for predictions too
+            expected = defaults | {("task", "predict_whole_rows"): False}
         if differing := {path: value for path, value in defaults_of(other).items() if value != expected.get(path)}:
             changes[name] = differing
         elif fixed_keys(other) != fixed_keys(config):

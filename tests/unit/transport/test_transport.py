@@ -18,7 +18,7 @@ from launch._internal.terminal.view import exchanged
 from tests.support.journal import CONFIG, journal_of
 from tests.support.without_ray import InProcess, ThreadLink
 from zoray._core.evaluation import CompletionReport
-from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.messages import Item, Kind, ReplicasStarting, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.records import EncodedGradient, PassResult, Step
 from zoray._core.run.identity import Identity
@@ -252,13 +252,18 @@ def test_replicas_join_and_train_without_ray(tmp_path):
     journal = journal_of(tmp_path)
 
     async def train(fleet, events):
+        async def next_event():
+            while isinstance(event := await events.get(), ReplicasStarting):
+                pass
+            return event
+
         async def run(name, item, commits):
             fleet.assign(name, (item,), commits)
-            return (await events.get()).payload
+            return (await next_event()).payload
 
         with Ledger.create(journal.folder.ledger, (await fleet.start(TERM)).header) as ledger:
             fleet.admit(ledger)
-            first = await events.get()
+            first = await next_event()
             state = ()
             for step, expected in enumerate(local.updates(ledger.genesis)):
                 items = [Item(Kind.PASS, step, part) for part in range(len(committer.passes))]
@@ -269,7 +274,7 @@ def test_replicas_join_and_train_without_ray(tmp_path):
                 ledger.append(commit)
                 state = commit.method_state
             fleet.scale(2)
-            second = await events.get()
+            second = await next_event()
             assert (first.step, second.step) == (0, 4)
             return (await run(second.replica, Item(Kind.DIGEST, 4), b"")).digest
 
