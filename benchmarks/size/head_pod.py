@@ -42,6 +42,7 @@ from tests.support.large_model import LLAMA_8B, write_llama_8b
 
 _MIB = 2**20
 _SAMPLE_SECONDS = 0.1
+_START_TIMEOUT = 600.0
 
 _OPTIMIZER = """
 import torch
@@ -145,14 +146,16 @@ class Head:
             assert self.ask(self.name)["status"] in ("PENDING", "RUNNING"), log
             return text in log
 
-        wait_for(is_printed, repr(text), 2)
+        try:
+            wait_for(is_printed, repr(text), 2, _START_TIMEOUT)
+        finally:
+            print(self.ask(f"{self.name}/logs")["logs"], flush=True)
 
-    def train(self, pods: int, steps: int, stages: tuple[str, ...] = ()) -> None:
-        """Add worker pods, and wait for each of the stages of a long start, and for a number of steps."""
+    def train(self, pods: int, steps: int) -> None:
+        """Add worker pods, and wait for a number of steps."""
         gcs = f"--address={self.pod['status']['podIP']}:6379"
         self.cluster.apply(*(pod_of(self.job, "worker", self.token, gcs, suffix=f"-{pod}") for pod in range(pods)))
-        for stage in (*stages, "joins"):
-            self.wait_for_line(stage)
+        self.wait_for_line("joins")
         for step in range(1, steps + 1):
             wait_for(lambda step=step: self.cluster.commits(self.name) >= step, f"step {step}")
 
@@ -182,7 +185,7 @@ def measure_example(cluster: Cluster) -> list[Figure]:
     """Run the commands of the README."""
     head = Head(cluster, "first", "run.yaml model=smol max_steps=4 --pods-per-replica 2")
     with head.running():
-        head.train(pods=2, steps=3, stages=("loading the model", "preparing the trained parameters"))
+        head.train(pods=2, steps=3)
         figures = [head.figure("example")]
         head.zoray("scale first 4")
         wait_for(

@@ -33,11 +33,11 @@ def obstacle() -> str:
     return subprocess.run([HERE / "node.sh", "check"], capture_output=True, text=True).stdout.strip()
 
 
-def wait_for(condition: Callable[[], T], what: str, interval: float = 0.5) -> T:
+def wait_for(condition: Callable[[], T], what: str, interval: float = 0.5, timeout: float = TIMEOUT) -> T:
     """The first true result of `condition`."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + timeout
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited {TIMEOUT:g} s for {what}"
+        assert time.monotonic() < deadline, f"waited {timeout:g} s for {what}"
         time.sleep(interval)
     return result
 
