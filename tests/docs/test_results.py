@@ -20,8 +20,6 @@ SCRIPTS = [
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
 NOT_MEASURED = {
-    "speed/pass_size.py": {".+"},
-    "elasticity/growth.py": {r"limit\-.+"},
     "learning/episodes.py": {"trl"},
 }
 

@@ -46,8 +46,7 @@ def path(tmp_path):
         (["memory={kind: zero3, shards: 2}"], 1),
         (["delay=null"], 1),
         (["max_steps=null", "num_train_epochs=75"], 1),
-        ([L4, "trainable=calibrated"], 1),
-        ([L4, "trainable=calibrated", "max_steps=299"], 0),
+        ([L4, "trainable=calibrated"], 0),
         (["delay=0"], 0),
         (["delay=2"], 2),
         (["max_steps=299"], 0),
@@ -101,8 +100,11 @@ def test_render_leaves_a_default_to_the_head(path, tmp_path, overrides, written,
     assert load(tmp_path / "head.yaml", [f"model={local}", f"task.train={tmp_path / 'rows.jsonl'}"]).delay == delay
 
 
-def test_calibrated_on_shards_has_work_for_16_processes_at_any_length(path):
-    keys = ["trainable=calibrated", "memory={kind: zero3, shards: 2}"]
+def test_a_calibrated_classifier_on_shards_has_work_for_16_processes_at_any_length(path, tmp_path):
+    rows = (json.dumps({"text": f"the {row}", "label": row % 2}) + "\n" for row in range(64))
+    (tmp_path / "labels.jsonl").write_text("".join(rows))
+    task = {"kind": "classification", "train": str(tmp_path / "labels.jsonl"), "max_length": 32}
+    keys = [L4, f"task={json.dumps(task)}", "trainable=calibrated", "memory={kind: zero3, shards: 2}"]
     short, long = (load(path, [*keys, f"max_steps={steps}"]) for steps in (9, 300))
     assert (len(short.passes), short.delay, len(long.passes), long.delay) == (16, 0, 8, 1)
     assert open_keys(RunFile(path, keys), long) == {"delay": None, "directions_per_pass": None}
