@@ -234,8 +234,8 @@ def measure(name: str, rows: list[dict[str, Any]], peers: Callable[[Path], Peer]
                 seconds = [seconds[0] + own, seconds[1] + other]
                 agreed += (one.strip() == same.strip() for one, same in zip(answers, expected, strict=True))
                 calls += 1
-            times = compared(seconds[0] / calls, seconds[1] / calls)
-            yield Figure(f"{name}-{key}", rows=size, **times, agreed=sum(agreed), answers=len(agreed))
+            means = [total / calls for total in seconds]
+            yield Figure(f"{name}-{key}", rows=size, **compared(*means), agreed=sum(agreed), answers=len(agreed))
 
 
 def main() -> None:

@@ -65,7 +65,7 @@ def default_delay(config: RunConfig, written: Mapping[str, Any]) -> int:
 def ties_with_delay(config: RunConfig) -> bool:
     """Return whether the run learns as much with a delay, if its batch does not grow. Growth leaves fewer steps."""
     is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw" and config.lower_blocks != "spsa"
-    is_calibrated = config.trainable_name == "calibrated" and config.task.classifies  # on texts it ends worse
+    is_calibrated = config.trainable_name == "calibrated" and not config.task.generates
     return (is_adamw or is_calibrated) and config.max_steps >= LEAST_STEPS
 
 

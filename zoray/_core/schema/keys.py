@@ -285,7 +285,7 @@ class TopLevelKeys(Section):
         0,
         "For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait "
         "for stragglers and the network. The result still does not depend on the machines (docs/scaling.md). "
-        "Default: 1 for `adamw`, and for classifiers by `calibrated`, with a fixed batch, at least 300 steps and the "
+        "Default: 1 for `adamw`, and for `calibrated` without a reward, with a fixed batch, at least 300 steps and the "
         "memory for it. Otherwise 0.",
         fixed=True,
     )
