@@ -43,4 +43,4 @@ def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
     assert run.last("digests")["digest"] in printed["zoray verify"]
     assert any(name.endswith("c_attn.weight") for name in load_file(folder / "tickets-model" / "model.safetensors"))
     assert "python ask.py" in printed
-    assert (folder / "replies.csv").read_text().startswith("id,message,completion\n1,Why")
+    assert (folder / "replies.csv").read_text().startswith("id,message,completion,cut\n1,Why")
