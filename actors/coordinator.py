@@ -63,6 +63,7 @@ from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.doubts import Doubts
 from zoray._core.protocol.guests import is_believed
 from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.machine_record import Avoid
 from zoray._core.protocol.membership import MachinesChosen, check_target
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.opening import initial_state
@@ -230,7 +231,7 @@ class Coordinator:
                 if action.fault:
                     self._record_doubts()
                 self.fleet.release(action)
-            case messages.Avoid():
+            case Avoid():
                 self.fleet.avoid(action)
             case messages.Warn(text):
                 self.journal.warn(text)

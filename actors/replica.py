@@ -34,10 +34,10 @@ from zoray._core.loading.kinds import memory_kind
 from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import AT_STOP
-from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Payload, Reply
 from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from zoray._core.recipe import make_recipe
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 from zoray._core.run.glances import has_glances
 from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.run.retention import kept_by_replica

@@ -45,8 +45,8 @@ from tests.support.bucket import seaweed
 from tests.support.bucket.machine import Machine
 from tests.support.bucket.proxy import Proxy, Reply, Request, serving
 from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.wire import decode_request
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Transport

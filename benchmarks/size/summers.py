@@ -41,9 +41,9 @@ from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.raylets import Raylets
 from zoray import __version__
 from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.protocol.messages import Kind, Reply, StepRecord
+from zoray._core.protocol.messages import Reply, StepRecord
 from zoray._core.protocol.wire import decode_request, encode_reply
-from zoray._core.records import EncodedGradient, PassResult
+from zoray._core.records import EncodedGradient, Kind, PassResult
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig

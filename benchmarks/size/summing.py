@@ -29,7 +29,7 @@ from zoray._core.protocol.state import Settings
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
-from zoray._core.records import EncodedGradient, PassResult
+from zoray._core.records import EncodedGradient, Kind, PassResult
 from zoray._core.step import Committer
 
 PASSES = 64
@@ -65,14 +65,14 @@ class Coordinator:
         self.ledger = ledger
         self.state = initial_state(settings, 0, ledger.head)
         self.commit: Commit | None = None
-        item = messages.Item(messages.Kind.PASS, 0)
+        item = messages.Item(Kind.PASS, 0)
         results = (PassResult((), 0.0, 1.0, sketches=sketches, gradient_rms=1.0) for sketches in passes)
         self.replies = [encode_reply(messages.Reply("r0", item, result)) for result in results]
         self.handle([messages.ReplicaReady("r0", 0, width=PASSES)])
 
     def receive(self, parts: range) -> None:
         """Take some passes that arrive together."""
-        items = (messages.Item(messages.Kind.PASS, self.state.step, part) for part in parts)
+        items = (messages.Item(Kind.PASS, self.state.step, part) for part in parts)
         self.handle([decode_reply("r0", item, self.replies[item.part]) for item in items])
 
     def handle(self, events: list[messages.Event]) -> None:

@@ -22,9 +22,9 @@ from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
 from launch._internal.runtime.cluster import connect
 from zoray import __version__
-from zoray._core.protocol.messages import DigestValue, Item, Kind, Reply, StepRecord
+from zoray._core.protocol.messages import DigestValue, Item, Reply, StepRecord
 from zoray._core.protocol.wire import decode_request, encode_reply, encode_request
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig

@@ -36,7 +36,8 @@ from benchmarks.support.host_works import save_llama
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.memory.pipeline.channel import Channel
 from zoray._core.memory.process_group import Rendezvous, join_process_group
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 
 MESSAGE = (16, 512, 4096)

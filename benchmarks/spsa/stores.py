@@ -42,7 +42,8 @@ from benchmarks.support.common import LARGER_MODEL, MODEL
 from benchmarks.support.figures import Figure, compared, current_origin, paired, record
 from zoray._core.memory.process_group import Rendezvous, join_process_group
 from zoray._core.models.seq2seq import generate
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 
 SHARDS = {"pipeline": 2, "resident": 1, "streamed": 1, "zero3": 2}

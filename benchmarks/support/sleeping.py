@@ -26,9 +26,9 @@ from zoray import __version__
 from zoray._core.codecs.rounding import Rounding
 from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.ledger.header import Header
-from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload, Reply, StepRecord
+from zoray._core.protocol.messages import DigestValue, Item, Payload, Reply, StepRecord
 from zoray._core.protocol.wire import decode_request, encode_reply, missing_commits
-from zoray._core.records import EncodedGradient, PassResult
+from zoray._core.records import EncodedGradient, Kind, PassResult
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig

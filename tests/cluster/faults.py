@@ -102,8 +102,8 @@ def install() -> None:
     from actors._internal.cluster.summers import SummerActor
     from actors.replica import ReplicaActor
     from zoray._core.codecs.jobs import MeanBlocks
-    from zoray._core.protocol.messages import Kind
     from zoray._core.protocol.wire import items_of
+    from zoray._core.records import Kind
 
     folder = Path(os.environ[_FOLDER])
     plan = json.loads((folder / "plan.json").read_text()) if (folder / "plan.json").exists() else {"replicas": 1}

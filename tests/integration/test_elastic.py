@@ -25,7 +25,7 @@ from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_resul
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.membership import NodeView
-from zoray._core.protocol.messages import Kind
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 from zoray.errors import ConfigError, DataError, RunError

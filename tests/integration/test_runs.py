@@ -22,7 +22,7 @@ from actors.coordinator import Coordinator
 from tests.support.ray_runs import Inputs, Launch, after
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
 from zoray._core.ledger.log import Ledger
-from zoray._core.protocol.messages import Kind
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 from zoray.errors import (

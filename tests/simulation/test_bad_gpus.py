@@ -11,7 +11,8 @@ from tests.support.simulation.fleets import FleetSimulation
 from tests.support.simulation.kubernetes import RayJobSimulation, a_gpu_that_fails_its_loads
 from tests.support.simulation.scenarios import said, steady
 from zoray._core.protocol import checks
-from zoray._core.protocol.messages import Item, Kind, Rewind
+from zoray._core.protocol.messages import Item, Rewind
+from zoray._core.records import Kind
 
 pytestmark = pytest.mark.slow
 release = pytest.mark.release

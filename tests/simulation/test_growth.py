@@ -18,7 +18,7 @@ from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import schedules
 from zoray._core.protocol import state_machine
 from zoray._core.protocol.growth import Workforce
-from zoray._core.protocol.messages import replica_name
+from zoray._core.protocol.names import replica_name
 
 KINDS = [None, "replicas", "noise"]
 rewound = state_machine._rewound

@@ -16,7 +16,6 @@ from zoray._core.protocol.messages import (
     DigestValue,
     Event,
     Finish,
-    Kind,
     Payload,
     ReplicaReady,
     Reply,
@@ -25,7 +24,7 @@ from zoray._core.protocol.messages import (
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Member, Settings, State
 from zoray._core.protocol.state_machine import transition
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 
 T = TypeVar("T", bound=Action)
 

@@ -9,7 +9,8 @@ from actors.replica import ReplicaActor
 from tests.support.local_run import run_steps
 from zoray._core.memory.process_group import processes_of
 from zoray._core.pacing.pace import Pacing
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.step import Committer
 
 

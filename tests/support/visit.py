@@ -14,9 +14,9 @@ from actors._internal.guests.replicas import GuestTerms
 from actors._internal.reporting.status import Progress, RunStatus
 from zoray._core.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
 from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.protocol.messages import DigestValue, Item, Kind, Reply
+from zoray._core.protocol.messages import DigestValue, Item, Reply
 from zoray._core.protocol.wire import decode_request, encode_reply
-from zoray._core.records import EncodedGradient, PassResult
+from zoray._core.records import EncodedGradient, Kind, PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail, records
 from zoray._core.transport.base import Link, Transport

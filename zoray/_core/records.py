@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from itertools import compress
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
@@ -29,6 +30,15 @@ Values = TypeVar("Values")
 
 NO_SLOPE = -128
 """The int8 value that marks a slope as not finite. Finite slopes use -127 to 127."""
+
+
+class Kind(IntEnum):
+    """What a replica is asked to do; the value is the one on the wire."""
+
+    PASS = 0
+    EVAL = 1
+    SNAPSHOT = 2
+    DIGEST = 3
 
 
 class Work(NamedTuple):

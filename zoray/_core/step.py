@@ -25,9 +25,8 @@ from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
 from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import Kind
 from zoray._core.recipe import Recipe, plain_recipe
-from zoray._core.records import PassResult, Step, Work
+from zoray._core.records import Kind, PassResult, Step, Work
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterable
 
 from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.transport.base import Link
 from zoray._core.transport.records import ListExamples
 

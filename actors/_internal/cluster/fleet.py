@@ -26,9 +26,12 @@ from zoray._core.protocol import membership, messages
 from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.guests import left_to_guests
 from zoray._core.protocol.handover import Handover
-from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.machine_record import Avoid
+from zoray._core.protocol.messages import Event, Failed, Item, Reply
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.roster import gpu_of
 from zoray._core.protocol.wire import encode_request
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
@@ -234,7 +237,7 @@ class Fleet:
         self.failed_passes.clear()
         self._rebalance(membership.StepCommitted())
 
-    def avoid(self, machines: messages.Avoid) -> None:
+    def avoid(self, machines: Avoid) -> None:
         """Start no more replicas on some devices."""
         self._rebalance(machines)
 

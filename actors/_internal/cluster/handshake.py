@@ -16,7 +16,7 @@ from actors._internal.storage.routes import SnapshotRoutes
 from actors._internal.storage.self_checks import SelfChecks
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.protocol.messages import replica_guest
+from zoray._core.protocol.names import replica_guest
 from zoray._core.run.identity import check_newcomer
 from zoray._core.run.upgrade.data_digests import record_digest
 from zoray._core.schema import RunConfig

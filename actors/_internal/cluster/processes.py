@@ -24,8 +24,9 @@ from actors._internal.cluster.objects import SharedCommits, with_handle
 from actors._internal.cluster.pool import NAMESPACE, ReplicaPool
 from zoray._core.codecs.slices import Cut
 from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.wire import encode_request
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Link, Outcome, RoomTaken, read_outcomes

@@ -22,7 +22,7 @@ from actors._internal.reporting.status import Log, describe_replicas
 from actors._internal.reporting.zone_notes import describe_free_places, describe_spanning
 from zoray._core.protocol import zones
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
-from zoray._core.protocol.messages import replica_owner
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.room import missing_processes
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import SITE_LABEL, guest_sites

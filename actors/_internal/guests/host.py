@@ -17,8 +17,8 @@ from actors._internal.cluster.tasks import wait_at_most
 from actors._internal.guests.replicas import GuestTerms, OwnReplicas
 from actors._internal.guests.uploads import Replies, Uploads
 from actors._internal.reporting.status import RunStatus
-from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.wire import decode_request
+from zoray._core.records import Kind
 from zoray._core.store.base import RunStore, StorageError
 from zoray._core.store.mail import ORDERS, MailDenied, MailError
 from zoray._core.transport import mail, records

@@ -17,9 +17,11 @@ from zoray._core.ledger.header import Header, recorded_ranks
 from zoray._core.ledger.log import encode_header
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_STORE
-from zoray._core.protocol.messages import Failed, Item, Kind, replica_guest
+from zoray._core.protocol.messages import Failed, Item
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.wire import CLASS_COUNT, decode_reply, encode_request
 from zoray._core.recipe import make_recipe
+from zoray._core.records import Kind
 from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys

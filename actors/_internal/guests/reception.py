@@ -24,7 +24,7 @@ from actors._internal.guests.parcels import Parcels
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import RunStatus
 from zoray._core.protocol.membership import guest_machine
-from zoray._core.protocol.messages import replica_owner
+from zoray._core.protocol.names import replica_owner
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import RunStore
 from zoray._core.store.lock import Term

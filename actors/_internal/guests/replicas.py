@@ -21,8 +21,9 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.member import MOST_SWEPT_ROUNDS
 from zoray._core.protocol.membership import NodesSeen
-from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.messages import Failed, Item
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
 from zoray._core.store.base import RunStore, StorageError

@@ -13,9 +13,11 @@ from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.protocol.attendance import awaited_sites
 from zoray._core.protocol.decide import COUNTED_STEPS
 from zoray._core.protocol.membership import Membership
-from zoray._core.protocol.messages import Finish, Kind, replica_guest
+from zoray._core.protocol.messages import Finish
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.roster import gpu_of
 from zoray._core.protocol.state import Phase, State
+from zoray._core.records import Kind
 from zoray._core.system.progress import share_line
 from zoray._core.transport.base import EVALUATING
 from zoray._core.transport.records import HandshakeReply

@@ -19,7 +19,8 @@ from actors._internal.reporting.status import Progress, Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.protocol.membership import Membership, ReplicaPhase
-from zoray._core.protocol.messages import Counters, StepRecord, replica_guest
+from zoray._core.protocol.messages import Counters, StepRecord
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.roster import gpu_of, machine_of
 from zoray._core.protocol.state import State
 from zoray._core.rollouts.statistics import by_function

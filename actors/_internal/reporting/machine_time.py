@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from actors._internal.reporting.status import Progress
 from zoray._core.protocol.membership import SILENCE_TIMEOUT, Membership, ReplicaPhase
-from zoray._core.protocol.messages import Item, Kind, StepRecord
+from zoray._core.protocol.messages import Item, StepRecord
+from zoray._core.records import Kind
 
 if TYPE_CHECKING:
     from zoray._core.protocol.state import State

@@ -109,14 +109,14 @@ def _is_compiling(innermost: FrameType) -> bool:
 
 
 def _stacks(frames: dict[int, FrameType], serving: int) -> str:
-    """Return the stack of the serving thread, and those of other threads in Zoray's core, such as a sweep's."""
-    others = (frame for frame in frames.values() if _is_in_core(frame))
+    """Return the stack of the serving thread, and those of other threads in the package `zoray`, such as a sweep's."""
+    others = (frame for frame in frames.values() if _is_in_library(frame))
     stacks = dict.fromkeys(_stack(frame) for frame in (frames.get(serving), *others) if frame)
     return "; another thread at ".join(list(stacks)[:_SHOWN_THREADS])
 
 
-def _is_in_core(innermost: FrameType) -> bool:
-    return any("/zoray/_core/" in frame.f_code.co_filename for frame, _ in traceback.walk_stack(innermost))
+def _is_in_library(innermost: FrameType) -> bool:
+    return any(frame.f_globals.get("__name__", "").startswith("zoray.") for frame, _ in traceback.walk_stack(innermost))
 
 
 def _stack(innermost: FrameType) -> str:

@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from zoray._core.protocol.messages import Kind
+from zoray._core.records import Kind
 from zoray._core.system import pulse
 
 _POLL_SECONDS = 0.02

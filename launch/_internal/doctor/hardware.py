@@ -21,8 +21,7 @@ from zoray._core.directions import Directions, make_layout
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
 from zoray._core.memory.zero3 import Zero3
-from zoray._core.protocol.messages import Kind
-from zoray._core.records import PassResult, Step
+from zoray._core.records import Kind, PassResult, Step
 from zoray._core.replica import Replica
 from zoray._core.step import Committer, Worker
 from zoray._core.system.devices import driver_cuda_version, has_bfloat16, require_driver, require_gpu

@@ -13,8 +13,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from zoray._core.batches import Batches
-from zoray._core.protocol.messages import Kind
-from zoray._core.records import Step
+from zoray._core.records import Kind, Step
 from zoray._core.step import Committer, Worker
 
 _T = TypeVar("_T")

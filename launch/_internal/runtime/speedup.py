@@ -17,8 +17,8 @@ from actors._internal.storage.scaling import busy_replicas
 from zoray._core.loading.kinds import memory_kind
 from zoray._core.pacing.pace import Limit, Pacing
 from zoray._core.protocol.member import Member
-from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.throughput import Timed, best_passes, step_seconds
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 
 _NOTABLE = 1.1

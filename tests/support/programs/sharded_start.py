@@ -13,7 +13,8 @@ from actors.replica import ReplicaActor
 from zoray._core.config.load import load
 from zoray._core.memory.gathering import Gatherer
 from zoray._core.protocol import wire
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 
 
 def start(rank, place, config, file=None, self_checks=None):

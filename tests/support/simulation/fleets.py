@@ -22,7 +22,8 @@ from actors import coordinator
 from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.trace import TraceSimulation
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 
 GROW = None
 """In place of a number of passes: `grow: replicas`, from a first batch of four passes."""

@@ -19,9 +19,9 @@ from zoray._core.methods.base import Method
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.protocol.attendance import Sites, follow_sites
-from zoray._core.protocol.messages import Finish, Item, Kind, Payload
+from zoray._core.protocol.messages import Finish, Item, Payload
 from zoray._core.protocol.state import Settings
-from zoray._core.records import PassResult, Step
+from zoray._core.records import Kind, PassResult, Step
 from zoray._core.schema.rules import Grow
 from zoray._core.step import Committer
 

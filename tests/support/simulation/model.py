@@ -18,10 +18,10 @@ from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one
 from zoray._core.optimizers.base import MethodOptimizer
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
-from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload
+from zoray._core.protocol.messages import DigestValue, Item, Payload
 from zoray._core.protocol.state import Settings
 from zoray._core.recipe import Recipe
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 from zoray._core.rollouts.source import Examples
 from zoray._core.step import Committer
 

@@ -10,7 +10,8 @@ from actors._internal.reporting.status import Progress
 from tests.support.simulation.fleets import FleetSimulation
 from tests.support.simulation.growth import GrowingProblem
 from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import Item, Kind, Payload
+from zoray._core.protocol.messages import Item, Payload
+from zoray._core.records import Kind
 
 Times = Sequence[Sequence[float]]
 """Seconds of each pass of some steps. Later steps repeat them."""

@@ -16,8 +16,8 @@ from tests.support.simulation.model import Undisturbed, apply
 from tests.support.simulation.simulator import PASS_SECONDS as PASS_SECONDS
 from tests.support.simulation.simulator import Simulation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
-from zoray._core.protocol.messages import Item, Kind
-from zoray._core.records import Step
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind, Step
 
 _FIRST_PASSES = 4
 DEFAULT_CHECK_SHARE = 0.01

@@ -22,9 +22,9 @@ from tests.support.simulation.model import spsa
 from zoray._core.gradients.groups import GroupPlan
 from zoray._core.pacing.pace import Pacing, progress_at
 from zoray._core.plan import DirectionPlan, ExamplePlan
-from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Member, Settings
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 
 FIRST = ExamplePlan(batch_size=4, pass_size=2)

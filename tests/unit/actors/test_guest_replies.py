@@ -12,7 +12,8 @@ import pytest
 from actors._internal.guests.link import most_pass_bytes
 from actors._internal.guests.uploads import Replies
 from tests.support.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, fingerprint, follow_a_cut, until
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.mail import MAX_SESSIONS, FolderMailboxes, MailError
 from zoray._core.transport import mail, records

@@ -8,7 +8,8 @@ import pytest
 
 from actors._internal.cluster import heartbeats
 from zoray._core.protocol.membership import SILENCE_TIMEOUT
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.transport.base import Link
 from zoray.errors import ResourceError
 

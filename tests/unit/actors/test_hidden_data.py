@@ -17,8 +17,9 @@ from tests.support.tiny_models import SENTENCES, make_model
 from zoray._core.config.load import dump
 from zoray._core.data.class_labels.classes import read_classes
 from zoray._core.evaluation import CompletionReport
-from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.messages import Failed, Item
 from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.records import Kind
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.system.progress import progress
 from zoray.config import load

@@ -15,9 +15,10 @@ from actors._internal.reporting.status import Progress
 from tests.support.journal import EVALUATION, journal_of, record
 from tests.support.simulation.model import spsa
 from zoray._core.evaluation import Evaluation
-from zoray._core.protocol.messages import Finish, Kind
+from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Member, Settings
+from zoray._core.records import Kind
 from zoray._core.rollouts.statistics import CompletionSums
 
 

@@ -10,7 +10,8 @@ from actors._internal.reporting.machine_time import MachineTime, latest_totals, 
 from tests.support.journal import journal_of, record
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.membership import SILENCE_TIMEOUT, Membership, NodeView, Placement, ReplicaPhase
-from zoray._core.protocol.messages import Finish, Item, Kind
+from zoray._core.protocol.messages import Finish, Item
+from zoray._core.records import Kind
 
 FIRST = Item(Kind.PASS, 0, 0)
 SECOND = Item(Kind.PASS, 0, 1)

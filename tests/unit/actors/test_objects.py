@@ -9,9 +9,9 @@ from actors._internal.cluster import objects
 from tests.support.summing import BLOCKS, messages
 from zoray._core.codecs.slices import Cut, joined
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
-from zoray._core.protocol.messages import Failed, Item, Kind, Reply
+from zoray._core.protocol.messages import Failed, Item, Reply
 from zoray._core.protocol.wire import decode_replies, decode_reply, encode_replies, encode_reply
-from zoray._core.records import NOT_FINITE
+from zoray._core.records import NOT_FINITE, Kind
 from zoray._core.transport.records import MalformedRecord, write_error
 
 ITEM = Item(Kind.PASS, 3, 1)

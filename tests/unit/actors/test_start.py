@@ -11,7 +11,8 @@ from launch._internal.runtime.traffic import gathered_bytes
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.protocol import wire
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 from zoray._core.system.progress import Throttle, phase_of, progress, share_in
 from zoray._core.transport.base import EVALUATING, Stage

@@ -14,7 +14,7 @@ import torch
 
 from actors._internal.worker import yielding
 from actors._internal.worker.yielding import Yielding, is_serving, serving_request
-from zoray._core.protocol.messages import Kind
+from zoray._core.records import Kind
 
 RUN = os.urandom(32)
 

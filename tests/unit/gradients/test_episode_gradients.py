@@ -23,8 +23,9 @@ from tests.support.policy_gradient import (
 from tests.support.prompts import TOKENIZER
 from tests.support.reward_tasks import ROWS
 from tests.support.tiny_models import make_model
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.records import Kind
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig

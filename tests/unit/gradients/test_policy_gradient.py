@@ -12,9 +12,9 @@ from tests.support.policy_gradient import distance, gradient, plain_gradient, sa
 from tests.support.prompts import TOKENIZER
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from zoray._core.data.tasks.reward import prompt_tokens
-from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.messages import Item, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.records import EncodedGradient, Step
+from zoray._core.records import EncodedGradient, Kind, Step
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer

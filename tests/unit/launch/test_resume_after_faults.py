@@ -24,8 +24,7 @@ from zoray._core.gradients.curator import Curator
 from zoray._core.ledger.log import Ledger
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol import checks, digests, membership
-from zoray._core.protocol.messages import Kind
-from zoray._core.records import NOT_FINITE
+from zoray._core.records import NOT_FINITE, Kind
 from zoray._core.run.folder import RunFolder
 from zoray.errors import EngineEnded, LedgerError, NumericsError
 

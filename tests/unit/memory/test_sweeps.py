@@ -15,7 +15,8 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.memory.streamed import Streamed
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import wire
-from zoray._core.protocol.messages import Failed, Item, Kind, Reply
+from zoray._core.protocol.messages import Failed, Item, Reply
+from zoray._core.records import Kind
 from zoray._core.replica import Replica
 from zoray.errors import RunError
 

@@ -41,10 +41,11 @@ from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol.membership import Membership
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state import Member, Settings
 from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.records import Kind
 from zoray._core.run.folder import RunFolder
 from zoray.errors import ConfigError, DataError
 

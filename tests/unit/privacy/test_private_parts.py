@@ -13,11 +13,11 @@ from tests.support.private_runs import configure, notes, run_file, write_rows
 from zoray._core.config.load import dump
 from zoray._core.gradients.curator import dealt
 from zoray._core.privacy.key import make_key
-from zoray._core.protocol.messages import AppendCommit, Assign, Item, Kind, ReplicaLost, ReplicaReady, Reply
+from zoray._core.protocol.messages import AppendCommit, Assign, Item, ReplicaLost, ReplicaReady, Reply
 from zoray._core.protocol.opening import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import encode_reply
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.schema.fixed import as_settled, changed
 from zoray.config import load

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.machine_record import Avoid
 from zoray._core.protocol.membership import (
     Cancel,
     Contact,
@@ -29,7 +30,6 @@ from zoray._core.protocol.membership import (
     check_target,
     rebalance,
 )
-from zoray._core.protocol.messages import Avoid
 from zoray.errors import ConfigError
 
 

@@ -18,7 +18,6 @@ from zoray._core.protocol.messages import (
     Failed,
     Finish,
     Item,
-    Kind,
     Release,
     RemoveReplica,
     ReplicaStuck,
@@ -31,7 +30,7 @@ from zoray._core.protocol.messages import (
 )
 from zoray._core.protocol.state import Member
 from zoray._core.protocol.state_machine import transition
-from zoray._core.records import NO_SLOPE, PassResult
+from zoray._core.records import NO_SLOPE, Kind, PassResult
 
 ONE = PassResult((1,), 1.0, 1.0)
 """Result of a pass with one direction."""

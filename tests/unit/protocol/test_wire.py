@@ -9,9 +9,9 @@ import pytest
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import Commit, make_commit
 from zoray._core.methods.probes import ProbeResult
-from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Reply
 from zoray._core.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
-from zoray._core.records import NO_SLOPE, PassResult
+from zoray._core.records import NO_SLOPE, Kind, PassResult
 from zoray.errors import LedgerError, RunError
 
 PASS = Item(Kind.PASS, 2**32 - 1, 15)

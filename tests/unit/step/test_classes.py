@@ -22,8 +22,9 @@ from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.class_labels.class_weights import check_class_weight, class_weights
 from zoray._core.evaluation import Evaluation
 from zoray._core.forward.loss import RowLosses
-from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.messages import Item, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.records import Kind
 from zoray._core.run.class_report import ClassReporter
 from zoray._core.schema.fixed import fixed_keys
 from zoray._core.schema.traits import Trait

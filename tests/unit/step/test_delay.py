@@ -32,10 +32,10 @@ from zoray._core.memory.optimizer_state import OptimizerState
 from zoray._core.memory.streamed import Streamed
 from zoray._core.models.generator import Completion
 from zoray._core.optimizers import adamw
-from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.messages import Failed, Item
 from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.recipe import make_recipe
-from zoray._core.records import NOT_FINITE, Step
+from zoray._core.records import NOT_FINITE, Kind, Step
 from zoray._core.replica import Replica
 from zoray._core.run.identity import check_header, identify
 from zoray._core.run.only_copy import stored_digests

@@ -13,9 +13,9 @@ from tests.support.preferences import configure_pairs
 from tests.support.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.loading.memory_plan import shortage_error
-from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.messages import Failed, Item
 from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.records import Gradient
+from zoray._core.records import Gradient, Kind
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 TWO_ROWS_EACH = {"prompt": "{text}", "label_words": {"bad": "the a", "good": "the the"}, "max_length": 24}

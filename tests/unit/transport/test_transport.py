@@ -18,9 +18,9 @@ from launch._internal.terminal.view import exchanged
 from tests.support.journal import CONFIG, journal_of
 from tests.support.without_ray import InProcess, ThreadLink
 from zoray._core.evaluation import CompletionReport
-from zoray._core.protocol.messages import Item, Kind, ReplicasStarting, Reply
+from zoray._core.protocol.messages import Item, ReplicasStarting, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
-from zoray._core.records import EncodedGradient, PassResult, Step
+from zoray._core.records import EncodedGradient, Kind, PassResult, Step
 from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from zoray._core.directions import Directions, make_layout
 from zoray._core.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
 from zoray._core.optimizers.muon import Muon, orthogonalize
-from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.messages import Item, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
-from zoray._core.records import EncodedGradient, PassResult, Step
+from zoray._core.records import EncodedGradient, Kind, PassResult, Step
 from zoray._core.step import Committer
 from zoray._core.update.apply import apply_commits
 from zoray._core.update.reference import Shard

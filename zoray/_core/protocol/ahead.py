@@ -15,8 +15,9 @@ from __future__ import annotations
 import math
 
 from zoray._core.protocol.growth import passes_of
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.state import Guess, State
+from zoray._core.records import Kind
 
 
 def look_ahead(state: State, now: float) -> None:

@@ -12,9 +12,9 @@ from statistics import median_low
 from zoray._core.ledger.log import READ_CHUNK
 from zoray._core.protocol.guests import awaited, trusted
 from zoray._core.protocol.member import FIRST_DEADLINE, Member, Status
-from zoray._core.protocol.messages import Action, Assign, Finish, Item, Kind, Release, Rewind, Warn
+from zoray._core.protocol.messages import Action, Assign, Finish, Item, Release, Rewind, Warn
 from zoray._core.protocol.state import Phase, State
-from zoray._core.records import PassResult, SplitSketches
+from zoray._core.records import Kind, PassResult, SplitSketches
 
 AT_STOP = 1
 """The `part` of a digest that is asked for because the run stops. Its replica gets no further work."""

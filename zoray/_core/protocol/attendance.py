@@ -21,9 +21,9 @@ from zoray._core.methods.base import total
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import is_open, release
-from zoray._core.protocol.messages import Action, Kind, Warn
+from zoray._core.protocol.messages import Action, Warn
 from zoray._core.protocol.state import Commits, Settings, State
-from zoray._core.records import PassResult, Step
+from zoray._core.records import Kind, PassResult, Step
 from zoray._core.schema import RunConfig
 
 _SAID_AFTER = 10.0

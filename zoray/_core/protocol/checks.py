@@ -37,7 +37,9 @@ from zoray._core.protocol.disputes import (
     note_witnesses,
 )
 from zoray._core.protocol.guests import trusted
-from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Warn, replica_guest
+from zoray._core.protocol.machine_record import Avoid
+from zoray._core.protocol.messages import Action, Finish, Item, Warn
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.pairing import (
     ask_another,
     authors,
@@ -56,7 +58,7 @@ from zoray._core.protocol.speeds import round_times
 from zoray._core.protocol.state import Phase, Result, State, Unchecked
 from zoray._core.protocol.suspects import expected_back
 from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.records import PassesLost, PassResult
+from zoray._core.records import Kind, PassesLost, PassResult
 
 _MAX_CONVICTIONS = 3
 """Number of convictions in a row that a run survives on a machine that it cannot avoid, such as its only one."""

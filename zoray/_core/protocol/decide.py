@@ -12,22 +12,13 @@ from zoray._core.protocol.assign import discard_results, queue_again, release
 from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests, missed_digests
 from zoray._core.protocol.guests import has_stand_in
-from zoray._core.protocol.messages import (
-    Action,
-    AppendCommit,
-    Finish,
-    Item,
-    Kind,
-    Report,
-    StepRecord,
-    Warn,
-    replica_guest,
-)
+from zoray._core.protocol.messages import Action, AppendCommit, Finish, Item, Report, StepRecord, Warn
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.nonfinite import repeat_nonfinite
 from zoray._core.protocol.opening import awaits_snapshot, is_save_step, keeps_snapshot, open_step
 from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.protocol.suspects import expected_back
-from zoray._core.records import AWAITED, EncodedGradient, PassesLost, PassResult, Step
+from zoray._core.records import AWAITED, EncodedGradient, Kind, PassesLost, PassResult, Step
 from zoray.errors import NumericsError, shorten
 
 MAX_SKIPPED_STEPS = 5

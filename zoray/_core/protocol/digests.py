@@ -16,9 +16,11 @@ from dataclasses import replace
 from zoray._core.protocol.assign import await_rewind, discard_results, is_late, release, request_rewind
 from zoray._core.protocol.guests import awaited, has_trusted_digest, may_end_run
 from zoray._core.protocol.member import Status
-from zoray._core.protocol.messages import Action, Finish, Item, Kind, Warn, replica_guest
+from zoray._core.protocol.messages import Action, Finish, Item, Warn
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.state import Phase, State
 from zoray._core.protocol.suspects import expected_back
+from zoray._core.records import Kind
 
 _KEPT_STEPS = 64
 """Steps whose digests are kept for replicas that give theirs late."""

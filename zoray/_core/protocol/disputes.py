@@ -11,7 +11,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from zoray._core.protocol.assign import await_rewind, discard_results, release, request_rewind
-from zoray._core.protocol.messages import Action, Finish, Item, Warn, replica_owner
+from zoray._core.protocol.messages import Action, Finish, Item, Warn
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.pairing import authors, independence, voters
 from zoray._core.protocol.roster import guest_machine
 from zoray._core.protocol.state import Dispute, State

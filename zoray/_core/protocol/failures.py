@@ -11,8 +11,9 @@ from dataclasses import replace
 from zoray._core.protocol import assign, messages
 from zoray._core.protocol.ahead import put_off
 from zoray._core.protocol.guests import may_end_run, trusted
-from zoray._core.protocol.messages import Action, Finish, Kind, Warn
+from zoray._core.protocol.messages import Action, Finish, Warn
 from zoray._core.protocol.state import Result, State
+from zoray._core.records import Kind
 
 _MAX_MISSES = 5
 """Errors in a row after which a replica is released."""

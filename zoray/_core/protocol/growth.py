@@ -22,10 +22,11 @@ from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.assign import timeout
 from zoray._core.protocol.member import Member
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
-from zoray._core.protocol.messages import Kind, replica_owner
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.speeds import SETTLED, noise, round_times
 from zoray._core.protocol.state import Sizing, State
 from zoray._core.protocol.throughput import Timed, best_passes
+from zoray._core.records import Kind
 
 GRACE_PERIOD = 120.0
 """Seconds after a coordinator has opened its first step, during which its initial replicas count while they start."""

@@ -11,9 +11,9 @@ import math
 from collections.abc import Iterable, Mapping
 
 from zoray._core.protocol.member import THROUGH_RAY, THROUGH_STORE, Member, RoundTrip
-from zoray._core.protocol.messages import Kind, replica_guest
+from zoray._core.protocol.names import replica_guest
 from zoray._core.protocol.state import State
-from zoray._core.records import PassResult
+from zoray._core.records import Kind, PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term

@@ -82,3 +82,10 @@ class FailingMachine:
 
 def _doubled(first: float, times: int, most: float) -> float:
     return 0.0 if times < 0 else min(first * 2.0 ** min(times, 30), most)
+
+
+@dataclass(frozen=True, slots=True)
+class Avoid:
+    """Start no more replicas on these devices (`roster`): they have sent wrong slopes."""
+
+    nodes: tuple[str, ...]

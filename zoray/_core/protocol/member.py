@@ -9,7 +9,8 @@ from enum import Enum
 from statistics import median_low
 from typing import NamedTuple
 
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
+from zoray._core.records import Kind
 
 FIRST_DEADLINE = 60.0
 """Seconds after which an item is late, as long as no item of its kind has been timed."""

@@ -23,8 +23,9 @@ from dataclasses import dataclass, replace
 from itertools import chain, product
 
 from zoray._core.protocol import zones
+from zoray._core.protocol.machine_record import Avoid
 from zoray._core.protocol.machine_record import FailingMachine as FailingMachine
-from zoray._core.protocol.messages import Avoid, replica_guest, replica_owner
+from zoray._core.protocol.names import replica_guest, replica_owner
 from zoray._core.protocol.room import Room
 from zoray._core.protocol.roster import Membership as Membership
 from zoray._core.protocol.roster import NodeView as NodeView

@@ -8,25 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import IntEnum
 from typing import Literal, NamedTuple
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing
-from zoray._core.records import PassResult
+from zoray._core.protocol.machine_record import Avoid
+from zoray._core.records import Kind, PassResult
 from zoray._core.schema.rules import Grow
 from zoray.errors import ConfigError, ResourceError, ZorayError
-
-
-class Kind(IntEnum):
-    """What a replica is asked to do; the value is the one on the wire."""
-
-    PASS = 0
-    EVAL = 1
-    SNAPSHOT = 2
-    DIGEST = 3
 
 
 class Item(NamedTuple):
@@ -59,22 +50,6 @@ class DigestValue:
 
 
 Payload = PassResult | Evaluation | DigestValue
-
-
-def replica_name(number: int, owner: str, guest: str = "") -> str:
-    """Return a replica's name: `r3`, or `r3@north` at the site north, or `desk/r3` on the guest desk."""
-    name = f"r{number}@{owner}" if owner else f"r{number}"
-    return f"{guest}/{name}" if guest else name
-
-
-def replica_guest(replica: str) -> str:
-    """Return the guest in a replica's name. It is empty for a replica in the coordinator's own cluster."""
-    return replica.rpartition("/")[0]
-
-
-def replica_owner(replica: str) -> str:
-    """Return the owner in a replica's name."""
-    return replica.partition("@")[2]
 
 
 # Events
@@ -422,13 +397,6 @@ class Release:
     fault: bool = False
     is_proven: bool = False
     may_return: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Avoid:
-    """Start no more replicas on these devices (`roster`): they have sent wrong slopes."""
-
-    nodes: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

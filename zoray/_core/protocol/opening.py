@@ -13,9 +13,10 @@ from zoray._core.protocol.digests import disputing
 from zoray._core.protocol.growth import passes_of
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.member import Status
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.state import Phase, Settings, State
 from zoray._core.protocol.suspects import expected_back
+from zoray._core.records import Kind
 
 _DIGEST_SHARE = 0.002
 """Share of the time that may go into comparing the weights of all replicas. A step waits for the slowest of them."""

@@ -16,9 +16,11 @@ from statistics import median_low
 
 from zoray._core.protocol.assign import give, is_late
 from zoray._core.protocol.member import Status
-from zoray._core.protocol.messages import Action, Item, Kind, Reply, replica_guest, replica_owner
+from zoray._core.protocol.messages import Action, Item, Reply
+from zoray._core.protocol.names import replica_guest, replica_owner
 from zoray._core.protocol.speeds import round_times
 from zoray._core.protocol.state import Deferred, Result, State
+from zoray._core.records import Kind
 
 _SLOWDOWN = 2.0
 """Multiple of a replica's last pass time after which a pass that it repeats is late."""

@@ -28,8 +28,9 @@ from itertools import cycle, takewhile
 from zoray._core.protocol import assign, speeds
 from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.member import MOST_SWEPT_ROUNDS, Member, Status
-from zoray._core.protocol.messages import Action, Item, Kind
+from zoray._core.protocol.messages import Action, Item
 from zoray._core.protocol.state import Phase, State
+from zoray._core.records import Kind
 
 _WITNESSES = 2
 """Number of proven replicas whose digests a newcomer's is compared with."""

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from itertools import chain
 from typing import NamedTuple
 
-from zoray._core.protocol.messages import replica_owner
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.roster import Membership, ReplicaPhase
 
 SPAN_AFTER = 60.0

@@ -14,7 +14,7 @@ from enum import Enum
 from itertools import chain
 
 from zoray._core.protocol.machine_record import FailingMachine
-from zoray._core.protocol.messages import replica_name, replica_owner
+from zoray._core.protocol.names import replica_name, replica_owner
 from zoray.errors import shorten
 
 NODE_LABEL = "zoray.io/node"

@@ -11,8 +11,8 @@ from collections import defaultdict
 from statistics import median_low
 
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
-from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.state import State
+from zoray._core.records import Kind
 
 SETTLED = 3
 """Number of passes after which a replica's speed is known. The first one warms it up."""

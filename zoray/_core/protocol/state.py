@@ -15,9 +15,9 @@ from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.member import Member as Member
 from zoray._core.protocol.member import Status
-from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
+from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Payload
 from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.records import PassResult, Step
+from zoray._core.records import Kind, PassResult, Step
 
 _T = TypeVar("_T")
 

@@ -26,13 +26,14 @@ from zoray._core.protocol.failures import handle_failure
 from zoray._core.protocol.growth import note_loss
 from zoray._core.protocol.guests import guest_sent_nonfinite_metrics, has_stand_in, round_trip_of, trusted
 from zoray._core.protocol.member import Member
-from zoray._core.protocol.messages import Action, DigestValue, Event, Kind, Release, Warn, replica_owner
+from zoray._core.protocol.messages import Action, DigestValue, Event, Release, Warn
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.opening import has_newcomers, open_step
 from zoray._core.protocol.pairing import deferred_vote, take_vote
 from zoray._core.protocol.state import Phase, Result, State
 from zoray._core.protocol.stopping import check_before_stop, leave_stragglers, stop
 from zoray._core.protocol.suspects import follow_silence, stranded_slices
-from zoray._core.records import PassesLost, PassResult
+from zoray._core.records import Kind, PassesLost, PassResult
 
 _REVIEWS = 16
 """A review is due when the events since the last one are 1 in this many of the replicas and queued items."""

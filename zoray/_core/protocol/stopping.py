@@ -13,11 +13,11 @@ from zoray._core.protocol.checks import check_passes, missed_by_check
 from zoray._core.protocol.decide import drop_lost
 from zoray._core.protocol.disputes import dispute
 from zoray._core.protocol.member import Status
-from zoray._core.protocol.messages import Action, Finish, Item, Kind, Rewind, Warn
+from zoray._core.protocol.messages import Action, Finish, Item, Rewind, Warn
 from zoray._core.protocol.opening import set_out_work
 from zoray._core.protocol.pairing import independence, voters
 from zoray._core.protocol.state import Phase, State
-from zoray._core.records import PassesLost
+from zoray._core.records import Kind, PassesLost
 
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot, whose storage may hang, and at least for its check."""

@@ -15,9 +15,9 @@ from zoray._core.protocol.assign import queue_again
 from zoray._core.protocol.growth import note_loss
 from zoray._core.protocol.member import Status
 from zoray._core.protocol.membership import LONG_SILENCE
-from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.messages import Item
 from zoray._core.protocol.state import State
-from zoray._core.records import EncodedGradient, PassResult, SplitSketches
+from zoray._core.records import EncodedGradient, Kind, PassResult, SplitSketches
 
 
 def follow_silence(state: State, names: Iterable[str], now: float) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from zoray._core.protocol.member import MOST_SWEPT_ROUNDS, Member
-from zoray._core.protocol.messages import Kind
+from zoray._core.records import Kind
 
 _MOST_PASSES = 8
 """Passes for each process beyond which a batch does not grow for the sake of speeds or pipelines."""

@@ -34,8 +34,8 @@ from dataclasses import replace
 from zoray._core.evaluation import NO_CLASS, Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
 from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
-from zoray._core.records import EncodedGradient, PassResult
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Reply
+from zoray._core.records import EncodedGradient, Kind, PassResult
 from zoray.errors import RunError
 
 _ITEM = struct.Struct("<BII")

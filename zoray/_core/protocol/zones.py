@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from zoray._core.protocol.messages import replica_owner
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.room import Room
 from zoray._core.protocol.roster import Membership, ReplicaPhase
 

@@ -26,8 +26,10 @@ from zoray._core.ledger.header import Header
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.member import THROUGH_RAY, RoundTrip
 from zoray._core.protocol.membership import Membership, NodesSeen
-from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.messages import Failed, Item, Reply
+from zoray._core.protocol.names import replica_owner
 from zoray._core.protocol.wire import decode_replies, encode_request, items_of
+from zoray._core.records import Kind
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.system.progress import share_in

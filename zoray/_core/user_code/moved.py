@@ -77,10 +77,12 @@ def _is_ours(module: str) -> bool:
 
 
 def _home_of(module: str, name: str) -> str | None:
-    """Return `zoray` for a public name. Otherwise return the one module that defines it, in a file of the old name."""
-    if name in dir(import_module("zoray")):
-        return "zoray"
+    """Return the module that offers a public name, or else the one that defines it. Its file's name breaks a tie."""
+    for public in ("zoray", "zoray.rewards"):
+        if name in dir(import_module(public)):
+            return public
     definition = re.compile(rf"^(class|def) {re.escape(name)}\b", re.MULTILINE)
-    files = (file for package in _PACKAGES for file in (_ROOT / package).rglob(f"{module.rpartition('.')[2]}.py"))
+    files = (file for package in _PACKAGES for file in (_ROOT / package).rglob("*.py"))
     homes = [file for file in files if definition.search(file.read_text("utf-8"))]
+    homes = [file for file in homes if file.stem == module.rpartition(".")[2]] or homes
     return ".".join(homes[0].relative_to(_ROOT).with_suffix("").parts) if len(homes) == 1 else None
