@@ -95,7 +95,7 @@ newest: .venv/.stamp ## tests with the newest Python and versions that pyproject
 	.ci/newest $(EXTRAS)
 	$(NEWEST) -m "not (slow or release or gpu)" tests/integration tests/unit
 	$(NEWEST) -m "(slow or release) and not gpu" tests/integration/test_command.py tests/compatibility/test_releases.py \
-		$(foreach name,$(TIED_TO_LIBRARIES),tests/unit/*/test_$(name).py)
+		$(foreach name,$(TIED_TO_LIBRARIES),$(shell find tests/unit -name test_$(name).py))
 
 vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/
 
@@ -109,7 +109,7 @@ vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vll
 
 test-vllm: .venv/.stamp vllm ## SPSA and policy gradients through the real vLLM for CPUs
 	$(PYTEST) --timeout 1200 -k vllm tests/integration/test_rewards.py tests/integration/test_episodes.py \
-		tests/unit/launch/test_serve.py tests/unit/engines/test_quantized.py
+		tests/unit/launch/serving/test_serve.py tests/unit/step/engines/test_quantized.py
 
 cluster: .venv/.stamp ## only the tests with several Ray nodes, the job server and the autoscaler
 	$(PYTEST) tests/cluster

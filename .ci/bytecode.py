@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from ray.dashboard.utils import DashboardAgentModule, get_all_modules
 
-from actors._internal.worker.fork_server import LIBRARIES
+from actors.replica.fork_server import LIBRARIES
 
-OF_COMMAND = ("launch.cli", "launch._internal.training.repeat", "actors._internal.supervision.supervisor")
+OF_COMMAND = ("launch.cli", "launch.training.repeat", "actors.coordinator.supervision.supervisor")
 
 logging.disable(logging.WARNING)
 for name in (*OF_COMMAND, *LIBRARIES, "ray.dashboard.agent", "ray.scripts.scripts"):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGES = ("zoray", "actors", "launch")
-ALLOWED = ("zoray/_core/system/deleting.py", "zoray/_core/system/file_clients.py")
+ALLOWED = ("zoray/system/deleting.py", "zoray/system/file_clients.py")
 METHODS = {"unlink", "rmdir", "rmtree", "rm", "rm_file", "delete_file", "delete_dir", "delete_dir_contents"}
 
 

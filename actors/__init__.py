@@ -1,29 +1,29 @@
-"""The Ray actors of a run: one `coordinator`, and the `replica`s that it commands. Their parts are in `_internal/`.
+"""The Ray actors of a run: one `coordinator`, and the `replica`s that it commands.
 
 A replica is a copy of the model that runs *passes* (micro-batches). The coordinator assigns the passes, and combines
 their results into a *commit*, the update that every replica applies.
 
-To follow one step from `zoray train` to its commit, read in this order. A path without a package is in `_internal/`.
+To follow one step from `zoray train` to its commit, read in this order. A path without a package is in this one.
 
 Down, from the command to the model:
 
-1. `launch._internal.training.train` makes the run's folder, and `supervision/supervisor.py` keeps a coordinator alive.
-2. `actors.coordinator` is the training loop. Its state machine (`zoray._core.protocol`) says who runs which pass.
-3. `cluster/fleet.py` sends the request, as bytes, through the replica's `Link` (`zoray._core.transport.base`). On Ray
+1. `launch.training.train` makes the run's folder, and `supervision/supervisor.py` keeps a coordinator alive.
+2. `actors.coordinator.coordinator` is the training loop. `actors.protocol` says who runs which pass.
+3. `cluster/fleet.py` sends the request, as bytes, through the replica's `Link` (`actors.transport.base`). On Ray
    that is `cluster/processes.py`, and for a guest (a machine outside the cluster) `guests/link.py`.
-4. `cluster/server.py` receives the request. `actors.replica` applies the commits that came with it, and lets its
-   `Worker` (`zoray._core.step`) compute and encode the pass's gradient.
+4. `cluster/server.py` receives the request. `actors.replica.actor` applies the commits that came with it, and lets its
+   `Worker` (`zoray.step.step`) compute and encode the pass's gradient.
 
 Up, from the gradient to the disk:
 
-5. The reply (`zoray._core.protocol.wire`) becomes an event in the coordinator's loop.
-6. After the step's last reply, the `Committer` (`zoray._core.step`) makes the commit, in a thread. Large gradients stay
+5. The reply (`actors.protocol.wire`) becomes an event in the coordinator's loop.
+6. After the step's last reply, the `Committer` (`zoray.step.step`) makes the commit, in a thread. Large gradients stay
    in Ray's object store (`cluster/objects.py`), where reducer processes, the *summers*, add them
-   (`zoray._core.transport.split_sum`).
-7. The coordinator appends the commit to the ledger (`zoray._core.ledger.log`), and `reporting/journal.py` logs the
+   (`actors.transport.split_sum`).
+7. The coordinator appends the commit to the ledger (`zoray.ledger.log`), and `reporting/journal.py` logs the
    step.
 
 docs/design.md follows the stages inside a `Worker` and a `Committer`.
-To follow a replica from its start to its first pass, read `zoray._core.transport.records` and `cluster/handshake.py`.
+To follow a replica from its start to its first pass, read `actors.transport.records` and `cluster/handshake.py`.
 To follow a guest, begin with `joining/life.py`.
 """

@@ -24,11 +24,11 @@ from benchmarks.support.commands import train_on_rewards
 from benchmarks.support.common import MODEL, commit, machine
 from benchmarks.support.figures import Figure
 from benchmarks.support.long_work import WORK, passages, write_run
-from zoray._core.models.source import find
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema.replica_keys import SourceKeys
-from zoray._core.system.devices import best_dtype
 from zoray.errors import ZorayError
+from zoray.model.weights.source import find
+from zoray.run.folder import RunFolder
+from zoray.schema.replica_keys import SourceKeys
+from zoray.system.devices import best_dtype
 
 COMMAND_ROWS = 300
 

@@ -90,8 +90,8 @@ _HEAD = """# Python API
 `zoray.train` [starts a run from a program](python.md). It returns a `zoray.Run`.
 
 The rest of the package needs no Ray. `zoray.train_steps` trains any PyTorch model in your process, with the arithmetic
-of a cluster. A *pass* is a micro-batch, and a *slope* a projected gradient. Use the names of this page: what lies in
-`zoray/_core/` is private.
+of a cluster. A *pass* is a micro-batch, and a *slope* a projected gradient. Use the names of this page: all others are
+private.
 
 This is a whole trainer, [plain.py](plain.py):
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from zoray._core.schema import RunConfig
-from zoray._core.schema.conflicts import CONFLICTS
-from zoray._core.schema.features import Feature
+from zoray.schema import RunConfig
+from zoray.schema.conflicts import CONFLICTS
+from zoray.schema.features import Feature
 
 _HEAD = """
 ## What combines

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zoray._core.config.differences import DIFFERENCES
+from zoray.run_file.differences import DIFFERENCES
 
 PAGE = Path(__file__).with_name("trl.md")
 

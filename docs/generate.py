@@ -15,7 +15,7 @@ PAGES: dict[Path, Callable[[], str]] = {
     _DOCS / "configuration.md": configuration.markdown,
     differences.PAGE: differences.markdown,
     _DOCS / "metrics.md": metrics.markdown,
-    _DOCS.parent / "launch" / "_internal" / "program" / "keys.py": keys.source,
+    _DOCS.parent / "launch" / "program" / "keys.py": keys.source,
 }
 """What makes the text of each page."""
 

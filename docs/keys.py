@@ -1,4 +1,4 @@
-"""`launch/_internal/program/keys.py`, generated from the schema. Editors complete `zoray.train`'s keys from it."""
+"""`launch/program/keys.py`, generated from the schema. Editors complete `zoray.train`'s keys from it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from zoray._core.lookup.registry import TASKS
-from zoray._core.schema.run import RunConfig
+from zoray.schema.run import RunConfig
+from zoray.system.registry import TASKS
 
 _HEAD = '''"""The keys of `zoray.train`, for editors and type checkers. `make docs` generates this file."""
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ruamel.yaml import YAML
 
-from actors._internal.reporting.metrics import Declared, exported
+from actors.metrics.metrics import Declared, exported
 
 _RULES = Path(__file__).parents[1] / "k8s" / "monitoring" / "rules.yaml"
 

@@ -11,11 +11,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from zoray._core.config.load import from_document
-from zoray._core.config.recipe_choice import RECIPES
-from zoray._core.config.yaml12 import Document, in_yaml
-from zoray._core.schema import RunConfig
-from zoray._core.schema.defaults import unused_keys
+from zoray.run_file.load import from_document
+from zoray.run_file.recipe_choice import RECIPES
+from zoray.run_file.yaml12 import Document, in_yaml
+from zoray.schema import RunConfig
+from zoray.schema.defaults import unused_keys
 
 _Keys = dict[str, Any]
 

@@ -18,7 +18,7 @@ from grafana_foundation_sdk.models import common as styles
 from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
-from actors._internal.reporting.metrics import METRICS
+from actors.metrics.metrics import METRICS
 
 FOLDER = Path(__file__).parent / "monitoring"
 DESCRIPTIONS = Path(__file__).with_name("panels.toml")

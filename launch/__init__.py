@@ -1,1 +1,1 @@
-"""How users reach Zoray: `cli` is the command line, and `control` the Python call. `_internal/` does their work."""
+"""How users reach Zoray: `cli` is the command line, and `control` the Python call."""

@@ -1,4 +1,4 @@
-"""The command `zoray`: gathers the commands of `launch._internal.commands`, and turns errors into exit statuses."""
+"""The command `zoray`: gathers the commands of `launch.commands`, and turns errors into exit statuses."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from launch._internal.commands import job
-from launch._internal.commands.cluster import logs, render, submit, upload
-from launch._internal.commands.prepare import doctor, init, keygen, plan, preview, tune
-from launch._internal.commands.results import (
+from launch.commands import job
+from launch.commands.cluster import logs, render, submit, upload
+from launch.commands.prepare import doctor, init, keygen, plan, preview, tune
+from launch.commands.results import (
     answers,
     compact,
     copy,
@@ -26,12 +26,12 @@ from launch._internal.commands.results import (
     serve,
     verify,
 )
-from launch._internal.commands.train import join, resume, scale, stop, train
-from launch._internal.commands.watch import ledger, listing, monitor, plot, status, watch
-from launch._internal.kubernetes import pod_commands
-from launch._internal.terminal.console import print_warnings_once
-from zoray._core import __version__
+from launch.commands.train import join, resume, scale, stop, train
+from launch.commands.watch import ledger, listing, monitor, plot, status, watch
+from launch.kubernetes import pod_commands
+from launch.terminal.console import print_warnings_once
 from zoray.errors import ZorayError
+from zoray.system.release import __version__
 
 _PANELS: dict[str, list[Callable[..., None]]] = {
     "Prepare a run": [init, preview, plan, doctor, tune, keygen],

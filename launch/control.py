@@ -12,20 +12,20 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
-from actors._internal.reporting.status import RunStatus
-from actors._internal.supervision.kubernetes_job import how_to_continue
-from launch._internal.program import calls
-from launch._internal.program.keys import RunKeys
-from launch._internal.program.records import full_status, history
-from launch._internal.stored.summary import stored_status
-from launch._internal.watching.client import RunClient
-from zoray._core.run.folder import RunFolder
+from actors.coordinator.supervision.kubernetes_job import how_to_continue
+from actors.metrics.status import RunStatus
+from launch.program import calls
+from launch.program.keys import RunKeys
+from launch.program.records import full_status, history
+from launch.stored.summary import stored_status
+from launch.watching.client import RunClient
 from zoray.errors import RunError
+from zoray.run.folder import RunFolder
 
 if TYPE_CHECKING:
     import pyarrow
 
-    from launch._internal.program.kept import KeptChild
+    from launch.program.kept import KeptChild
 
 __all__ = ["Run"]  # a program's `import *` must not hide Python's `open`
 
@@ -76,7 +76,7 @@ class Run:
 
     @cached_property
     def _kept(self) -> KeptChild:
-        from launch._internal.program.kept import KeptChild  # every command that looks at a run imports this module
+        from launch.program.kept import KeptChild  # every command that looks at a run imports this module
 
         return KeptChild()
 
@@ -325,7 +325,7 @@ class Run:
             >>> [type(completion) for completion in completions]
             [<class 'str'>, <class 'str'>]
         """
-        from launch._internal.program.rows import plain
+        from launch.program.rows import plain
 
         given = [prompts] if isinstance(prompts, str) else plain(list(prompts))
         is_chat = bool(given) and isinstance(given[0], Mapping)

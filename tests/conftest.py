@@ -67,7 +67,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Start the one fork server of all commands and replicas, on Linux. The workers of pytest-xdist find it."""
-    from actors._internal.worker.fork_server import server_for_children
+    from actors.replica.fork_server import server_for_children
 
     config.pluginmanager.register(sampling)
     if not config.getoption("--fresh-workers"):
@@ -156,7 +156,7 @@ def s3_server() -> Iterator[str]:
 @pytest.fixture
 def one_race(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each lock tests its bucket with one race of two uploads, not with many. For tests of other things."""
-    monkeypatch.setattr("zoray._core.store.objects._RACES", 1)
+    monkeypatch.setattr("zoray.ledger.store.objects._RACES", 1)
 
 
 @pytest.fixture

@@ -10,54 +10,54 @@ from importlib import import_module
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
-from zoray._core import __version__
+from zoray.system.release import __version__
 
 if TYPE_CHECKING:
     from launch.control import Run as Run
     from launch.control import open as open
     from launch.control import train as train
-    from zoray._core.data.base import Task as Task
-    from zoray._core.data.encoders.base import Encoder as Encoder
-    from zoray._core.evaluation import Metric as Metric
-    from zoray._core.forward.loss import RowLosses as RowLosses
-    from zoray._core.gradients.losses import Loss as Loss
-    from zoray._core.gradients.losses import PassLoss as PassLoss
-    from zoray._core.ledger.commits import Commit as Commit
-    from zoray._core.ledger.commits import Pace as Pace
-    from zoray._core.ledger.log import Ledger as Ledger
-    from zoray._core.methods.probes import ProbeResult as ProbeResult
-    from zoray._core.methods.probes import commit as commit
-    from zoray._core.optimizers.adamw import AdamW as AdamW
-    from zoray._core.optimizers.adamw import SlopeOptimizer as SlopeOptimizer
-    from zoray._core.optimizers.muon import Muon as Muon
-    from zoray._core.replica import Replica as Replica
-    from zoray._core.schema.section import key as key
-    from zoray._core.schema.tasks.base import TaskSection as TaskSection
-    from zoray._core.step import train_steps as train_steps
-    from zoray._core.update import exact as exact
+    from zoray.data.base import Task as Task
+    from zoray.data.encoders.base import Encoder as Encoder
     from zoray.errors import ZorayError as ZorayError
+    from zoray.ledger.commits import Commit as Commit
+    from zoray.ledger.commits import Pace as Pace
+    from zoray.ledger.evaluation import Metric as Metric
+    from zoray.ledger.log import Ledger as Ledger
+    from zoray.model.forward.loss import RowLosses as RowLosses
+    from zoray.model.replica import Replica as Replica
+    from zoray.schema.section import key as key
+    from zoray.schema.tasks.base import TaskSection as TaskSection
+    from zoray.spsa.methods.probes import ProbeResult as ProbeResult
+    from zoray.spsa.methods.probes import commit as commit
+    from zoray.spsa.update import exact as exact
+    from zoray.step.gradients.losses import Loss as Loss
+    from zoray.step.gradients.losses import PassLoss as PassLoss
+    from zoray.step.optimizers.adamw import AdamW as AdamW
+    from zoray.step.optimizers.adamw import SlopeOptimizer as SlopeOptimizer
+    from zoray.step.optimizers.muon import Muon as Muon
+    from zoray.step.step import train_steps as train_steps
 
 _HOMES = {
-    "AdamW": "zoray._core.optimizers.adamw:AdamW",
-    "Commit": "zoray._core.ledger.commits:Commit",
-    "Encoder": "zoray._core.data.encoders.base:Encoder",
-    "Ledger": "zoray._core.ledger.log:Ledger",
-    "Loss": "zoray._core.gradients.losses:Loss",
-    "Metric": "zoray._core.evaluation:Metric",
-    "Muon": "zoray._core.optimizers.muon:Muon",
-    "Pace": "zoray._core.ledger.commits:Pace",
-    "PassLoss": "zoray._core.gradients.losses:PassLoss",
-    "ProbeResult": "zoray._core.methods.probes:ProbeResult",
-    "Replica": "zoray._core.replica:Replica",
-    "RowLosses": "zoray._core.forward.loss:RowLosses",
-    "SlopeOptimizer": "zoray._core.optimizers.adamw:SlopeOptimizer",
-    "Task": "zoray._core.data.base:Task",
-    "TaskSection": "zoray._core.schema.tasks.base:TaskSection",
+    "AdamW": "zoray.step.optimizers.adamw:AdamW",
+    "Commit": "zoray.ledger.commits:Commit",
+    "Encoder": "zoray.data.encoders.base:Encoder",
+    "Ledger": "zoray.ledger.log:Ledger",
+    "Loss": "zoray.step.gradients.losses:Loss",
+    "Metric": "zoray.ledger.evaluation:Metric",
+    "Muon": "zoray.step.optimizers.muon:Muon",
+    "Pace": "zoray.ledger.commits:Pace",
+    "PassLoss": "zoray.step.gradients.losses:PassLoss",
+    "ProbeResult": "zoray.spsa.methods.probes:ProbeResult",
+    "Replica": "zoray.model.replica:Replica",
+    "RowLosses": "zoray.model.forward.loss:RowLosses",
+    "SlopeOptimizer": "zoray.step.optimizers.adamw:SlopeOptimizer",
+    "Task": "zoray.data.base:Task",
+    "TaskSection": "zoray.schema.tasks.base:TaskSection",
     "ZorayError": "zoray.errors:ZorayError",
-    "commit": "zoray._core.methods.probes:commit",
-    "exact": "zoray._core.update.exact:",
-    "key": "zoray._core.schema.section:key",
-    "train_steps": "zoray._core.step:train_steps",
+    "commit": "zoray.spsa.methods.probes:commit",
+    "exact": "zoray.spsa.update.exact:",
+    "key": "zoray.schema.section:key",
+    "train_steps": "zoray.step.step:train_steps",
 }
 
 _OF_LAUNCH = {"Run": "launch.control:Run", "open": "launch.control:open", "train": "launch.control:train"}

@@ -6,11 +6,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from zoray._core.config.load import RunFile, from_document
-from zoray._core.config.load import load as load_run_file
-from zoray._core.run.upgrade import todays_config
-from zoray._core.schema import RunConfig
-from zoray._core.store import open_store
+from zoray.ledger.store import open_store
+from zoray.run.upgrade import todays_config
+from zoray.run_file.load import RunFile, from_document
+from zoray.run_file.load import load as load_run_file
+from zoray.schema import RunConfig
 
 __all__ = ["RunConfig", "RunFile", "load"]
 

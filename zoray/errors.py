@@ -11,8 +11,8 @@ import re
 import traceback
 from typing import Any, ClassVar, Self
 
-from zoray._masking import mask_addresses
-from zoray._upload_names import with_submitted_names
+from zoray.masking import mask_addresses
+from zoray.upload_names import with_submitted_names
 
 
 class ZorayError(Exception):

@@ -22,7 +22,7 @@ _ROOT = str(Path(__file__).absolute().parents[1])
 
 
 class OwnProcess:
-    """A base class whose unpickling imports this module: see `actors._internal.cluster.remote`."""
+    """A base class whose unpickling imports this module: see `actors.cluster.remote`."""
 
 
 def require_own_packages() -> None:

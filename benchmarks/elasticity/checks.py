@@ -18,17 +18,17 @@ from pathlib import Path
 
 import torch
 
+from actors.coordinator.settings import protocol_settings
+from actors.protocol import messages as m
+from actors.protocol.opening import initial_state
+from actors.protocol.state import Settings
+from actors.protocol.state_machine import transition
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings
-from zoray._core.protocol.state_machine import transition
-from zoray._core.recipe import plain_recipe
-from zoray._core.run.coordination import protocol_settings
-from zoray._core.step import Committer
+from zoray.run_file.load import load
+from zoray.step.recipe import plain_recipe
+from zoray.step.step import Committer
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 

@@ -24,23 +24,23 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from actors._internal.reporting.status import Progress
+from actors.metrics.status import Progress
 from benchmarks.speed.host_time import SHAPES
 from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import TASKS
-from launch._internal.runtime.speedup import Fleet, gain_lines
+from launch.runtime.speedup import Fleet, gain_lines
 from tests.support.large_model import write_llama_8b
 from tests.support.simulation.fleets import used_of_spot_hour
 from tests.support.simulation.timed import TimedSimulation, Times
-from zoray._core.config.load import RunFile
-from zoray._core.data.load import load_task
-from zoray._core.loading.pass_cost import pass_seconds
-from zoray._core.loading.shapes import rough_shapes
-from zoray._core.loading.step_cost import GPUS
-from zoray._core.models.source import load_tokenizer
-from zoray._core.recipe import make_recipe
-from zoray._core.schema import RunConfig
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import RunFile
+from zoray.schema import RunConfig
+from zoray.step.loading.pass_cost import pass_seconds
+from zoray.step.loading.shapes import rough_shapes
+from zoray.step.loading.step_cost import GPUS
+from zoray.step.recipe import make_recipe
 
 EPOCH = 468
 """Steps that read GSM8K's 7,473 training rows."""

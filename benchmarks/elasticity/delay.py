@@ -38,9 +38,9 @@ from benchmarks.support import learning_tasks
 from benchmarks.support.common import ALL_HELD_OUT, MODEL, ROOT
 from benchmarks.support.figures import Figure, current_origin, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import RunFile, load
-from zoray._core.evaluation import Evaluation
-from zoray._core.schema import RunConfig
+from zoray.ledger.evaluation import Evaluation
+from zoray.run_file.load import RunFile, load
+from zoray.schema import RunConfig
 
 _MINILM = ["model=sentence-transformers/all-MiniLM-L6-v2", "task.kind=classification"]
 _TASKS = {

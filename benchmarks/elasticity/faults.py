@@ -26,7 +26,7 @@ from typing import Any
 import psutil
 import ray
 
-from actors._internal.cluster.pool import NAMESPACE
+from actors.cluster.pool import NAMESPACE
 from benchmarks.elasticity.scaling import SLOW_LOSS
 from benchmarks.support.commands import ROOT, rows, zoray
 from benchmarks.support.common import SUPPORT, small_run
@@ -35,7 +35,7 @@ from benchmarks.support.liar import corrupt
 from benchmarks.support.raylets import Job, Raylets
 from benchmarks.support.timeline import draw, speeds
 from launch.control import Run
-from zoray._core.ledger.log import Ledger
+from zoray.ledger.log import Ledger
 
 # The default rate depends on max_steps, which the undisturbed run has less of.
 BACKPROP = ["optimizer=muon", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]

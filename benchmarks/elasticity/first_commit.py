@@ -27,12 +27,12 @@ import torch
 
 from benchmarks.support.common import ROOT
 from benchmarks.support.figures import Figure, paired, record
-from zoray._core.config.load import RunFile
-from zoray._core.data.load import load_task
-from zoray._core.loading.load import load_model
-from zoray._core.memory.blocks import transformer_blocks
-from zoray._core.models.source import load_tokenizer
-from zoray._core.run.folder import RunFolder
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import RunFile
+from zoray.shards.blocks import transformer_blocks
+from zoray.step.loading.load import load_model
 
 CONFIG = ROOT / "configs" / "zero3.yaml"
 

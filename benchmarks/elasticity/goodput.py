@@ -33,7 +33,7 @@ from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.raylets import Job, Raylets
 from benchmarks.support.sleeping import sleeping_replicas, train
-from launch._internal.runtime.cluster import connect
+from launch.runtime.cluster import connect
 
 SECONDS_TO_SETTLE = sized(25, 0)
 """Time for the third raylet's fork server and the standby coordinator to start. Here they share the replicas' CPUs."""

@@ -23,21 +23,21 @@ from typing import Any, NamedTuple
 
 import torch
 
-from actors._internal.reporting.noise import NoiseWindow, useful_size_after
+from actors.metrics.noise import NoiseWindow, useful_size_after
 from benchmarks.learning import reward
 from benchmarks.support import learning_tasks
 from benchmarks.support.common import SUPPORT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun, run_steps
-from zoray._core.codecs.base import Codec, WrappingCodec
-from zoray._core.config.load import load
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.commits import Pace
-from zoray._core.methods.probes import StepUpdate
-from zoray._core.pacing.pace import Extent, Pacing, Stride
-from zoray._core.records import PassResult
-from zoray._core.schema import RunConfig
-from zoray._core.step import Committer, Worker
+from zoray.ledger.commits import Pace
+from zoray.ledger.evaluation import Evaluation
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.spsa.methods.probes import StepUpdate
+from zoray.step.codecs.base import Codec, WrappingCodec
+from zoray.step.pacing.pace import Extent, Pacing, Stride
+from zoray.step.records import PassResult
+from zoray.step.step import Committer, Worker
 
 _SHORT = sized([], ["max_steps=8"])
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4", *_SHORT]

@@ -34,23 +34,23 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from actors._internal.cluster.server import ReplicaServer
-from actors._internal.guests.host import GuestHost
-from actors._internal.joining.terms import Offer, accept, on_machines
+from actors.cluster.server import ReplicaServer
+from actors.guests.host import GuestHost
+from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.protocol.wire import decode_request
+from actors.transport import records
+from actors.transport.base import Link, Transport
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
-from launch._internal.results.copy import copy
 from launch.control import Run
+from launch.joining.terms import Offer, accept, on_machines
+from launch.results.copy import copy
 from tests.support.bucket import seaweed
 from tests.support.bucket.machine import Machine
 from tests.support.bucket.proxy import Proxy, Reply, Request, serving
-from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.protocol.wire import decode_request
-from zoray._core.records import Kind
-from zoray._core.run.folder import RunFolder
-from zoray._core.transport import records
-from zoray._core.transport.base import Link, Transport
 from zoray.errors import ZorayError
+from zoray.run.folder import RunFolder
+from zoray.step.records import Kind
 
 RUNS = f"s3://{seaweed.BUCKET}/guests"
 PASS_SECONDS = sized(5.0, 1.0)
@@ -62,7 +62,7 @@ MANY = sized(32, 3)
 SLEEPING_LOSS = """
 import os
 import time
-from zoray._core.gradients.losses import Likelihood
+from zoray.step.gradients.losses import Likelihood
 
 class Sleeping(Likelihood):
     def compute(self, forward, batch):

@@ -24,8 +24,8 @@ from benchmarks.size.long_run import CONFIG
 from benchmarks.support.common import write_rows
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.raylets import Job, Raylets
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
+from zoray.run_file.yaml12 import dump_yaml
 
 EARLY = 100
 

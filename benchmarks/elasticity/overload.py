@@ -19,7 +19,7 @@ from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SpotCluster, isolate
 from benchmarks.support.spot_trainers import Zoray
 from benchmarks.support.spot_work import write_data
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 MACHINES = 3
 LOAD = 20

@@ -21,7 +21,7 @@ from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.raylets import Job
 from launch.control import Run
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 FIRST_REPLICAS = 2
 WARM_STEPS = sized(2, 1)

@@ -38,7 +38,7 @@ KEYS = [
 
 SLOW_LOSS = f"""
 import time
-from zoray._core.gradients.losses import Likelihood
+from zoray.step.gradients.losses import Likelihood
 
 class Slow(Likelihood):
     def compute(self, forward, batch):
@@ -48,8 +48,8 @@ class Slow(Likelihood):
 
 PADDED_LOSS = f"""
 import time
-from zoray._core.gradients.losses import Likelihood as Slow
-from zoray._core.step import Worker
+from zoray.step.gradients.losses import Likelihood as Slow
+from zoray.step.step import Worker
 
 def padded(self, *arguments, run_pass=Worker.run_pass):
     end = time.monotonic() + {PASS_SECONDS}

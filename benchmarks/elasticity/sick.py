@@ -20,11 +20,11 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
+from actors.protocol.tolerance import Tolerance
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, record
 from tests.support.simulation.trace import healthy_and_sick
-from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.records import PassResult
+from zoray.step.records import PassResult
 
 SPSA = ["method=curvature", "trainable=lora", "dtype=bfloat16"]
 SPSA += ["directions=100", "directions_per_pass=1", "per_direction_batch_size=1"]
@@ -40,7 +40,7 @@ def throughput() -> Figure:
 def run_passes(places: list[tuple[int, int]]) -> dict[tuple[int, int], PassResult]:
     """Return the result of each (step, pass), at the weights of step 0."""
     from tests.support.local_run import LocalRun
-    from zoray._core.config.load import load
+    from zoray.run_file.load import load
 
     with tempfile.TemporaryDirectory() as folder:
         path, *data = small_run(Path(folder))

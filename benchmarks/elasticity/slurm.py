@@ -31,7 +31,7 @@ from benchmarks.support.common import ROOT
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.namespaces import is_on_loopback, on_loopback
 from tests.support.paths import MODEL
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 RUNNING = 3
 

@@ -21,7 +21,7 @@ from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, current_origin, record
 from benchmarks.support.learning_tasks import configure
 from tests.support.local_run import LocalRun
-from zoray._core.trainables import make_trainable
+from zoray.step.trainables import make_trainable
 
 TASKS = ("trec", "e2e")
 BATCH_SIZE = 8

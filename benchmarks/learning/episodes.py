@@ -26,14 +26,14 @@ from benchmarks.support.commands import train_on_rewards, zoray
 from benchmarks.support.common import FEW_STEPS, MODEL, seconds, sized
 from benchmarks.support.episode_tools import ORDERS, brevity, find_order
 from benchmarks.support.figures import Figure, paired, record
-from launch._internal.results.stored import open_run
+from launch.results.stored import open_run
 from tests.support.local_run import LocalRun
-from zoray._core.models.generator import draw_tokens
-from zoray._core.rollouts import player
-from zoray._core.rollouts.tool_loop import ToolLoop
-from zoray._core.schema import RunConfig
-from zoray._core.system.cpus import physical_cores
-from zoray._core.system.devices import keep_freed_memory
+from zoray.model.weights.generator import draw_tokens
+from zoray.schema import RunConfig
+from zoray.step.rollouts import player
+from zoray.step.rollouts.tool_loop import ToolLoop
+from zoray.system.cpus import physical_cores
+from zoray.system.devices import keep_freed_memory
 
 SEEDS = sized((0, 1), (0,))
 PARTS = ("look-up", "trl")

@@ -35,7 +35,7 @@ from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.results import stored_figures
 from tests.support.local_run import LocalRun, run_steps
-from zoray._core.pacing.pace import Pacing
+from zoray.step.pacing.pace import Pacing
 
 TASKS = {"one-word": ("quickstart", sized(200.0, 1.0)), "people": ("people", sized(450.0, 1.0))}
 """The example of each task, and the CPU seconds of a run."""
@@ -70,7 +70,7 @@ HELD_OUT = 128
 def prepare(task: str, setting: Setting, seed: int) -> LocalRun:
     """Load and calibrate a run."""
     keys = [*setting.keys, f"seed={seed}", f"max_eval_samples={HELD_OUT}", "grow=null"]
-    with patch("zoray._core.schema.conflicts._first_conflict", return_value=None):
+    with patch("zoray.schema.conflicts._first_conflict", return_value=None):
         return LocalRun(configure(TASKS[task][0], *keys))
 
 

@@ -22,8 +22,8 @@ from benchmarks.support.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.support.common import FEW_STEPS, cpu_seconds, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.data.tasks.reward import prompt_tokens
-from zoray._core.schema import RunConfig
+from zoray.data.tasks.reward import prompt_tokens
+from zoray.schema import RunConfig
 
 PARTS = ("judge", "distill")
 SEEDS = sized((0, 1), (0,))

@@ -23,8 +23,8 @@ from benchmarks.support.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.support.common import ALL_HELD_OUT, FEW_STEPS, MODEL, SUPPORT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 STEPS = {"polite": 40, "gsm8k": 20}
 BATCH_SIZE = 8

@@ -24,10 +24,10 @@ import torch
 from benchmarks.support.common import ALL_HELD_OUT, ROOT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.forward.batch import Batch, join_batches
-from zoray._core.privacy.key import make_key
-from zoray._core.schema import RunConfig
+from zoray.model.forward.batch import Batch, join_batches
+from zoray.privacy.key import make_key
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 KEYS = sized(3, 2)
 

@@ -29,13 +29,13 @@ import torch
 from benchmarks.support.commands import load_adapter, trl_adapter, zoray
 from benchmarks.support.common import FEW_STEPS, ROOT, cpu_seconds, seconds, sized
 from benchmarks.support.figures import Figure, compared, record
-from launch._internal.results.stored import open_run
+from launch.results.stored import open_run
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import dump, load
-from zoray._core.data.tasks.reward import prompt_tokens, prompts_and_cells
-from zoray._core.evaluation import Evaluation
-from zoray._core.rollouts.row_cache import RowCache
-from zoray._core.schema import RunConfig
+from zoray.data.tasks.reward import prompt_tokens, prompts_and_cells
+from zoray.ledger.evaluation import Evaluation
+from zoray.run_file.load import dump, load
+from zoray.schema import RunConfig
+from zoray.step.rollouts.row_cache import RowCache
 
 SEEDS = sized((0, 1, 2), (0, 1))
 FIRST_STEPS = sized(16, 2)

@@ -31,15 +31,15 @@ import torch
 from benchmarks.support.common import MODEL, SUPPORT, commit, peak_memory, reset_peak_memory
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.forward.batch import join_batches
-from zoray._core.loading.load import load_model, make_batches
-from zoray._core.models.checkpoint import align, load_checkpoint
-from zoray._core.models.quiet import quiet
-from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import RunConfig
-from zoray._core.system.devices import trim_heap
+from zoray.data.load import load_task
+from zoray.model.forward.batch import join_batches
+from zoray.model.weights.checkpoint import align, load_checkpoint
+from zoray.model.weights.quiet import quiet
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.step.loading.load import load_model, make_batches
+from zoray.system.devices import trim_heap
 
 RANK = 8
 """LoRA's rank. On E2E it learns more than the default of 2, and it has more weights than the model has scales."""

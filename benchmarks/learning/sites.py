@@ -20,7 +20,7 @@ import yaml
 from benchmarks.support.common import ALL_HELD_OUT, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
+from zoray.run_file.load import load
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLASSES = {"a": (0, 1), "b": (2, 3), "c": (4, 5)}

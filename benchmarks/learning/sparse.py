@@ -19,7 +19,7 @@ from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import lora_steps
 from tests.support.local_run import LocalRun
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
 
 STEPS = sized(30, 3)
 BATCH_SIZE = 4

@@ -26,11 +26,11 @@ import psutil
 
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, paired, record
-from launch._internal.results.copy import copy
+from launch.results.copy import copy
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Proxy, Reply, Request, serving
-from zoray._core.ledger.commits import make_commit
-from zoray._core.run.folder import RunFolder
+from zoray.ledger.commits import make_commit
+from zoray.run.folder import RunFolder
 
 RUNS = f"s3://{seaweed.BUCKET}/benchmark"
 STEPS = sized(16, 3)
@@ -40,7 +40,7 @@ LENGTHS = sized((10_000, 100_000), (20, 200))
 
 SLOW_LOSS = """
 import time
-from zoray._core.gradients.losses import Likelihood
+from zoray.step.gradients.losses import Likelihood
 
 class Slow(Likelihood):
     def compute(self, forward, batch):

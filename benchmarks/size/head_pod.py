@@ -35,7 +35,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from benchmarks.support.common import MODEL, ROOT
 from benchmarks.support.figures import Figure, record
-from launch._internal.kubernetes.templates import amount
+from launch.kubernetes.templates import amount
 from tests.kubernetes.cluster import WORK, Cluster, obstacle, running_cluster, wait_for
 from tests.kubernetes.kuberay import RAY_CLUSTERS, head_with_autoscaler, pod_of
 from tests.support.large_model import LLAMA_8B, write_llama_8b

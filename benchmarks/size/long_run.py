@@ -19,8 +19,8 @@ from pathlib import Path
 
 from benchmarks.support.common import ROOT, seconds
 from benchmarks.support.figures import Figure, compared, paired, record
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
+from zoray.run_file.yaml12 import dump_yaml
 
 ZORAY = [sys.executable, "-m", "zoray"]
 CONFIG = {

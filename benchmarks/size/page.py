@@ -29,13 +29,13 @@ from benchmarks.support.common import ROOT, sized, small_run
 from benchmarks.support.dashboards import empty_panels
 from benchmarks.support.figures import Figure, record, repeated
 from benchmarks.support.raylets import Job
-from launch._internal.watching.page_server import serving
-from launch._internal.watching.pages import Pages
 from launch.control import Run
+from launch.watching.page_server import serving
+from launch.watching.pages import Pages
 from tests.support import prometheus
 from tests.support.browser import chromium, opened
-from zoray._core.config.load import load
-from zoray._core.run.folder import RunFolder, table_name
+from zoray.run.folder import RunFolder, table_name
+from zoray.run_file.load import load
 
 STEPS = sized(100_000, 3000)
 REPLICAS = 256

@@ -71,7 +71,7 @@ EXPERTS: dict[str, tuple[str, dict[str, Any]]] = {
 
 def configuration(model: str, case: str) -> Any:
     """The run's configuration."""
-    from zoray._core.schema import RunConfig
+    from zoray.schema import RunConfig
 
     keys = dict((CASES | LONG_CASES)[case])
     if case in CASES and "method" not in keys:
@@ -85,9 +85,9 @@ def run_replica(model: str, case: str, rank: int, world: str) -> None:
     import torch
     from torch import distributed
 
-    from zoray._core.ledger.commits import make_commit
-    from zoray._core.loading.load import load_placed
-    from zoray._core.replica import Replica
+    from zoray.ledger.commits import make_commit
+    from zoray.model.replica import Replica
+    from zoray.step.loading.load import load_placed
 
     torch.set_num_threads(1)
     config = configuration(model, case)
@@ -116,8 +116,8 @@ def run_backward(config: Any, model: Any, memory: Any) -> None:
     """Prepare the stages as a run does, and make the message of a pass with the longest row."""
     import torch
 
-    from zoray._core.loading.load import make_replica
-    from zoray._core.recipe import make_recipe
+    from zoray.step.loading.load import make_replica
+    from zoray.step.recipe import make_recipe
 
     def row(length: int) -> dict[str, torch.Tensor]:
         ids = torch.randint(3, model.config.vocab_size, (1, length))
@@ -167,8 +167,8 @@ def anonymous_memory(pid: int) -> float:
 
 def compare(model: str, case: str) -> Figure:
     """Plan and measure a case."""
-    from zoray._core.loading.dry_run import dry_run
-    from zoray._core.loading.memory_plan import needs
+    from zoray.step.loading.dry_run import dry_run
+    from zoray.step.loading.memory_plan import needs
 
     config = configuration(model, case)
     planned = sum(needs(config, dry_run(config)).host.values()) / 2**20

@@ -2,7 +2,7 @@
 
     OMP_NUM_THREADS=1 python -m benchmarks.size.summing
 
-This is the sum with one summer, in the coordinator. `benchmarks.size.summers` measures it split among machines.
+This is the sum with one summer, in the coordinator. `benchmarks.size.reducers` measures it split among machines.
 It runs the wire format, the state machine and its computations without Ray, up to the commit with its pace and hash.
 After the last pass remain its addition, the rotation and rounding of the sum, and SHA-256, on up to 8 threads.
 """
@@ -16,21 +16,21 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
+from actors.protocol import messages
+from actors.protocol.opening import initial_state
+from actors.protocol.state import Settings
+from actors.protocol.state_machine import transition
+from actors.protocol.wire import decode_reply, encode_reply
 from benchmarks.support.common import cpu_seconds, seconds
 from benchmarks.support.figures import Figure, record
-from zoray._core.codecs.rounding import Rounding
-from zoray._core.ledger.commits import SLOPE_BLOCK, Commit
-from zoray._core.ledger.log import Ledger
-from zoray._core.optimizers.adamw import AdamW
-from zoray._core.pacing.pace import Pacing
-from zoray._core.protocol import messages
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings
-from zoray._core.protocol.state_machine import transition
-from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.recipe import plain_recipe
-from zoray._core.records import EncodedGradient, Kind, PassResult
-from zoray._core.step import Committer
+from zoray.ledger.commits import SLOPE_BLOCK, Commit
+from zoray.ledger.log import Ledger
+from zoray.step.codecs.rounding import Rounding
+from zoray.step.optimizers.adamw import AdamW
+from zoray.step.pacing.pace import Pacing
+from zoray.step.recipe import plain_recipe
+from zoray.step.records import EncodedGradient, Kind, PassResult
+from zoray.step.step import Committer
 
 PASSES = 64
 

@@ -16,19 +16,19 @@ from typing import Any
 
 import ray
 
-from actors._internal.cluster.pool import CALL_OPTIONS, ReplicaPool
-from actors.coordinator import Coordinator
+from actors.cluster.pool import CALL_OPTIONS, ReplicaPool
+from actors.coordinator.coordinator import Coordinator
+from actors.protocol.messages import DigestValue, Item, Reply, StepRecord
+from actors.protocol.wire import decode_request, encode_reply, encode_request
+from actors.transport.records import HandshakeReply, Join, is_record, read_request, write_reply
 from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, compared, record
-from launch._internal.runtime.cluster import connect
+from launch.runtime.cluster import connect
 from zoray import __version__
-from zoray._core.protocol.messages import DigestValue, Item, Reply, StepRecord
-from zoray._core.protocol.wire import decode_request, encode_reply, encode_request
-from zoray._core.records import Kind, PassResult
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import Identity, _config_digest, code_digest
-from zoray._core.schema import RunConfig
-from zoray._core.transport.records import HandshakeReply, Join, is_record, read_request, write_reply
+from zoray.run.folder import RunFolder
+from zoray.run.identity import Identity, _config_digest, code_digest
+from zoray.schema import RunConfig
+from zoray.step.records import Kind, PassResult
 
 REPLICAS = sized(256, 8)
 PASSES = 2 * REPLICAS

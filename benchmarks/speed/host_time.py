@@ -33,8 +33,8 @@ from benchmarks.support import host_works
 from benchmarks.support.common import ROOT, sampled_load, sized
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.host_works import LAYERS, PEERS, Work, readings
-from zoray._core.forward import packing, prefix_tree
-from zoray._core.memory.blocks import transformer_blocks
+from zoray.model.forward import packing, prefix_tree
+from zoray.shards.blocks import transformer_blocks
 
 ROUNDS = sized(21, 1)
 

@@ -23,7 +23,7 @@ from benchmarks.speed.whole_command import RUN_FILE, read_e2e, train_trl, train_
 from benchmarks.support.commands import rows, train_on_rewards
 from benchmarks.support.common import LARGER_MODEL, sized, write_rows
 from benchmarks.support.figures import Figure, compared, record
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 BATCH_SIZE = 2
 TIMED_HELD_OUT = 8

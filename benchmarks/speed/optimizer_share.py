@@ -30,15 +30,15 @@ from benchmarks.support.learning_tasks import LORA, configure
 from benchmarks.support.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from tests.support.local_run import LocalRun
 from zoray import Commit, Replica
-from zoray._core.codecs.rounding import Rounding
-from zoray._core.codecs.slopes import SlopeCodec
-from zoray._core.directions import Layout, make_layout
-from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.optimizers.adamw import AdamW, Moments
-from zoray._core.recipe import plain_recipe
-from zoray._core.records import EncodedGradient, Gradient, PassResult, Step
-from zoray._core.step import Committer
-from zoray._core.update.reference import Shard
+from zoray.ledger.commits import SLOPE_BLOCK
+from zoray.spsa.directions import Layout, make_layout
+from zoray.spsa.update.reference import Shard
+from zoray.step.codecs.rounding import Rounding
+from zoray.step.codecs.slopes import SlopeCodec
+from zoray.step.optimizers.adamw import AdamW, Moments
+from zoray.step.recipe import plain_recipe
+from zoray.step.records import EncodedGradient, Gradient, PassResult, Step
+from zoray.step.step import Committer
 
 STEPS = 2
 

@@ -28,12 +28,12 @@ from benchmarks.support.common import MODEL, ROOT, cpu_seconds, sized
 from benchmarks.support.figures import Figure, paired, record
 from tests.support.large_model import write_llama_8b
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import RunFile
-from zoray._core.loading.load import make_batches
-from zoray._core.recipe import make_recipe
-from zoray._core.schema import RunConfig
-from zoray._core.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
-from zoray._core.step import Worker
+from zoray.run_file.load import RunFile
+from zoray.schema import RunConfig
+from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
+from zoray.step.loading.load import make_batches
+from zoray.step.recipe import make_recipe
+from zoray.step.step import Worker
 
 ROUNDS = sized(5, 1)
 LENGTH = sized(448, 16)

@@ -29,16 +29,16 @@ from typing import Any
 import torch
 from torch import distributed
 
-from actors.replica import ReplicaActor
+from actors.protocol.messages import Item
+from actors.replica.actor import ReplicaActor
 from benchmarks.support.common import MODEL, sampled_load, seconds, sized
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.host_works import save_llama
-from zoray._core.memory.blocks import transformer_blocks
-from zoray._core.memory.pipeline.channel import Channel
-from zoray._core.memory.process_group import Rendezvous, join_process_group
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
+from zoray.shards.blocks import transformer_blocks
+from zoray.shards.pipeline.channel import Channel
+from zoray.shards.process_group import Rendezvous, join_process_group
+from zoray.step.records import Kind
 
 MESSAGE = (16, 512, 4096)
 MESSAGES = sized(15, 1)

@@ -26,7 +26,7 @@ from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, compared, paired, record
 from benchmarks.support.long_work import WORK, write_run
 from benchmarks.support.stepper import stepper
-from zoray._core.system.cpus import physical_cores
+from zoray.system.cpus import physical_cores
 
 PAIRS = sized(2, 1)
 

@@ -28,10 +28,10 @@ from benchmarks.support.figures import Figure, compared, paired, record
 from benchmarks.support.long_work import passages
 from benchmarks.support.stepper import stepper
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import dump, load
-from zoray._core.recipe import make_recipe
-from zoray._core.step import Worker
-from zoray._core.system.cpus import physical_cores
+from zoray.run_file.load import dump, load
+from zoray.step.recipe import make_recipe
+from zoray.step.step import Worker
+from zoray.system.cpus import physical_cores
 
 ADAMW = ("optimizer=adamw", "learning_rate=1e-5", "batch_size=8")
 ONE_PASS = (*ADAMW, "per_pass_batch_size=8")

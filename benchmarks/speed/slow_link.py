@@ -29,7 +29,7 @@ from benchmarks.support.common import ROOT
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.namespaces import address, hosts, python_on, ray_cluster, traffic
 from benchmarks.support.sleeping import LAYERS, WEIGHTS_PER_RANK, sleeping_replicas, train
-from launch._internal.runtime.cluster import connect
+from launch.runtime.cluster import connect
 
 HEAD = 1
 MEGABITS = 10

@@ -32,9 +32,9 @@ from benchmarks.support.common import MODEL, ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.stepper import ProductTime
 from tests.support.local_run import LocalRun
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
-from zoray._core.system.cpus import physical_cores
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
+from zoray.system.cpus import physical_cores
 
 HELD_OUT = 96
 RUN_FILE = {"optimizer": "adamw", "max_steps": sized(20, 2), "batch_size": 8, "learning_rate": 3e-3}

@@ -21,8 +21,8 @@ from benchmarks.support.common import FEW_STEPS, MODEL, ROOT, sized
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import RunFile
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import RunFile
+from zoray.schema import RunConfig
 
 HELD_OUT = 200
 LONG_BUDGET = sized(20_000, 600)

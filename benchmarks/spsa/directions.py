@@ -25,8 +25,8 @@ from benchmarks.spsa.calibrated import on_first_rows
 from benchmarks.support.common import ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.local_run import LocalRun
-from zoray._core.pacing.pace import Pacing
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
+from zoray.step.pacing.pace import Pacing
 
 SIZES = (8, 32, 128, 512)
 GROWN_FROM = (8, 32)

@@ -13,9 +13,9 @@ from tempfile import TemporaryDirectory
 from benchmarks.support.commands import zoray
 from benchmarks.support.common import FEW_STEPS, sized
 from benchmarks.support.figures import Figure, record
-from zoray._core.config.load import load
-from zoray._core.models.source import weight_files
-from zoray._core.run.folder import RunFolder
+from zoray.model.weights.source import weight_files
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import load
 
 SEEDS = sized((0, 1, 2), (0,))
 

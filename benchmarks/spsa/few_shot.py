@@ -18,7 +18,7 @@ import torch
 from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
+from zoray.run_file.load import load
 
 TASKS = {
     "sst2": {"kind": "classification", "prompt": "{sentence} It was", "label_words": {0: "terrible", 1: "great"}},

@@ -21,11 +21,11 @@ import torch
 from benchmarks.support.common import MODEL, SUPPORT, peak_memory, reset_peak_memory
 from benchmarks.support.figures import Figure, paired, record
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.data.examples import sample_ids
-from zoray._core.data.load import load_task
-from zoray._core.loading.load import load_model
-from zoray._core.models.source import load_tokenizer
+from zoray.data.examples import sample_ids
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.step.loading.load import load_model
 
 STEPS = 2
 TRAINABLES = {"full": ["method=curvature"], "head": ["task.examples=4"], "subspace": []}

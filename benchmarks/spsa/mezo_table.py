@@ -29,8 +29,8 @@ from statistics import mean
 from benchmarks.support.common import ALL_HELD_OUT, SUPPORT, sized
 from benchmarks.support.curves import Curve, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 MODEL = "FacebookAI/roberta-large"
 RECIPE = ["trainable=calibrated"]

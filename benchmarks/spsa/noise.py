@@ -35,9 +35,9 @@ from benchmarks.support.common import MODEL
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import configure
 from tests.support.local_run import LocalRun
-from zoray._core.forward.batch import Batch
-from zoray._core.forward.loss import RowLosses
-from zoray._core.forward.objective import Candidates
+from zoray.model.forward.batch import Batch
+from zoray.model.forward.loss import RowLosses
+from zoray.model.forward.objective import Candidates
 
 PARTS = {"matrix": "layers.{middle}.self_attn.v_proj", "blocks": "v_proj", "full": "full"}
 """The values of `trainable`: one matrix, that of every block, and all weights."""

@@ -36,7 +36,7 @@ from benchmarks.support.commands import start
 from benchmarks.support.common import LARGER_MODEL, MODEL, ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.ports import free_ports
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 TWO_SHARDS = {"kind": "zero3", "shards": 2}
 PAIRS = sized(2, 1)

@@ -18,7 +18,7 @@ from benchmarks.support.common import MODEL, cpu_seconds
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.mezo import mezo_step
 from zoray import Commit, Replica
-from zoray._core.ledger.commits import float32, make_commit
+from zoray.ledger.commits import float32, make_commit
 
 ROUNDS = 5
 BATCH_SHAPE = (8, 64)

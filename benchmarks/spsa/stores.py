@@ -36,15 +36,15 @@ import torch
 from huggingface_hub import snapshot_download
 from torch import distributed
 
-from actors.replica import ReplicaActor
+from actors.protocol.messages import Item
+from actors.replica.actor import ReplicaActor
 from benchmarks.spsa.shards import sst2
 from benchmarks.support.common import LARGER_MODEL, MODEL
 from benchmarks.support.figures import Figure, compared, current_origin, paired, record
-from zoray._core.memory.process_group import Rendezvous, join_process_group
-from zoray._core.models.seq2seq import generate
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind
-from zoray._core.schema import RunConfig
+from zoray.model.weights.seq2seq import generate
+from zoray.schema import RunConfig
+from zoray.shards.process_group import Rendezvous, join_process_group
+from zoray.step.records import Kind
 
 SHARDS = {"pipeline": 2, "resident": 1, "streamed": 1, "zero3": 2}
 LINKS = {"loopback": "pfifo", "slow": "tbf rate 100mbit burst 256kb latency 100ms"}

@@ -31,8 +31,8 @@ from pathlib import Path
 from benchmarks.support.common import ALL_HELD_OUT, MODEL, ROOT, SUPPORT, sized
 from benchmarks.support.curves import Curve, MezoTrainer, Point, Schedule, ZorayTrainer, curve_of
 from benchmarks.support.figures import Figure, record
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 
 @dataclass(frozen=True)

@@ -11,11 +11,11 @@ from typing import Any
 
 from benchmarks.support.common import IS_TINY, ROOT
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import dump
-from zoray._core.evaluation import Evaluation
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
 from zoray.errors import NumericsError
+from zoray.ledger.evaluation import Evaluation
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import dump
+from zoray.schema import RunConfig
 
 
 def zoray(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -23,8 +23,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
-from zoray._core.update import apply as update_apply
-from zoray._core.update import gpu as update_gpu
+from zoray.spsa.update import apply as update_apply
+from zoray.spsa.update import gpu as update_gpu
 
 BANDWIDTH = {"H100": 3.35e12, "H200": 4.8e12}
 """Bytes a second."""

@@ -27,10 +27,10 @@ import yaml
 
 from benchmarks.support.common import ROOT
 from tests.support.local_run import LocalRun
-from zoray._core.backward import fused, runner
-from zoray._core.config.load import load
-from zoray._core.forward import model_loss
-from zoray._core.schema import RunConfig
+from zoray.model.backward import fused, runner
+from zoray.model.forward import model_loss
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 LAYERS = 32
 VOCABULARY = 2048
@@ -174,7 +174,7 @@ def count(folder: Path) -> dict[str, dict[str, int]]:
     from tests.support.imitated_cuda.tensors import tally
 
     imitated_cuda.install()
-    patch("zoray._core.forward.attention._has_flash_attention", lambda *_: True).start()
+    patch("zoray.model.forward.attention._has_flash_attention", lambda *_: True).start()
     counts = []
     for layers in _COUNTED_LAYERS:
         inputs = folder / f"{layers} layers"

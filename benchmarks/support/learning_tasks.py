@@ -10,12 +10,12 @@ from typing import Any
 import torch
 
 from benchmarks.support.common import ALL_HELD_OUT, FEW_STEPS, LARGER_MODEL, MODEL
-from zoray._core.config.load import load
-from zoray._core.data.base import Task
-from zoray._core.data.examples import sample_ids
-from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
-from zoray._core.schema import RunConfig
+from zoray.data.base import Task
+from zoray.data.examples import sample_ids
+from zoray.model.forward.model_loss import ModelLoss
+from zoray.model.forward.packing import PackedLoss, keeps_rows_apart
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
 

@@ -11,7 +11,7 @@ from pydoc_data.topics import topics
 from typing import NamedTuple
 
 from benchmarks.support.common import sized
-from zoray._core.config.load import dump, load
+from zoray.run_file.load import dump, load
 
 ROWS = 16
 """Rows of each data set."""

@@ -16,8 +16,8 @@ from unittest.mock import patch
 
 import psutil
 
-from actors._internal.cluster.ray_private import without_monitors
-from launch._internal.kubernetes import lean_ray
+from actors.cluster.ray_private import without_monitors
+from launch.kubernetes import lean_ray
 
 _SWITCH = 0
 _ON_LOOPBACK = "ZORAY_TEST_ON_LOOPBACK"

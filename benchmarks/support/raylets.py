@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 
-from actors._internal.reporting.status import ReplicaStatus
+from actors.metrics.status import ReplicaStatus
 from benchmarks.support.commands import rows, start
 from launch.control import Run
 from zoray.errors import ZorayError

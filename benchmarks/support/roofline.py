@@ -14,17 +14,17 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from benchmarks.support.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization
-from zoray._core.backward.runner import BackwardRunner
-from zoray._core.backward.selection import freeze_all_but_matrices
-from zoray._core.codecs.sketch_shapes import share_slopes
-from zoray._core.codecs.sketches import rounded_sketches
-from zoray._core.directions import Directions, make_layout, trainable_parameters
-from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.modules import replaced_forwards
-from zoray._core.forward.objective import Objective
-from zoray._core.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
-from zoray._core.memory.base import WeightStore
-from zoray._core.memory.blocks import transformer_blocks
+from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
+from zoray.model.backward.runner import BackwardRunner
+from zoray.model.backward.selection import freeze_all_but_matrices
+from zoray.model.forward.model_loss import ModelLoss
+from zoray.model.forward.modules import replaced_forwards
+from zoray.model.forward.objective import Objective
+from zoray.shards.base import WeightStore
+from zoray.shards.blocks import transformer_blocks
+from zoray.spsa.directions import Directions, make_layout, trainable_parameters
+from zoray.step.codecs.sketch_shapes import share_slopes
+from zoray.step.codecs.sketches import rounded_sketches
 
 ROWS = 8
 TOKENS = 512

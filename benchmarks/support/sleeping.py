@@ -19,20 +19,20 @@ from unittest.mock import patch
 
 import numpy as np
 
-from actors._internal.cluster.claims import ClaimedReplicaActor
-from actors._internal.cluster.pool import ReplicaPool
-from actors.coordinator import Coordinator
+from actors.cluster.claims import ClaimedReplicaActor
+from actors.cluster.pool import ReplicaPool
+from actors.coordinator.coordinator import Coordinator
+from actors.protocol.messages import DigestValue, Item, Payload, Reply, StepRecord
+from actors.protocol.wire import decode_request, encode_reply, missing_commits
+from actors.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
 from zoray import __version__
-from zoray._core.codecs.rounding import Rounding
-from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.ledger.header import Header
-from zoray._core.protocol.messages import DigestValue, Item, Payload, Reply, StepRecord
-from zoray._core.protocol.wire import decode_request, encode_reply, missing_commits
-from zoray._core.records import EncodedGradient, Kind, PassResult
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import Identity, _config_digest, code_digest
-from zoray._core.schema import RunConfig
-from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
+from zoray.ledger.commits import SLOPE_BLOCK
+from zoray.ledger.header import Header
+from zoray.run.folder import RunFolder
+from zoray.run.identity import Identity, _config_digest, code_digest
+from zoray.schema import RunConfig
+from zoray.step.codecs.rounding import Rounding
+from zoray.step.records import EncodedGradient, Kind, PassResult
 
 LAYERS = 30
 WEIGHTS_PER_RANK = 10_176
@@ -113,8 +113,8 @@ def sleeping_replicas(rank: int, least_seconds: float, most_seconds: float) -> I
         pass_seconds = (least_seconds, most_seconds)
 
     with (
-        patch("actors._internal.cluster.pool.ClaimedReplicaActor", Replica),
-        patch("actors._internal.cluster.fork_servers._may_fork", lambda: False),  # a fork server would import torch
+        patch("actors.cluster.pool.ClaimedReplicaActor", Replica),
+        patch("actors.cluster.fork_servers._may_fork", lambda: False),  # a fork server would import torch
     ):
         yield
 

@@ -19,10 +19,10 @@ from unittest.mock import patch
 
 import psutil
 
-from actors._internal.cluster.ray_private import without_monitors
+from actors.cluster.ray_private import without_monitors
 from benchmarks.support.common import ROOT
 from benchmarks.support.raylets import adopt_orphans
-from launch._internal.kubernetes import lean_ray
+from launch.kubernetes import lean_ray
 
 if TYPE_CHECKING:
     from benchmarks.support.spot_trainers import Trainer

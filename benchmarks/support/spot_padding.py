@@ -7,5 +7,5 @@ import sys
 from benchmarks.support.spot_work import as_long_as_a_pass
 
 # Replicas are forks, which have this module already. Other workers should not pay for its import.
-if step := sys.modules.get("zoray._core.step"):
+if step := sys.modules.get("zoray.step.step"):
     step.Worker.run_pass = as_long_as_a_pass()(step.Worker.run_pass)

@@ -28,7 +28,7 @@ import torch
 from torch import distributed
 from torch.nn.utils import parameters_to_vector
 
-from actors._internal.worker import stand_in
+from actors.replica import stand_in
 from benchmarks.support.spot_learner import Learner
 from benchmarks.support.spot_machines import HOST
 from benchmarks.support.spot_work import MOST_MACHINES, PASS_SECONDS, REPLAYED, RESTARTS

@@ -15,9 +15,9 @@ from typing import Any, ClassVar, NamedTuple
 
 from typing_extensions import override
 
-from actors._internal.cluster.ray_private import WORKER_MODULES
-from actors._internal.reporting.machine_time import seconds_in
-from actors._internal.worker.fork_server import python_command, start_server
+from actors.cluster.ray_private import WORKER_MODULES
+from actors.metrics.machine_time import seconds_in
+from actors.replica.fork_server import python_command, start_server
 from benchmarks.support.commands import rows, zoray
 from benchmarks.support.spot_work import (
     CHECKPOINT,
@@ -28,8 +28,8 @@ from benchmarks.support.spot_work import (
     REPLAYED,
     RESTARTS,
 )
-from zoray._core.ledger.commits import Commit
-from zoray._core.ledger.log import Ledger
+from zoray.ledger.commits import Commit
+from zoray.ledger.log import Ledger
 
 _PEERS = [sys.executable, "-m", "benchmarks.support.spot_peers"]
 

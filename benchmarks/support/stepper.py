@@ -15,8 +15,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.support.common import peak_memory
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 _PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "baddbmm", "_linear_pointwise"}
 
@@ -100,7 +100,7 @@ def _serve(connection: Connection, run_file: Path, trl_settings: dict[str, Any] 
 
 def _zoray(connection: Connection, config: RunConfig) -> None:
     from tests.support.local_run import LocalRun
-    from zoray._core.system.devices import prepare_gpu
+    from zoray.system.devices import prepare_gpu
 
     if config.gpus_per_replica:
         prepare_gpu(config.dtype)

@@ -29,9 +29,9 @@ from trl import (
     SFTTrainer,
 )
 
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
-from zoray._core.system.devices import keep_freed_memory
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.system.devices import keep_freed_memory
 
 
 def make_trainer(config: RunConfig, folder: Path, settings: dict[str, Any]) -> Any:

@@ -12,7 +12,7 @@ from statistics import median
 
 from launch.control import Run
 from zoray import ZorayError
-from zoray._core.system.cpus import physical_cores
+from zoray.system.cpus import physical_cores
 
 ZORAY = Path(sys.executable).with_name("zoray")
 CONFIG = Path(__file__).with_name("one-word.yaml")

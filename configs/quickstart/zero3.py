@@ -12,10 +12,10 @@ from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
 
-from launch._internal.runtime.signals import STOPPED
 from launch.control import Run
+from launch.runtime.signals import STOPPED
 from zoray import ZorayError
-from zoray._core.system.cpus import physical_cores
+from zoray.system.cpus import physical_cores
 
 ZORAY = Path(sys.executable).with_name("zoray")
 CONFIG = Path(__file__).parents[1] / "zero3.yaml"

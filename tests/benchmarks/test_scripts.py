@@ -13,7 +13,7 @@ from unittest.mock import patch
 import psutil
 import pytest
 
-from actors._internal.worker.fork_server import server_for_children
+from actors.replica.fork_server import server_for_children
 from tests.support.bucket import machine, seaweed
 from tests.support.commands import PYTHON
 from tests.support.paths import ROOT

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors._internal.storage.scaling import record_scaling
+from actors.storage.scaling import record_scaling
 from tests.support.continuing import check_size_is_kept, check_status_of_refused_run, check_status_without_folder, zoray
 from tests.support.continuing import run_file as run_file
 from tests.support.continuing import start as start

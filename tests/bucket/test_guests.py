@@ -13,21 +13,21 @@ import pytest
 import s3fs
 
 from benchmarks.elasticity.guests import SLEEPING_LOSS
-from launch._internal.results.copy import copy
 from launch.control import Run
+from launch.results.copy import copy
 from tests.support.bucket import seaweed
 from tests.support.bucket.machine import Machine, is_allowed
 from tests.support.commands import ZORAY
 from tests.support.run_builder import write_config
 from tests.support.visit import LLAMA_8B, LLAMA_70B, Visit, carry_large_adapter, follow_a_cut
-from zoray._core.ledger.commits import make_commit
-from zoray._core.run.folder import RunFolder
-from zoray._core.store import bucket_lock, lock, mail
-from zoray._core.store.base import StorageError
-from zoray._core.store.mail import BucketMailboxes, MailDenied
-from zoray._core.system import files
-from zoray._core.system.deleting import Proof
 from zoray.errors import RunError
+from zoray.ledger.commits import make_commit
+from zoray.ledger.store import bucket_lock, lock, mail
+from zoray.ledger.store.base import StorageError
+from zoray.ledger.store.mail import BucketMailboxes, MailDenied
+from zoray.run.folder import RunFolder
+from zoray.system import files
+from zoray.system.deleting import Proof
 
 pytestmark = pytest.mark.slow
 
@@ -226,7 +226,7 @@ def test_a_run_outlives_its_lead_and_writes_the_ledger_of_one_replica(seaweed_po
 
 
 def test_a_commit_that_was_read_ahead_and_then_cut_reaches_no_replica(runs, monkeypatch):
-    monkeypatch.setattr("zoray._core.transport.mail.HEARTBEAT", 0.1)
+    monkeypatch.setattr("actors.transport.mail.HEARTBEAT", 0.1)
     lead, guest = (RunFolder(f"{runs}/tiny").store for _ in range(2))
     with lead.create_ledger({}) as ledger:
         asyncio.run(follow_a_cut(Visit(lead, 2 << 20, delay=1, guest_store=guest), ledger))

@@ -11,25 +11,25 @@ import pytest
 import ray
 from typer.testing import CliRunner
 
-from actors._internal.cluster.pool import ReplicaPool
-from actors._internal.supervision.in_process import run_here
-from actors._internal.supervision.supervisor import Supervisor
-from actors.coordinator import Coordinator
-from launch._internal.inputs import with_inputs_in_bucket
-from launch._internal.serving.served import Served
+from actors.cluster.pool import ReplicaPool
+from actors.coordinator.coordinator import Coordinator
+from actors.coordinator.supervision.in_process import run_here
+from actors.coordinator.supervision.supervisor import Supervisor
 from launch.cli import app
 from launch.control import Run
+from launch.inputs import with_inputs_in_bucket
+from launch.serving.served import Served
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Request, error
 from tests.support.commands import read_until, running_ray, start, zoray
 from tests.support.ray_runs import flip, until, until_active
 from tests.support.run_builder import build_run, write_config
-from zoray._core.config.load import load
-from zoray._core.data.source import find_files, read_rows
-from zoray._core.run.folder import RunFolder, StorageError
-from zoray._core.store.objects import Objects
-from zoray._core.system.files import local_copy
+from zoray.data.source import find_files, read_rows
 from zoray.errors import RunError
+from zoray.ledger.store.objects import Objects
+from zoray.run.folder import RunFolder, StorageError
+from zoray.run_file.load import load
+from zoray.system.files import local_copy
 
 pytestmark = pytest.mark.slow
 
@@ -85,9 +85,9 @@ def test_an_outage_a_snapshot_and_a_rewind_never_block_the_event_loop(runs, prox
             await until(lambda: "SlowDown" in self.progress().activity)
             proxy.rule = Request.forward
 
-    monkeypatch.setattr("actors._internal.supervision.in_process.Coordinator", Disturbed)
+    monkeypatch.setattr("actors.coordinator.supervision.in_process.Coordinator", Disturbed)
     status = run_here(config, folder, pool)
-    monkeypatch.setattr("actors._internal.supervision.in_process.Coordinator", Coordinator)
+    monkeypatch.setattr("actors.coordinator.supervision.in_process.Coordinator", Coordinator)
     assert (status.state, status.faults["rewinds"]) == ("done", 1) and not any(on_loop)
     assert head_of(folder.address) == undisturbed(path, 16, pool)
     assert [row["step"] for row in folder.scan("steps")] == list(range(16))
@@ -202,7 +202,7 @@ def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_pa
 
     path = write_config(tmp_path, output_dir=runs)
     RunFolder.create(load(path), "").store.lock().acquire().release()
-    monkeypatch.setattr("launch._internal.training.train.connect", fail)
+    monkeypatch.setattr("launch.training.train.connect", fail)
     for options in (["--or-resume"], [], ["--or-resume"]):
         with pytest.raises(RunError, match="no Ray"):
             command("train", path, *options)
@@ -231,6 +231,6 @@ def test_folders_patterns_and_lists_are_uploaded_once_and_read_the_same(runs, pr
 def test_denied_access_is_reported_before_anything_starts(runs, proxy, tmp_path, monkeypatch, user):
     for name, value in seaweed.environment(proxy.server_port, user).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("launch._internal.training.train.connect", lambda _: pytest.fail("Ray is started"))
+    monkeypatch.setattr("launch.training.train.connect", lambda _: pytest.fail("Ray is started"))
     with pytest.raises(StorageError, match=f"(?s)denied.*{runs}.*credentials"):
         command("train", write_config(tmp_path), f"output_dir={runs}")

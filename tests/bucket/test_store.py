@@ -16,21 +16,21 @@ import psutil
 import pytest
 import s3fs
 
-from actors._internal.reporting.status import Progress
-from launch._internal.results.delete import delete
-from launch._internal.watching.status import show
+from actors.metrics.status import Progress
+from launch.results.delete import delete
+from launch.watching.status import show
 from tests.support.bucket import seaweed
 from tests.support.bucket.proxy import Request, error
-from zoray._core.ledger.commits import RoundedSlopes, make_commit
-from zoray._core.ledger.log import Ledger
-from zoray._core.run.folder import RunFolder, StorageError
-from zoray._core.schema import RunConfig
-from zoray._core.store import manifest, objects
-from zoray._core.store.ledger import BLOCK
-from zoray._core.store.lock import JobNotes, this_process
-from zoray._core.system import file_clients
-from zoray._core.system.deleting import Proof
 from zoray.errors import LedgerError, RunError, ZorayError
+from zoray.ledger.commits import RoundedSlopes, make_commit
+from zoray.ledger.log import Ledger
+from zoray.ledger.store import manifest, objects
+from zoray.ledger.store.ledger import BLOCK
+from zoray.ledger.store.lock import JobNotes, this_process
+from zoray.run.folder import RunFolder, StorageError
+from zoray.schema import RunConfig
+from zoray.system import file_clients
+from zoray.system.deleting import Proof
 
 pytestmark = pytest.mark.slow
 
@@ -175,7 +175,7 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
     monkeypatch.setenv("ZORAY_JOB_UID", "one")
     assert folder.store.owner() is None
     monkeypatch.delenv("ZORAY_JOB_UID")
-    monkeypatch.setattr("zoray._core.store.bucket_lock.STALE_AFTER", 0.0)
+    monkeypatch.setattr("zoray.ledger.store.bucket_lock.STALE_AFTER", 0.0)
     folder.store.lock().acquire().release()
 
 

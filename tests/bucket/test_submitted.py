@@ -9,7 +9,7 @@ import pytest
 from tests.support.ray_nodes import ENDLESS, TIMEOUT, free_port, until
 from tests.support.ray_nodes import cluster as cluster
 from tests.support.ray_nodes import model as model
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 

@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 
-from launch._internal.inputs import with_inputs_in_bucket
+from launch.inputs import with_inputs_in_bucket
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.reward_tasks import run_file
-from zoray._core.config.load import load
+from zoray.run_file.load import load
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.jobs.job_client import JobServer
+from launch.jobs.job_client import JobServer
 from tests.support.commands import TOKEN
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, free_port

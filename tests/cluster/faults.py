@@ -98,12 +98,12 @@ def install() -> None:
     """Make this worker's replica strike, and its summer leave its process id."""
     import ray
 
-    from actors._internal.cluster.ray_transport import RayTransport
-    from actors._internal.cluster.summers import SummerActor
-    from actors.replica import ReplicaActor
-    from zoray._core.codecs.jobs import MeanBlocks
-    from zoray._core.protocol.wire import items_of
-    from zoray._core.records import Kind
+    from actors.cluster.ray_reducers import SummerActor
+    from actors.cluster.ray_transport import RayTransport
+    from actors.protocol.wire import items_of
+    from actors.replica.actor import ReplicaActor
+    from zoray.step.codecs.jobs import MeanBlocks
+    from zoray.step.records import Kind
 
     folder = Path(os.environ[_FOLDER])
     plan = json.loads((folder / "plan.json").read_text()) if (folder / "plan.json").exists() else {"replicas": 1}

@@ -25,7 +25,7 @@ def switch(cluster, name, action):
 
 def install():
     hold.install()
-    from actors.replica import ReplicaActor
+    from actors.replica.actor import ReplicaActor
 
     load = ReplicaActor.load
     run_item = ReplicaActor._run_item

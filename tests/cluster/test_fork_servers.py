@@ -9,7 +9,7 @@ import sys
 import psutil
 import pytest
 
-from actors._internal.worker.fork_server import ADDRESS_VARIABLE
+from actors.replica.fork_server import ADDRESS_VARIABLE
 from launch.control import Run
 from tests.support.ray_nodes import TIMEOUT, Cluster, until
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SPARE_MACHINE = """
 import os, sys, time
 from ray.autoscaler.v2.sdk import get_cluster_status
-from actors._internal.worker.fork_server import is_running
+from actors.replica.fork_server import is_running
 
 def is_idle_with_server():
     idle = get_cluster_status(os.environ["RAY_ADDRESS"]).idle_nodes
@@ -44,7 +44,7 @@ def test_a_jobs_fork_servers_start_its_replicas_keep_no_machine_busy_and_end_wit
     assert any(cache.iterdir())
     (first,) = cluster.active("a")
     server = psutil.Process(first.pids[0]).parent()
-    assert "actors._internal.worker.fork_server:serve" in server.cmdline()
+    assert "actors.replica.fork_server:serve" in server.cmdline()
 
     psutil.Process(first.pids[0]).kill()
     until(lambda: {replica.name for replica in cluster.active("a")} - {first.name}, "a successor")

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 from tests.cluster.apart import Apart, machines_apart
 from tests.support.manual import DOCS, guide_commands, lines_not_printed, tutorial_files
 from tests.support.ray_nodes import until
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 

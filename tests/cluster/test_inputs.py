@@ -14,7 +14,7 @@ import yaml
 
 from tests.support.paths import ROOT
 from tests.support.ray_nodes import TIMEOUT, Cluster, until
-from zoray._core.data.examples import sample_ids
+from zoray.data.examples import sample_ids
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

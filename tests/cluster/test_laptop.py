@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.jobs.job_client import ENDED, JobServer
+from launch.jobs.job_client import ENDED, JobServer
 from tests.cluster.apart import SECRET, Apart, machines_apart
 from tests.support.chat_templates import ROLE_AND_COLON
 from tests.support.manual import readme_commands
 from tests.support.ray_nodes import until
-from zoray._core.run.folder import RunFolder
 from zoray.errors import NumericsError
+from zoray.run.folder import RunFolder
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 

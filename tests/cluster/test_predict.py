@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from launch._internal.jobs.job_client import JobServer
-from launch._internal.results.evaluate import evaluation
-from launch._internal.results.predict import predict_rows
 from launch.cli import app
+from launch.jobs.job_client import JobServer
+from launch.results.evaluate import evaluation
+from launch.results.predict import predict_rows
 from tests.cluster.apart import machines_apart
 from tests.support.paths import MODEL
 from tests.support.ray_nodes import actor_names, until

@@ -12,9 +12,9 @@ import pytest
 import ray
 import torch
 
-from actors._internal.cluster import ray_private
-from launch._internal.jobs.job_client import JobServer
+from actors.cluster import ray_private
 from launch.cli import app
+from launch.jobs.job_client import JobServer
 from tests.support.ray_nodes import TIMEOUT, Cluster, actor_names, free_port, until
 from tests.support.tables import labeled_rows, table_run, write_csv
 from tests.support.without_ray import without_ray
@@ -38,7 +38,7 @@ pkgutil.resolve_name = resolve_name
 
 OTHER_WORK = """
 import os, sys, ray
-from actors._internal.cluster.failures import as_zoray_error
+from actors.cluster.failures import as_zoray_error
 
 @ray.remote(num_cpus=0)
 class Actor:
@@ -94,7 +94,7 @@ def test_a_submitted_run_is_scaled_and_its_actors_have_its_name(cluster: Cluster
     until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 2, "the status on the dashboard")
     own = " ".join(name for name in actor_names(jobs) if name.startswith("far:"))
     assert "coordinator" in own and "-r0-" in own and "-r1-" in own
-    script = "import ray; from actors._internal.cluster.machines import no_room; ray.init(); print(no_room({'CPU': 1}))"
+    script = "import ray; from actors.cluster.machines import no_room; ray.init(); print(no_room({'CPU': 1}))"
     environment = cluster.env | {"RAY_ADDRESS": address}
     refusal = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
     assert "0 of 2 CPU" in refusal and "2 CPU by run far" in refusal

@@ -11,8 +11,8 @@ import psutil
 import pytest
 import yaml
 
-from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
 from launch.control import Run
+from launch.jobs.job_client import FOLDER_KEY, JobServer
 from tests.cluster.sickness import switch
 from tests.support.bad_link import BadLink
 from tests.support.hold import HOOK

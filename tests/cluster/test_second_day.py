@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from launch._internal.jobs.job_client import ENDED, JobServer
+from launch.jobs.job_client import ENDED, JobServer
 from tests.support.bad_link import BadLink
 from tests.support.ray_nodes import Cluster, until
 

@@ -11,7 +11,7 @@ from tests.cluster.faults import KEYS
 from tests.cluster.hosts import WORKERS, separate_hosts
 from tests.cluster.sickness import switch
 from tests.support.ray_nodes import TIMEOUT, until
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.support.raylets import hiding
 from tests.support.ray_nodes import TIMEOUT, Cluster, until
-from zoray._core.run.retention import is_complete, snapshot_steps
+from zoray.run.retention import is_complete, snapshot_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(900)]
 

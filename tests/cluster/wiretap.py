@@ -7,11 +7,11 @@ import sys
 
 import ray
 
-from actors._internal.cluster.pool import ReplicaPool
-from actors._internal.cluster.processes import ReplicaProcesses
-from actors._internal.supervision.in_process import run_here
-from zoray._core.config.load import load
-from zoray._core.run.folder import RunFolder
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.processes import ReplicaProcesses
+from actors.coordinator.supervision.in_process import run_here
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import load
 
 send = ReplicaProcesses.send
 

@@ -13,9 +13,9 @@ import typer
 
 import zoray
 import zoray.rewards
-from actors._internal.reporting.exporter import Exporter
+from actors.metrics.exporter import Exporter
 from launch.cli import app
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
 
 
 def interface():

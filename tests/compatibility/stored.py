@@ -24,8 +24,8 @@ import shutil
 import sys
 from pathlib import Path
 
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.paths import MODEL
 
 HERE = Path(__file__).parent

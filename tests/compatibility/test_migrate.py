@@ -10,19 +10,19 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from launch._internal.results.evaluate import evaluate
-from launch._internal.results.export import export
-from launch._internal.results.migrate import migrate
-from launch._internal.results.verify import verify
-from launch._internal.stored.summary import stored_status
-from launch._internal.terminal.outcome import outcome
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.migrate import migrate
+from launch.results.verify import verify
+from launch.stored.summary import stored_status
+from launch.terminal.outcome import outcome
 from tests.support.commands import ZORAY
 from tests.support.paths import MODEL
-from zoray._core.config.yaml12 import read_document
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.upgrade.first_config import translate
-from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, RunError
+from zoray.run.folder import RunFolder
+from zoray.run.upgrade.first_config import translate
+from zoray.run_file.yaml12 import read_document
+from zoray.schema import RunConfig
 
 STORED = Path(__file__).with_name("d59b0b2")
 

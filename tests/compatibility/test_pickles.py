@@ -10,9 +10,9 @@ from pydantic import ValidationError
 
 import zoray
 from tests.compatibility.stored import HERE, RUNS_PICKLES
-from zoray._core.user_code.functions import copied
-from zoray._core.user_code.moved import Unpickler
-from zoray._core.user_code.pickles import STUB, read_stub, stub_path
+from zoray.user_code.functions import copied
+from zoray.user_code.moved import Unpickler
+from zoray.user_code.pickles import STUB, read_stub, stub_path
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RUNS_PICKLES, reason="the bytecode is that of Python 3.11")]
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from launch._internal.training.train import resume
+from launch.training.train import resume
 from tests.compatibility.stored import KEYS
 from tests.support.without_ray import without_ray
-from zoray._core.privacy.key import make_key
-from zoray._core.run.folder import RunFolder
 from zoray.errors import ZorayError
+from zoray.privacy.key import make_key
+from zoray.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 

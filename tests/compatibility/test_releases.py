@@ -9,19 +9,19 @@ import sys
 import pytest
 import yaml
 
-from launch._internal.results.compact import compact
-from launch._internal.results.evaluate import evaluate
-from launch._internal.results.export import export
-from launch._internal.results.stored import open_run
-from launch._internal.stored.summary import stored_status
-from launch._internal.training.train import resume
+from launch.results.compact import compact
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.stored import open_run
+from launch.stored.summary import stored_status
+from launch.training.train import resume
 from tests.compatibility.stored import HERE, KEYS, RUNS, RUNS_PICKLES, exported, longer, runnable, tensors, verified
 from tests.support.commands import ZORAY
 from tests.support.local_run import LocalRun
 from tests.support.without_ray import without_ray
-from zoray._core import FORMAT
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema.fixed import fixed_keys
+from zoray.run.folder import RunFolder
+from zoray.schema.fixed import fixed_keys
+from zoray.system.release import FORMAT
 
 pytestmark = pytest.mark.slow
 

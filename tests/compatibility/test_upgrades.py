@@ -7,22 +7,22 @@ import subprocess
 import pytest
 import yaml
 
-from launch._internal.results.compact import compact
-from launch._internal.results.copy import copy
-from launch._internal.results.delete import delete
-from launch._internal.results.evaluate import evaluate
-from launch._internal.results.export import export
-from launch._internal.results.stored import open_run
-from launch._internal.training.train import resume
+from launch.results.compact import compact
+from launch.results.copy import copy
+from launch.results.delete import delete
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.stored import open_run
+from launch.training.train import resume
 from tests.compatibility.stored import RUNS, exported, longer, runnable, verified
 from tests.support.commands import ZORAY
 from tests.support.without_ray import without_ray
-from zoray._core import FORMAT
-from zoray._core.ledger.log import Ledger
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
 from zoray.errors import ConfigError, LedgerError, RunError, ZorayError
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
+from zoray.schema.fixed import fixed_keys
+from zoray.system.release import FORMAT
 
 pytestmark = pytest.mark.slow
 

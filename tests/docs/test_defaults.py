@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import yaml
 
+from actors.protocol.wire import _encode_pass
 from tests.support.manual import DOCS, README, sections, table_rows
-from zoray._core.config.yaml12 import parse
-from zoray._core.loading.memory_plan import commit_bytes
-from zoray._core.optimizers import adamw
-from zoray._core.protocol.wire import _encode_pass
-from zoray._core.records import PassResult
-from zoray._core.schema import RunConfig
+from zoray.run_file.yaml12 import parse
+from zoray.schema import RunConfig
+from zoray.step.loading.memory_plan import commit_bytes
+from zoray.step.optimizers import adamw
+from zoray.step.records import PassResult
 
 ADAMW = {"optimizer": "adamw"}
 CLASSES = {"task": {"kind": "classification", "labels": ["no", "yes"]}}

@@ -4,15 +4,15 @@ import re
 
 import pytest
 
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.commands import shell
 from tests.support.manual import DOCS, code_blocks
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_data
-from zoray._core.config.load import load
-from zoray._core.run.folder import RunFolder
 from zoray.errors import ConfigError, LedgerError
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import load
 
 PAGE = (DOCS / "extending.md").read_text("utf-8")
 

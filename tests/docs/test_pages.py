@@ -14,7 +14,7 @@ from docs import api, generate
 from tests.support.manual import DOCS, PAGES, README, code_blocks, sections, table_rows
 from tests.support.paths import ROOT
 from zoray import Ledger
-from zoray._core.ledger.commits import SketchUpdate, make_commit
+from zoray.ledger.commits import SketchUpdate, make_commit
 
 
 def figures(cell: str) -> list[str]:
@@ -99,4 +99,5 @@ def test_the_manual_imports_only_public_names() -> None:
             for module, names in imported:
                 assert module in ("zoray", "zoray.rewards", "zoray.errors"), page.name
                 assert module != "zoray" or set(names.split(", ")) <= set(zoray.__all__), page.name
-    assert "_core." not in (ROOT / "docs" / "api.md").read_text("utf-8")
+    folders = "|".join(path.parent.name for path in ROOT.glob("zoray/*/__init__.py") if path.parent.name != "rewards")
+    assert not re.search(rf"zoray\.({folders})\.", (ROOT / "docs" / "api.md").read_text("utf-8"))

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 import zoray
-from launch._internal.program.arguments import as_arguments
+from launch.program.arguments import as_arguments
 from tests.support.manual import DOCS
 from tests.support.paths import ROOT
-from zoray._core.config.load import RunFile
+from zoray.run_file.load import RunFile
 
 SCRIPTS = dict(re.findall(r'```python title="(.+?)"\n(.*?)```', (DOCS / "trl.md").read_text("utf-8"), re.DOTALL))
 

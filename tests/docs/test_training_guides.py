@@ -18,8 +18,8 @@ from tests.support.chat_templates import ROLE_AND_COLON
 from tests.support.commands import read_until, shell, start
 from tests.support.manual import DOCS, code_blocks, guide_commands, lines_not_printed, tutorial_files
 from tests.support.paths import ROOT
-from zoray._core.config.recipe_choice import RECIPES, recipe_of
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
+from zoray.run_file.recipe_choice import RECIPES, recipe_of
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RECIPES_GUIDE = DOCS / "recipes.md"

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file
 from tests.support.commands import shell
 from tests.support.manual import DOCS, guide_commands, lines_not_printed, tutorial_commands
 from tests.support.tutorial_folder import write_tutorial_folder
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 STEPS = 4
 AFTER_THE_INSTALLATION = ("Preview", "Train", "Export", "Predict")

@@ -24,8 +24,8 @@ from tests.support.episodes import replies, task_of
 from tests.support.manual import DOCS, code_blocks, sections
 from tests.support.paths import ROOT
 from tests.support.tiny_models import make_model
-from zoray._core.rollouts.groups import with_samples
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
+from zoray.step.rollouts.groups import with_samples
 
 pytestmark = pytest.mark.release
 

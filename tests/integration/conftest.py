@@ -22,8 +22,8 @@ from tests.support.ray_runs import (
     call_and_await,
 )
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
 
 
 @pytest.fixture(scope="package")
@@ -39,7 +39,7 @@ def local_ray(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureR
 @pytest.fixture(scope="package")
 def pool(local_ray: None) -> Iterator[Any]:
     """The processes of replicas: the next test goes on with those of the last one."""
-    from actors._internal.cluster.pool import ReplicaPool
+    from actors.cluster.pool import ReplicaPool
 
     with ReplicaPool(embedded=True) as pool:
         yield pool
@@ -76,7 +76,7 @@ def launch(pool: Any) -> Launch:
     `at(coordinator, record)` is called after each step, and may be async: no step begins before it returns, while
     replicas join and end as ever.
     """
-    from actors.coordinator import Coordinator
+    from actors.coordinator.coordinator import Coordinator
 
     def run(config: RunConfig, folder: RunFolder | None = None, at: Callable[[Any, Any], Any] | None = None) -> Ran:
         class Observed(Coordinator):

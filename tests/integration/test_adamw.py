@@ -4,7 +4,7 @@ import pytest
 from rich.console import Console
 
 from benchmarks.support.liar import negate_slopes
-from launch._internal.training.tune import Search, Trial, halve
+from launch.training.tune import Search, Trial, halve
 from tests.support.local_run import LocalRun
 from tests.support.ray_recipes import ADAMW
 from tests.support.ray_runs import after, assert_same_result, grow_to

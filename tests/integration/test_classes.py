@@ -5,12 +5,12 @@ from contextlib import ExitStack
 import pytest
 from playwright.sync_api import expect
 
-from launch._internal.terminal.outcome import outcome
-from launch._internal.watching.plot import plot
+from launch.terminal.outcome import outcome
+from launch.watching.plot import plot
 from tests.support.browser import chromium, opened
 from tests.support.guests import guest, without_own_replica
 from tests.support.ray_runs import after, assert_same_result
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
 
 MARKUP = "<img src=x onerror=window.ran=1>"
 

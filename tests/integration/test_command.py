@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from actors.transport.base import Stage
 from tests.support.commands import read_until, start, zoray
-from zoray._core.ledger.log import Ledger
-from zoray._core.run.folder import RunFolder
-from zoray._core.transport.base import Stage
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 

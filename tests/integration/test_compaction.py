@@ -6,18 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from actors._internal.supervision import in_process
-from launch._internal.results.compact import compact
-from launch._internal.results.verify import verify
-from launch._internal.watching.log import log
+from actors.coordinator.supervision import in_process
+from launch.results.compact import compact
+from launch.results.verify import verify
+from launch.watching.log import log
 from tests.support.full_disk import full
 from tests.support.guests import guest, without_own_replica
 from tests.support.ray_recipes import ADAMW, LONG
 from tests.support.ray_runs import after, until
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import snapshot_steps
-from zoray._core.system.deleting import Proof
-from zoray._core.system.files import delete
+from zoray.run.folder import RunFolder
+from zoray.run.retention import snapshot_steps
+from zoray.system.deleting import Proof
+from zoray.system.files import delete
 
 pytestmark = pytest.mark.slow
 

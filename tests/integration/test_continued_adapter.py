@@ -11,8 +11,8 @@ from tests.support.commands import ZORAY
 from tests.support.preferences import configure_pairs
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import make_model
-from zoray._core.run.folder import RunFolder
 from zoray.errors import LedgerError
+from zoray.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 

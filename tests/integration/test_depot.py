@@ -7,15 +7,15 @@ import psutil
 import pytest
 import ray
 
-from actors._internal.cluster.depot_on_ray import FilesOnHead, SnapshotDepot, depot_name
-from actors._internal.cluster.pool import NAMESPACE
-from actors._internal.cluster.processes import ReplicaProcesses
-from actors._internal.cluster.remote import remote_class
-from actors._internal.storage import depot_files
-from launch._internal.results.verify import verify
+from actors.cluster.depot_on_ray import FilesOnHead, SnapshotDepot, depot_name
+from actors.cluster.pool import NAMESPACE
+from actors.cluster.processes import ReplicaProcesses
+from actors.cluster.remote import remote_class
+from actors.storage import depot_files
+from launch.results.verify import verify
 from tests.support.ray_recipes import LONG
 from tests.support.ray_runs import after, assert_same_result, grow_to, until
-from zoray._core.run.retention import is_complete
+from zoray.run.retention import is_complete
 
 pytestmark = pytest.mark.release
 

@@ -13,22 +13,22 @@ from typing import Any
 import pytest
 import ray
 
-import actors._internal.cluster.handshake
-import actors._internal.cluster.ray_transport
-from actors._internal.cluster.machines import find_machines
-from actors._internal.cluster.pool import ReplicaPool
-from actors._internal.cluster.processes import ReplicaProcesses
-from actors.coordinator import Coordinator
+import actors.cluster.ray_transport
+import actors.fleet.handshake
+from actors.cluster.machines import find_machines
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.processes import ReplicaProcesses
+from actors.coordinator.coordinator import Coordinator
+from actors.membership import rebalancing as membership
+from actors.membership.rebalancing import NodeView
+from actors.transport.base import Stage
 from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG
 from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, flip, kill, until, until_active
-from zoray._core.ledger.log import Ledger
-from zoray._core.protocol import membership
-from zoray._core.protocol.membership import NodeView
-from zoray._core.records import Kind
-from zoray._core.run.folder import RunFolder
-from zoray._core.transport.base import Stage
 from zoray.errors import ConfigError, DataError, RunError
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
+from zoray.step.records import Kind
 
 
 def test_replicas_join_and_leave(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
@@ -168,12 +168,12 @@ def test_the_steps_of_two_replicas_that_disagree_are_computed_again(stops, undis
 def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check_newcomer = actors._internal.cluster.handshake.check_newcomer
+    check_newcomer = actors.fleet.handshake.check_newcomer
 
     def other_code(identity: Any, config: Any, who: str) -> None:
         check_newcomer(replace(identity, code="x") if who == "replica r1" else identity, config, who)
 
-    monkeypatch.setattr(actors._internal.cluster.handshake, "check_newcomer", other_code)
+    monkeypatch.setattr(actors.fleet.handshake, "check_newcomer", other_code)
 
     async def grow(coordinator: Any) -> None:
         coordinator.scale(2)
@@ -194,7 +194,7 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     async def hang(self: Any, stage: Stage, call: Any, **keys: Any) -> Any:
         if stage is Stage.LOADING:
             call.close()
-            monkeypatch.setattr("actors._internal.cluster.stalls._LIMIT", 3.0)
+            monkeypatch.setattr("actors.fleet.stalls._LIMIT", 3.0)
             call = asyncio.Event().wait()
         return await reach(self, stage, call, **keys)
 
@@ -258,7 +258,7 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
             raise DataError(f"there is no train.jsonl on {self.nodes[0]}")
         await load(self, *arguments)
 
-    monkeypatch.setattr(actors._internal.cluster.ray_transport, "find_machines", lambda needs: views)
+    monkeypatch.setattr(actors.cluster.ray_transport, "find_machines", lambda needs: views)
     monkeypatch.setattr(ReplicaPool, "take", lambda self, _, *others: take(self, node.node, *others))
     monkeypatch.setattr(ReplicaProcesses, "load", load_unless_bad)
     ran = launch(inputs.config(replicas=1, **LONG))

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from launch._internal.results.evaluate import show_answers
-from launch._internal.terminal.view import facts
+from launch.results.evaluate import show_answers
+from launch.terminal.view import facts
 from tests.support.paths import VLLM
 from tests.support.ray_recipes import POLICY, task
 from tests.support.ray_runs import after, assert_same_result, grow_to, kill

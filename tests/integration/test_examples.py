@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from launch._internal.program.screen import Screen
+from launch.program.screen import Screen
 from tests.support.commands import PYTHON
 from tests.support.examples import ON_A_RUN, run_example, set_up
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.release
 # Without the watchdog: it would keep the fork's connection open, and a fork ends with its stand-in anyway.
 CALL = """
 import sys
-from launch._internal.program import called
+from launch.program import called
 called._start_watchdog = lambda *_: None
 called.main(*sys.argv[1:])
 """
@@ -27,7 +27,7 @@ def forked_call(_, mailbox, parent):
 def test_the_examples_of_a_run_continue_one_another(shared_ray, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Screen, "print", lambda _, lines: sys.stderr.write(lines))  # examples leave out the progress
-    monkeypatch.setattr("launch._internal.program.child.python_command", forked_call)
+    monkeypatch.setattr("launch.program.child.python_command", forked_call)
     variables = set_up()
     try:
         for name in ON_A_RUN:

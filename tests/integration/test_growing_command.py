@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import read_until, start, zoray
-from zoray._core.pacing.pace import pace_before
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
+from zoray.step.pacing.pace import pace_before
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("shared_ray")]
 

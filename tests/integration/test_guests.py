@@ -11,18 +11,18 @@ from dataclasses import replace
 import pytest
 from prometheus_client import generate_latest
 
-from actors._internal.guests.host import TurnedAway
-from actors._internal.guests.replicas import OwnReplicas, _Commits
-from actors._internal.joining.site_file import Site
+from actors.guests.host import TurnedAway
+from actors.guests.replicas import OwnReplicas, _Commits
+from actors.protocol.wire import encode_reply
+from actors.transport import mail, records
 from launch.control import Run
+from launch.joining.site_file import Site
 from tests.support.guests import guest, without_own_replica
 from tests.support.ray_recipes import ADAMW, LONG
 from tests.support.ray_runs import after, assert_same_result, until
-from zoray._core.privacy.key import make_key
-from zoray._core.protocol.wire import encode_reply
-from zoray._core.run.folder import RunFolder, StorageError
-from zoray._core.store.mail import FolderMailboxes
-from zoray._core.transport import mail, records
+from zoray.ledger.store.mail import FolderMailboxes
+from zoray.privacy.key import make_key
+from zoray.run.folder import RunFolder, StorageError
 
 pytestmark = pytest.mark.slow
 
@@ -143,7 +143,7 @@ def test_no_number_in_a_guests_replies_ends_the_lead(inputs, launch, pool, monke
         report = records.ProcessReport({"peak": -1, "mine": 1}, completions, ("\x1b" * 20_000,) * 5)
         return replace(answer, reports=(records.write_reply(report),))
 
-    monkeypatch.setattr("actors._internal.guests.replicas.encode_reply", odd_pass)
+    monkeypatch.setattr("actors.guests.replicas.encode_reply", odd_pass)
     monkeypatch.setattr(OwnReplicas, "carry_out", with_odd_report)
     with ExitStack() as guests:
 

@@ -9,16 +9,16 @@ from contextlib import ExitStack
 
 import pytest
 
-from actors._internal.cluster import tokenizing
-from launch._internal.results.copy import copy
-from launch._internal.results.evaluate import evaluation
+from actors.cluster import tokenizing
+from launch.results.copy import copy
+from launch.results.evaluate import evaluation
 from tests.support.commands import ZORAY
 from tests.support.guests import guest, without_own_replica
 from tests.support.ray_runs import after
-from zoray._core.config.load import dump
-from zoray._core.data.load import load_task
-from zoray._core.models.source import load_tokenizer
-from zoray._core.run.folder import RunFolder
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import dump
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def test_neither_a_guest_nor_a_copy_nor_an_evaluation_tokenizes_again(inputs, la
 @pytest.mark.usefixtures("local_ray")
 @pytest.mark.parametrize("max_length", [16, 17], ids=["alike", "another task"])
 def test_tasks_do_the_work_unless_their_machine_differs(inputs, monkeypatch, caplog, max_length):
-    monkeypatch.setattr("zoray._core.data.parallel.usable_cpus", lambda: 2)
+    monkeypatch.setattr("zoray.data.parallel.usable_cpus", lambda: 2)
     config = inputs.config()
     job = load_task(config, load_tokenizer(config)).job_of_form(0)
     pieces = [[[({"text": "a fine film " * number}, "a place")]] for number in range(1, 6)]

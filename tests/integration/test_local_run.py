@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from launch._internal.runtime.cluster import connect
+from launch.runtime.cluster import connect
 from tests.support.ray_runs import Inputs, Launch
-from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError
+from zoray.run.folder import RunFolder
 
 NAMESPACE = ["unshare", "--map-root-user", "--net"]
 
@@ -55,7 +55,7 @@ def test_rays_timeout_at_the_start_is_a_message(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(os, "environ", {"RAY_TMPDIR": "/scratch"})
     monkeypatch.setattr("ray.is_initialized", lambda: False)
-    monkeypatch.setattr("launch._internal.runtime.cluster.start_local_ray", time_out)
+    monkeypatch.setattr("launch.runtime.cluster.start_local_ray", time_out)
     with pytest.raises(ResourceError, match="timed out") as raised:
         connect()
     assert raised.value.where == "/scratch/ray/session_latest/logs"

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import yaml
 
-from actors._internal.cluster.ray_transport import RayTransport
+from actors.cluster.ray_transport import RayTransport
 from benchmarks.support.dashboards import Api, Series, expand, panels, unanswered
-from launch._internal.watching.monitor import SHIPPED
+from launch.watching.monitor import SHIPPED
 from tests.integration.alerts import CASES
 from tests.support import prometheus
 from tests.support.commands import ZORAY
@@ -131,7 +131,7 @@ def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
 def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     kind: str, monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actors._internal.reporting.exporter._REPLICA_INTERVAL", 0.0)
+    monkeypatch.setattr("actors.metrics.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
     grows = kind == "backprop"
     keys = (

@@ -15,12 +15,12 @@ import pytest
 import yaml
 from playwright.sync_api import expect
 
-from actors._internal.cluster.ray_private import logs_folder
+from actors.cluster.ray_private import logs_folder
 from benchmarks.support.dashboards import empty_panels
-from launch._internal.watching.page_server import serving
-from launch._internal.watching.pages import Pages
-from launch._internal.watching.plot import plot
 from launch.control import Run
+from launch.watching.page_server import serving
+from launch.watching.pages import Pages
+from launch.watching.plot import plot
 from tests.support import prometheus
 from tests.support.browser import chromium, opened
 from tests.support.commands import ZORAY

@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
+from actors.protocol.messages import RemoveReplica
 from tests.support.ray_recipes import ADAMW, policy_config, task
 from tests.support.ray_runs import after, assert_same_result, until, until_active
-from zoray._core.config.load import with_memory
-from zoray._core.protocol.messages import RemoveReplica
+from zoray.run_file.load import with_memory
 
 PIPELINE = {"kind": "pipeline", "shards": 2}
 CALIBRATED = {"trainable": {"calibrated": {"examples": 8}}, "method": None, "learning_rate": None, "replicas": 1}

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from launch._internal.terminal.view import facts
+from launch.terminal.view import facts
 from tests.support.ray_recipes import REWARDS, policy_config, task
 from tests.support.ray_runs import after, assert_same_result, until
 

@@ -6,15 +6,15 @@ import shutil
 
 import pytest
 
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
-from launch._internal.stored.summary import stored_status
-from launch._internal.terminal.view import facts
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.stored.summary import stored_status
+from launch.terminal.view import facts
 from tests.support.ray_recipes import ADAMW
 from tests.support.ray_runs import after, assert_same_result, grow_to, kill
-from zoray._core.data.load import load_task
-from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.key import make_key
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.privacy.key import make_key
 
 pytestmark = pytest.mark.slow
 

@@ -4,12 +4,12 @@ import shutil
 
 import pytest
 
-from launch._internal.results.verify import verify
+from launch.results.verify import verify
 from tests.support.private_classes import write_rows
 from tests.support.ray_runs import after, assert_same_result, kill
 from tests.support.tiny_models import make_model
-from zoray._core.privacy.key import make_key
-from zoray._core.schema import RunConfig
+from zoray.privacy.key import make_key
+from zoray.schema import RunConfig
 
 pytestmark = pytest.mark.release
 

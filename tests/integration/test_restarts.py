@@ -14,7 +14,7 @@ pytestmark = pytest.mark.release
 SLOW_FIRST_START = """
 import time, psutil, ray
 from ray._private import services
-from launch._internal.runtime.cluster import start_local_ray
+from launch.runtime.cluster import start_local_ray
 
 get_node = services.get_node
 first = []

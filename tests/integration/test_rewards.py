@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from psutil import Process
 
-from actors._internal.worker.yielding import serving_request
-from launch._internal.terminal.view import facts
+from actors.replica.yielding import serving_request
+from launch.terminal.view import facts
 from tests.support.paths import VLLM
 from tests.support.ray_recipes import POLICY, task
 from tests.support.ray_runs import Inputs, Launch, after, assert_same_result, kill, until, until_active

@@ -15,16 +15,13 @@ from typing import Any
 
 import pytest
 
-from actors._internal.cluster.fleet import Fleet
-from actors._internal.cluster.processes import ReplicaProcesses
-from actors._internal.supervision.in_process import run_here
-from actors.coordinator import Coordinator
+from actors.cluster.processes import ReplicaProcesses
+from actors.coordinator.coordinator import Coordinator
+from actors.coordinator.supervision.in_process import run_here
+from actors.fleet.fleet import Fleet
+from actors.transport.base import Stage
 from tests.support.ray_runs import Inputs, Launch, after
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
-from zoray._core.ledger.log import Ledger
-from zoray._core.records import Kind
-from zoray._core.run.folder import RunFolder
-from zoray._core.transport.base import Stage
 from zoray.errors import (
     ConfigError,
     DataError,
@@ -34,6 +31,9 @@ from zoray.errors import (
     StoppedAtStart,
     ZorayError,
 )
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
+from zoray.step.records import Kind
 
 pytestmark = pytest.mark.slow
 
@@ -80,8 +80,8 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
     from transformers import AutoModelForCausalLM
 
     import zoray
-    from zoray._core.data.load import load_task
-    from zoray._core.models.source import load_tokenizer
+    from zoray.data.load import load_task
+    from zoray.model.weights.source import load_tokenizer
 
     config = inputs.config(
         method="mezo", learning_rate=1e-4, lr_scheduler_type="constant", max_steps=4, directions=16, replicas=2

@@ -11,10 +11,10 @@ from typing import Any
 import psutil
 import pytest
 
+from actors.protocol.messages import RemoveReplica
 from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG, task
 from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, until_active
-from zoray._core.protocol.messages import RemoveReplica
 from zoray.errors import ConfigError, ResourceError
 
 pytestmark = pytest.mark.slow

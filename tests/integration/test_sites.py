@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.support.ray_recipes import ADAMW
-from zoray._core.ledger.log import Ledger
-from zoray._core.privacy.key import make_key
+from zoray.ledger.log import Ledger
+from zoray.privacy.key import make_key
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ def sleeping_in_blocks(*pauses):
     """Return a function for a replica's `__ray_call__`, after which its next blocks sleep for these seconds."""
 
     def slow_down(actor):
-        from zoray._core.memory.blocks import transformer_blocks
+        from zoray.shards.blocks import transformer_blocks
 
         left = list(pauses)
 

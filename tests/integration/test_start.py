@@ -56,7 +56,7 @@ def test_one_process_imports_torch_and_only_shards_open_the_model(inputs, tmp_pa
 
 @pytest.mark.slow
 def test_the_fork_server_starts_before_the_large_imports_of_the_command():
-    code = "import sys, launch.cli, launch._internal.runtime.cluster; print(*sys.modules)"
+    code = "import sys, launch.cli, launch.runtime.cluster; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert {"numpy", "pydantic", "ray", "torch"}.isdisjoint(modules)
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.ray_runs import Inputs, Launch
 from tests.support.s3 import S3
-from zoray._core.run.retention import snapshot_steps
+from zoray.run.retention import snapshot_steps
 
 
 @pytest.mark.release

@@ -7,10 +7,10 @@ import psutil
 import pytest
 import ray
 
-from actors._internal.cluster.claims import ClaimedReplicaActor
-from actors._internal.cluster.remote import remote_class
-from actors._internal.cluster.server import Superseded
-from actors._internal.supervision import supervisor as supervising
+from actors.cluster.claims import ClaimedReplicaActor
+from actors.cluster.remote import remote_class
+from actors.cluster.server import Superseded
+from actors.coordinator.supervision import supervisor as supervising
 from launch.control import Run
 from tests.support.supervisor import supervised
 from zoray.errors import ResourceError

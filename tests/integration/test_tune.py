@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from launch._internal.training.tune import Search, Trial, compare, halve
+from launch.training.tune import Search, Trial, compare, halve
 from tests.support.ray_runs import Inputs, Launch
-from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError
+from zoray.run.folder import RunFolder
 
 
 @pytest.mark.release

@@ -16,7 +16,7 @@ def exec_module(loader, module):
         find = module.node_ip_address_from_perspective
         own = socket.gethostbyname(socket.gethostname())
         module.node_ip_address_from_perspective = lambda address=None: find(address or f"{own}:53")
-    if module.__name__ == "zoray._core.protocol.state_machine":
+    if module.__name__ == "actors.protocol.state_machine":
         hold_last_step(module)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.jobs.job_client import JobServer
+from launch.jobs.job_client import JobServer
 from tests.neighbors.servers import MARKS, apart, of_debian, serve
 from zoray.errors import ZorayError
 

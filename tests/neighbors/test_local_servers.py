@@ -14,8 +14,8 @@ from tests.neighbors.servers import MARKS, apart, of_conda_forge, serve
 from tests.support.commands import shell
 from tests.support.manual import DOCS, guide_commands, tutorial_files
 from tests.support.paths import MODEL
-from zoray._core.run.folder import RunFolder
 from zoray.rewards import llm_judge
+from zoray.run.folder import RunFolder
 
 pytestmark = MARKS
 

@@ -19,19 +19,19 @@ from unittest.mock import patch
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from launch._internal.program.rows import write_rows
+from launch.program.rows import write_rows
 from tests.oracle.functions import RECORD
 from tests.oracle.rows import Row
 from tests.oracle.sides import Tokens, tokenizer_of
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.forward.batch import TEMPERATURE
-from zoray._core.gradients.policy_gradient import PolicyGradient
-from zoray._core.rollouts.episodes import Context, Episode
-from zoray._core.rollouts.groups import Rollouts
-from zoray._core.rollouts.player import Player
-from zoray._core.rollouts.scoring import Scoring
-from zoray._core.schema import RunConfig
+from zoray.model.forward.batch import TEMPERATURE
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.step.gradients.policy_gradient import PolicyGradient
+from zoray.step.rollouts.episodes import Context, Episode
+from zoray.step.rollouts.groups import Rollouts
+from zoray.step.rollouts.player import Player
+from zoray.step.rollouts.scoring import Scoring
 
 FUNCTIONS = "tests.oracle.functions"
 

@@ -12,14 +12,14 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from launch._internal.program.rows import write_rows
+from launch.program.rows import write_rows
 from tests.oracle.rows import Row
-from zoray._core.config.load import load
-from zoray._core.data.encoders import make_encoder
-from zoray._core.data.load import load_task
-from zoray._core.data.source import find_files
-from zoray._core.schema import RunConfig
+from zoray.data.encoders import make_encoder
+from zoray.data.load import load_task
+from zoray.data.source import find_files
 from zoray.errors import ZorayError
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 SOURCES = ("jsonl", "list", "dataset", "parquet")
 """The ways in which Zoray gets rows: a file, or what a program has in memory."""

@@ -270,7 +270,7 @@ def _texts_only(_):
 def test_a_planted_fault_is_noticed(model_of, tmp_path, monkeypatch, target, fault, sign):
     scripts = [[turn(QWEN, calls=[("find", {"text": "a"})]), turn(QWEN, text)] for text in ("a", "b c")]
     case = Case(model_of("qwen2_5"), [{"prompt": QUESTION}], scripts, tools=(FIND,))
-    name = f"zoray._core.rollouts.{target}"
+    name = f"zoray.step.rollouts.{target}"
     monkeypatch.setattr(name, fault(resolve_name(name)))
     with pytest.raises(Unexplained, match=sign):
         verdicts(case, tmp_path)

@@ -205,14 +205,14 @@ def _no_tools(make_chat):
     ],
 )
 def test_a_planted_fault_is_noticed(model_of, tmp_path, monkeypatch, target, fault, form):
-    name = f"zoray._core.data.{target}"
+    name = f"zoray.data.{target}"
     monkeypatch.setattr(name, fault(resolve_name(name)))
     with pytest.raises(Unexplained):
         Comparison("qwen2_5", model_of("qwen2_5"), tmp_path).verdicts(drawn(CHATS[form](FAMILIES["qwen2_5"]), ROWS))
 
 
 def test_a_difference_that_the_table_lacks_is_noticed(model_of, tmp_path, monkeypatch):
-    monkeypatch.setattr("zoray._core.config.differences.DIFFERENCES", ())
+    monkeypatch.setattr("zoray.run_file.differences.DIFFERENCES", ())
     rows = [{"messages": [message("user", "Name a fruit."), message("assistant", "A pear.")]}]
     with pytest.raises(Unexplained, match="assistant_turns"):
         Comparison("qwen2_5", model_of("qwen2_5"), tmp_path).verdicts(rows)

@@ -8,8 +8,8 @@ import pytest
 
 from tests.oracle.sides import of_trl, of_zoray
 from tests.oracle.verdict import judge
-from zoray._core.config.differences import DIFFERENCES
 from zoray.errors import ZorayError
+from zoray.run_file.differences import DIFFERENCES
 
 OUT_OF_REACH = {
     "eval_loss": "It is a mean over an evaluation, and no batch has it.",

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis.strategies import SearchStrategy
 
-from zoray._core.config.differences import differences_of
-from zoray._core.schema import RunConfig
 from zoray.errors import ZorayError
+from zoray.run_file.differences import differences_of
+from zoray.schema import RunConfig
 
 _T = TypeVar("_T")
 

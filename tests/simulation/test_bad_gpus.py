@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
+from actors.protocol import checks
+from actors.protocol.messages import Item, Rewind
 from tests.support.simulation import fleets
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.fleets import FleetSimulation
 from tests.support.simulation.kubernetes import RayJobSimulation, a_gpu_that_fails_its_loads
 from tests.support.simulation.scenarios import said, steady
-from zoray._core.protocol import checks
-from zoray._core.protocol.messages import Item, Rewind
-from zoray._core.records import Kind
+from zoray.step.records import Kind
 
 pytestmark = pytest.mark.slow
 release = pytest.mark.release

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from actors.protocol.state import Settings
 from tests.support.simulation.faults import draw
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import schedules
 from tests.support.simulation.simulator import Simulation, with_a_liar
-from zoray._core.protocol.state import Settings
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,9 @@ def test_the_steps_of_a_liar_are_not_dropped_before_it_is_found(count):
 
 
 def test_they_would_be_if_compaction_did_not_wait_for_the_checks(monkeypatch):
-    monkeypatch.setattr("actors.coordinator.settled_step", lambda state, _: state.step * state.takes_results)
+    monkeypatch.setattr(
+        "actors.coordinator.coordinator.settled_step", lambda state, _: state.step * state.takes_results
+    )
     with pytest.raises(InvariantError):
         for seed in range(20):
             compacting(with_a_liar(seed))

@@ -8,16 +8,16 @@ from dataclasses import replace
 
 import pytest
 
+from actors.protocol import messages as m
+from actors.protocol.tolerance import Tolerance
 from tests.support.protocol import Run, of
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem
 from tests.support.simulation.scenarios import SIX_STEPS
 from tests.support.simulation.simulator import Simulation
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.step import Committer
 from zoray.errors import NumericsError
+from zoray.step.step import Committer
 
 SLOW_SUM = Faults(computing=20.0, delay=3.0, storing=0.5)
 

@@ -6,6 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from actors.protocol import assign, state_machine
+from actors.protocol import messages as m
+from actors.protocol.opening import initial_state
 from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.growth import (
     GrowingProblem,
@@ -19,9 +22,6 @@ from tests.support.simulation.replica import Replica
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import schedules, settings, step_time, with_delay
 from tests.support.simulation.simulator import Simulation, with_a_liar, with_guests
-from zoray._core.protocol import assign, state_machine
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.opening import initial_state
 
 
 def delayed(simulation, delay=None):

@@ -2,12 +2,12 @@
 
 import pytest
 
+from actors.protocol import checks
+from actors.protocol import messages as m
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.scenarios import after_step, said, steady
-from zoray._core.protocol import checks
-from zoray._core.protocol import messages as m
 
 pytestmark = pytest.mark.slow
 with_and_without_delay = pytest.mark.parametrize("delay", [0, 1])

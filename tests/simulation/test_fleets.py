@@ -6,13 +6,13 @@ from itertools import pairwise
 
 import pytest
 
+from actors.protocol import speeds
 from tests.support.simulation import fleets
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.fleets import GROW, FleetSimulation
 from tests.support.simulation.growth import GrowingSimulation, growing
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import long_run, schedules
-from zoray._core.protocol import speeds
 
 pytestmark = pytest.mark.slow
 release = pytest.mark.release

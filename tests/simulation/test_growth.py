@@ -8,17 +8,17 @@ from dataclasses import replace
 
 import pytest
 
-from actors import coordinator
-from actors.coordinator import read_end
+from actors.coordinator import coordinator
+from actors.coordinator.coordinator import read_end
+from actors.membership.names import replica_name
+from actors.protocol import state_machine
+from actors.protocol.passes_per_step import Workforce
 from tests.support.simulation import replica
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import MACHINES, GrowingSimulation, growing, with_any_faults, with_wrong_weights
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import schedules
-from zoray._core.protocol import state_machine
-from zoray._core.protocol.growth import Workforce
-from zoray._core.protocol.names import replica_name
 
 KINDS = [None, "replicas", "noise"]
 rewound = state_machine._rewound

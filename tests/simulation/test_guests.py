@@ -10,6 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from actors.protocol import messages as m
+from actors.protocol import planner
+from actors.protocol.opening import initial_state
+from actors.protocol.state_machine import transition
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
@@ -17,10 +21,6 @@ from tests.support.simulation.model import Problem
 from tests.support.simulation.replica import Replica
 from tests.support.simulation.scenarios import after_step, said, schedules, settings, step_time
 from tests.support.simulation.simulator import Simulation, with_guests
-from zoray._core.protocol import messages as m
-from zoray._core.protocol import planner
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state_machine import transition
 
 
 @schedules(12, 100)
@@ -68,7 +68,7 @@ def test_a_guest_gets_its_share_of_a_step_at_once(passes):
     ],
 )
 def test_a_slow_guest_does_not_slow_the_run(slowness, passes, own, spread, monkeypatch):
-    monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)  # one more check weighs much in 40 steps
+    monkeypatch.setattr("actors.protocol.checks._FIRST_GAP", NEVER)  # one more check weighs much in 40 steps
     more = {"spread": spread, "save_steps": 4, "check_share": 0.03, "steps": 40 if spread < 0.1 else 150}
     assert step_time(passes, own, {"desk": slowness}, **more)[0] < 1.05 * step_time(passes, own, {}, **more)[0]
 

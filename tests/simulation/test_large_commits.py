@@ -6,14 +6,14 @@ from collections import Counter
 
 import pytest
 
+from actors.protocol import assign
+from actors.protocol import messages as m
+from actors.protocol.state import Settings
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.process import Process
 from tests.support.simulation.scenarios import schedules
 from tests.support.simulation.simulator import Simulation, with_guests
-from zoray._core.protocol import assign
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.state import Settings
 
 
 @pytest.fixture(autouse=True)

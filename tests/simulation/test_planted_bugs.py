@@ -9,13 +9,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from actors import coordinator
-from actors._internal.cluster.fleet import Fleet
-from actors._internal.cluster.handshake import Handshake
-from actors._internal.cluster.heartbeats import Heartbeats
-from actors._internal.cluster.ray_transport import RayTransport
-from actors._internal.cluster.stalls import Stalls
-from actors.coordinator import Coordinator, read_end
+from actors.cluster.heartbeats import Heartbeats
+from actors.cluster.ray_transport import RayTransport
+from actors.coordinator import coordinator
+from actors.coordinator.coordinator import Coordinator, read_end
+from actors.fleet.fleet import Fleet
+from actors.fleet.handshake import Handshake
+from actors.fleet.stalls import Stalls
+from actors.protocol import assign, checks, decide, disputes, state_machine
+from actors.protocol.handover import Handover
+from actors.protocol.messages import AppendCommit, CommitDurable
+from actors.protocol.tolerance import Tolerance
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import apply
@@ -23,12 +27,8 @@ from tests.support.simulation.replica import Replica
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import steady
 from tests.support.simulation.simulator import Simulation, with_a_liar
-from zoray._core.protocol import assign, checks, decide, disputes, state_machine
-from zoray._core.protocol.handover import Handover
-from zoray._core.protocol.messages import AppendCommit, CommitDurable
-from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.records import PassResult
-from zoray._core.store.folder_lock import FolderTerm
+from zoray.ledger.store.folder_lock import FolderTerm
+from zoray.step.records import PassResult
 
 ENOUGH = 300
 accept = state_machine._accept

@@ -74,10 +74,10 @@ def test_a_resume_counts_the_skipped_steps_that_are_compacted():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lifted", ["membership._MAX_FAILURES", "failures._MAX_REPLICAS"])
+@pytest.mark.parametrize("lifted", ["membership.rebalancing._MAX_FAILURES", "protocol.failures._MAX_REPLICAS"])
 def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run(monkeypatch, lifted):
     """The limit on a site's deaths and the limit on a pass's errors each end it without the other."""
-    monkeypatch.setattr(f"zoray._core.protocol.{lifted}", NEVER)
+    monkeypatch.setattr(f"actors.{lifted}", NEVER)
     end = any_schedule(719478670).run().ends[0]
     assert end.reason == "failed" and "CUBLAS_STATUS_EXECUTION_FAILED" in end.text
 
@@ -91,7 +91,7 @@ def test_shards_stay_in_step_if_a_request_overtakes_one_that_is_repeated():
 
 
 def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
-    monkeypatch.setattr("zoray._core.protocol.checks._FIRST_GAP", NEVER)
+    monkeypatch.setattr("actors.protocol.checks._FIRST_GAP", NEVER)
     problem = Problem(replace(SIX_STEPS, check_share=1e-6), nan_steps=range(5, 6))
     world = Simulation(0, problem, Faults(3, speeds=(1.0,), longest_start=5.0), liars={"r1": 2})
     world.is_exact = False

@@ -10,7 +10,7 @@ from tests.support.simulation.faults import Faults
 from tests.support.simulation.guests import SimulatedGuestLink
 from tests.support.simulation.scenarios import after_step, said, steady
 from tests.support.simulation.trace import healthy_and_sick
-from zoray._core.records import Kind
+from zoray.step.records import Kind
 
 pytestmark = pytest.mark.slow
 

@@ -10,6 +10,9 @@ from statistics import mean
 
 import pytest
 
+from actors.membership.rebalancing import LONG_SILENCE
+from actors.protocol import messages as m
+from actors.protocol.planner import uneven_share
 from tests.support.simulation import growth
 from tests.support.simulation.cluster import RAY_TIMEOUT
 from tests.support.simulation.faults import Faults, draw
@@ -17,9 +20,6 @@ from tests.support.simulation.model import Problem
 from tests.support.simulation.scenarios import SIX_STEPS, schedules
 from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.membership import LONG_SILENCE
-from zoray._core.protocol.planner import uneven_share
 
 
 def present(machines):

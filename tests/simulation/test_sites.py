@@ -7,14 +7,14 @@ import random
 
 import pytest
 
-from zoray._core.evaluation import Evaluation
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.attendance import attendance, awaited_sites
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state_machine import transition
-from zoray._core.records import PassResult, Step
-from zoray._core.run.coordination import protocol_settings
-from zoray._core.schema import RunConfig
+from actors.coordinator.settings import protocol_settings
+from actors.protocol import messages as m
+from actors.protocol.attendance import attendance, awaited_sites
+from actors.protocol.opening import initial_state
+from actors.protocol.state_machine import transition
+from zoray.ledger.evaluation import Evaluation
+from zoray.schema import RunConfig
+from zoray.step.records import PassResult, Step
 
 SITES = ["a", "b", "c"]
 STEPS = 6

@@ -7,11 +7,11 @@ from functools import cache
 
 import pytest
 
-from actors._internal.reporting.status import Progress
-from launch._internal.runtime.speedup import Fleet, gain_lines
+from actors.metrics.status import Progress
+from launch.runtime.speedup import Fleet, gain_lines
 from tests.support.simulation.fleets import GROW, FleetSimulation
 from tests.support.simulation.timed import TimedSimulation
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
 
 STEPS = 100_000
 

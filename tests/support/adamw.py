@@ -5,9 +5,9 @@ import torch
 
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
-from zoray._core.codecs.columns import Columns, Encoded
-from zoray._core.codecs.rounding import Rounding
-from zoray._core.config.load import load
+from zoray.run_file.load import load
+from zoray.step.codecs.columns import Columns, Encoded
+from zoray.step.codecs.rounding import Rounding
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 

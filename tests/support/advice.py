@@ -8,10 +8,10 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zoray._core.config.load import RunFile
-from zoray._core.config.yaml12 import dump_yaml, parse
-from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
+from zoray.run_file.load import RunFile
+from zoray.run_file.yaml12 import dump_yaml, parse
+from zoray.schema import RunConfig
 
 ROWS = {
     "texts": {"prompt": "Day?", "completion": " Monday.", "body": "It is Monday."},

@@ -10,7 +10,7 @@ import torch
 import transformers as hf
 
 from tests.support.directions import really_perturbed
-from zoray._core.replica import Replica
+from zoray.model.replica import Replica
 
 TEXT = {"vocab_size": 97, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2}
 SIZE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}

@@ -27,7 +27,7 @@ def running_ray(cpus):
     """Connect this process to a new Ray during the block. Its replicas get the present environment."""
     import ray
 
-    from launch._internal.runtime.cluster import start_local_ray
+    from launch.runtime.cluster import start_local_ray
 
     with patch.dict(os.environ, RAY_AUTH_TOKEN=TOKEN):
         start_local_ray(num_cpus=cpus, log_to_driver=False, logging_level="ERROR")

@@ -1,10 +1,10 @@
 """Runs without a model, whose ledgers grow and are compacted."""
 
 from tests.support.configs import by_spsa
-from zoray._core.ledger.commits import make_commit
-from zoray._core.ledger.floor import Floor, first_kept
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from zoray.ledger.commits import make_commit
+from zoray.ledger.floor import Floor, first_kept
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
 
 
 def new_run(output_dir, **keys):

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.paths import MODEL
-from zoray._core.schema import RunConfig
-from zoray._core.schema.traits import Trait
+from zoray.schema import RunConfig
+from zoray.schema.traits import Trait
 
 
 def by_spsa(keys: dict[str, Any]) -> dict[str, Any]:

@@ -6,13 +6,13 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from actors._internal.storage.scaling import record_scaling
-from launch._internal.training import train
+from actors.storage.scaling import record_scaling
 from launch.cli import app
-from zoray._core import __version__
-from zoray._core.config.load import load
-from zoray._core.run.folder import RunFolder
+from launch.training import train
 from zoray.errors import DataError, RunError
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import load
+from zoray.system.release import __version__
 
 
 def zoray(*words):
@@ -65,7 +65,7 @@ def start(monkeypatch):
     monkeypatch.setattr(train, "with_inputs_in_bucket", lambda config, _: config)
     monkeypatch.setattr(train, "_describe_run", lambda *_: "")
     monkeypatch.setattr("ray.cluster_resources", dict)
-    monkeypatch.setattr("actors._internal.supervision.supervisor.Supervisor", supervisor)
+    monkeypatch.setattr("actors.coordinator.supervision.supervisor.Supervisor", supervisor)
 
     def command(*words):
         with pytest.raises(Started):

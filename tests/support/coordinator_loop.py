@@ -3,11 +3,11 @@
 import asyncio
 import time
 
-from actors.coordinator import Coordinator
-from zoray._core.ledger.log import Ledger
-from zoray._core.protocol import messages as m
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from actors.coordinator.coordinator import Coordinator
+from actors.protocol import messages as m
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3}
 KEYS |= {"method": "curvature", "directions": 1}

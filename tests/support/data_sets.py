@@ -1,10 +1,10 @@
 """Rows of data sets, and what a run learns from them or warns of."""
 
 from tests.support.chats import EOS
-from zoray._core.data.encoders import make_encoder
-from zoray._core.data.load import load_task
-from zoray._core.data.source import find_files
-from zoray._core.models.source import load_tokenizer
+from zoray.data.encoders import make_encoder
+from zoray.data.load import load_task
+from zoray.data.source import find_files
+from zoray.model.weights.source import load_tokenizer
 
 CHAT = {"messages": [{"role": "user", "content": "Day?"}, {"role": "assistant", "content": "Monday."}]}
 

@@ -15,7 +15,7 @@ def environment(bad_gpu: int) -> dict[str, str]:
 def install() -> None:
     """Prepare a worker of Ray."""
     hold.install()
-    hold.after_import("actors.replica", _patch)
+    hold.after_import("actors.replica.actor", _patch)
 
 
 def _patch(replica) -> None:

@@ -7,7 +7,9 @@ import copy
 import torch
 from torch import nn
 
-from zoray._core.directions import (
+from zoray.ledger.commits import Commit, make_commit
+from zoray.model.replica import Replica
+from zoray.spsa.directions import (
     Address,
     Bytes,
     Directions,
@@ -16,8 +18,6 @@ from zoray._core.directions import (
     trainable_parameters,
     unpack_signs,
 )
-from zoray._core.ledger.commits import Commit, make_commit
-from zoray._core.replica import Replica
 
 
 def commit_of(step: int, coefficients: list[int], eta: float = 2.0**-16, decay: float = 1.0) -> Commit:

@@ -8,7 +8,7 @@ from tokenizers import AddedToken
 
 from tests.support.chat_templates import CONTENT, TOKENS, template
 from tests.support.prompts import TOKENIZER, opened
-from zoray._core.rollouts.groups import with_samples
+from zoray.step.rollouts.groups import with_samples
 
 FUNCTIONS = "tests.support.episode_functions"
 TOOLS = [f"{FUNCTIONS}:{name}" for name in ("add", "echo", "misbehave", "meet", "start_child")]

@@ -16,7 +16,7 @@ ON_A_RUN = [
     "launch.control:open",
     "launch.control:Run",
     *(f"launch.control:Run.{member}" for member in api.run_members()),
-    "zoray._core.ledger.log:Ledger",
+    "zoray.ledger.log:Ledger",
 ]
 """The examples that share one run on Ray, in the order in which they continue one another."""
 

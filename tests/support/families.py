@@ -11,7 +11,7 @@ import peft
 import torch
 import transformers
 
-from launch._internal.results.export import export
+from launch.results.export import export
 from tests.support.run_builder import BuiltRun
 from tests.support.tiny_models import VOCABULARY, build_once, make_tokenizer
 

@@ -23,7 +23,7 @@ from pathlib import Path
 
 _IN_FORK = "--in-fork"
 _PR_SET_PDEATHSIG = 1
-_STAND_IN = Path(__file__).parents[2] / "actors" / "_internal" / "worker" / "stand_in.py"
+_STAND_IN = Path(__file__).parents[2] / "actors" / "replica" / "stand_in.py"
 
 
 def stand_in(words):

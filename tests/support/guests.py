@@ -5,10 +5,10 @@ import threading
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-from actors._internal.cluster.ray_transport import RayTransport
-from actors._internal.guests.host import GuestHost
-from actors._internal.joining.terms import Offer, accept, on_machines
-from actors._internal.reporting.status import Progress
+from actors.cluster.ray_transport import RayTransport
+from actors.guests.host import GuestHost
+from actors.metrics.status import Progress
+from launch.joining.terms import Offer, accept, on_machines
 from tests.support.ray_runs import until
 from zoray.errors import ZorayError
 

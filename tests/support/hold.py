@@ -11,7 +11,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 HOOK = "__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR"
-_STATE_MACHINE = "zoray._core.protocol.state_machine"
+_STATE_MACHINE = "actors.protocol.state_machine"
 
 
 def environment(file: Path) -> dict[str, str]:

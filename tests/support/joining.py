@@ -5,14 +5,14 @@ from functools import cache
 
 import yaml
 
-from zoray._core.config.load import dump
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import dump
+from zoray.schema import RunConfig
 
 BASE = {"model": "owner/model", "optimizer": "adamw", "learning_rate": 0.1, "max_steps": 5, "dtype": "float32"}
 BASE["revision"] = "a" * 40  # a site takes only a commit of the hub
 TASK = {"kind": "causal_lm", "prompt": "Q:A"}
-LOSS = "import pathlib\npathlib.Path({flag!r}).touch()\nfrom zoray._core.gradients.losses import Likelihood as Mine\n"
+LOSS = "import pathlib\npathlib.Path({flag!r}).touch()\nfrom zoray.step.gradients.losses import Likelihood as Mine\n"
 
 
 @cache

@@ -6,14 +6,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from actors._internal.reporting.exporter import Exporter
-from actors._internal.reporting.journal import Journal
-from actors._internal.reporting.trackers import Trackers
-from zoray._core.evaluation import Evaluation
-from zoray._core.methods.probes import ProbeResult, decide_commit
-from zoray._core.protocol.messages import Counters, StepRecord
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from actors.metrics.exporter import Exporter
+from actors.metrics.journal import Journal
+from actors.metrics.trackers import Trackers
+from actors.protocol.messages import Counters, StepRecord
+from zoray.ledger.evaluation import Evaluation
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
+from zoray.spsa.methods.probes import ProbeResult, decide_commit
 
 EVALUATION = Evaluation(20.0, 42.0, 10, 4)
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
-from zoray._judge_server import _Load
+from zoray.rewards.judge_server import _Load
 
 
 @contextmanager
@@ -50,10 +50,10 @@ def use_server(monkeypatch, url):
     monkeypatch.setenv("ZORAY_JUDGE_URL", url)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.delenv("ZORAY_JUDGE_MODEL", raising=False)
-    monkeypatch.setattr("zoray._judge_server._BACKOFF", 0)
-    monkeypatch.setattr("zoray._llm_judge._models", {})
-    monkeypatch.setattr("zoray._llm_judge._without_temperature", set())
-    monkeypatch.setattr("zoray._llm_judge._without_schema", set())
-    monkeypatch.setattr("zoray._llm_judge._with_schema", set())
-    monkeypatch.setattr("zoray._llm_judge._known_whole", {})
-    monkeypatch.setattr("zoray._judge_server._loads", defaultdict(_Load))
+    monkeypatch.setattr("zoray.rewards.judge_server._BACKOFF", 0)
+    monkeypatch.setattr("zoray.rewards.judge._models", {})
+    monkeypatch.setattr("zoray.rewards.judge._without_temperature", set())
+    monkeypatch.setattr("zoray.rewards.judge._without_schema", set())
+    monkeypatch.setattr("zoray.rewards.judge._with_schema", set())
+    monkeypatch.setattr("zoray.rewards.judge._known_whole", {})
+    monkeypatch.setattr("zoray.rewards.judge_server._loads", defaultdict(_Load))

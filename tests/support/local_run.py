@@ -7,22 +7,22 @@ from functools import cached_property
 from itertools import count
 from typing import TYPE_CHECKING
 
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.commits import HASH_SIZE, Commit, Pace
-from zoray._core.ledger.header import Prepared
-from zoray._core.methods.base import State
-from zoray._core.methods.probes import StepUpdate
-from zoray._core.pacing.pace import Pacing, progress_at
-from zoray._core.protocol.attendance import Sites, site_weights
-from zoray._core.recipe import make_recipe
-from zoray._core.records import Step
-from zoray._core.schema import RunConfig
-from zoray._core.step import Committer, Worker
+from actors.protocol.attendance import Sites, site_weights
+from zoray.ledger.commits import HASH_SIZE, Commit, Pace
+from zoray.ledger.evaluation import Evaluation
+from zoray.ledger.header import Prepared
+from zoray.schema import RunConfig
+from zoray.spsa.methods.base import State
+from zoray.spsa.methods.probes import StepUpdate
+from zoray.step.pacing.pace import Pacing, progress_at
+from zoray.step.recipe import make_recipe
+from zoray.step.records import Step
+from zoray.step.step import Committer, Worker
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from zoray._core.data.base import Task
+    from zoray.data.base import Task
 
 
 def run_steps(
@@ -81,9 +81,9 @@ class LocalRun:
         device: str = "cpu",
         trainable_file: bytes | None = None,
     ) -> None:
-        from zoray._core.data.load import load_task
-        from zoray._core.loading.load import load_model, make_batches, make_replica, make_trainable_file
-        from zoray._core.models.source import load_tokenizer
+        from zoray.data.load import load_task
+        from zoray.model.weights.source import load_tokenizer
+        from zoray.step.loading.load import load_model, make_batches, make_replica, make_trainable_file
 
         self.config = config
         self._configs = site_configs(config)

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from tests.support.configs import by_spsa
-from zoray._core.loading.load import load_model
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
+from zoray.step.loading.load import load_model
 
 
 def batch_of(seed: int, rows: int = 4, length: int = 9, classes: bool = False) -> dict[str, torch.Tensor]:

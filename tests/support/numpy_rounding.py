@@ -6,7 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from zoray._core.codecs.rounding import (
+from zoray.ledger.commits import SLOPE_BLOCK
+from zoray.spsa.update.exact import row_sums
+from zoray.step.codecs.rounding import (
     DECODED_SCALES,
     FIXED_POINT,
     GRIDS,
@@ -16,9 +18,7 @@ from zoray._core.codecs.rounding import (
     Rotation,
     Rounding,
 )
-from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.records import EncodedGradient
-from zoray._core.update.exact import row_sums
+from zoray.step.records import EncodedGradient
 
 
 class NumpyRounding(Rounding):

@@ -3,7 +3,7 @@
 import json
 
 from tests.support.prompts import TOKENIZER
-from zoray._core.config.load import load
+from zoray.run_file.load import load
 
 TRIPLES = [
     ("Return the name of", " the file", " a list of all values"),

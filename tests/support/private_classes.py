@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.tiny_models import SENTENCES
-from zoray._core.privacy.key import make_key
+from zoray.privacy.key import make_key
 
 
 def write_rows(path: Path, count: int, shift: int = 0, multi_label: bool = False) -> str:

@@ -11,14 +11,14 @@ import torch
 
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
-from zoray._core.config.load import load
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.data.load import load_task
-from zoray._core.forward.batch import Batch
-from zoray._core.gradients.curator import Curator
-from zoray._core.gradients.private import gradient_alone
-from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import RunConfig
+from zoray.data.load import load_task
+from zoray.model.forward.batch import Batch
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.run_file.yaml12 import dump_yaml
+from zoray.schema import RunConfig
+from zoray.step.gradients.curator import Curator
+from zoray.step.gradients.private import gradient_alone
 
 
 def notes(numbers: Iterable[int]) -> list[dict[str, Any]]:

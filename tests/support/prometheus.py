@@ -16,7 +16,7 @@ import yaml
 from filelock import FileLock
 
 from benchmarks.support.dashboards import Api
-from launch._internal.watching.monitor import Server
+from launch.watching.monitor import Server
 
 
 def find() -> Path:

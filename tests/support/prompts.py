@@ -9,8 +9,8 @@ from typing import Any
 from transformers import AutoTokenizer
 
 from tests.support.paths import MODEL
-from zoray._core.data.load import load_task
-from zoray._core.schema import RunConfig
+from zoray.data.load import load_task
+from zoray.schema import RunConfig
 
 TOKENIZER: Any = AutoTokenizer.from_pretrained(MODEL)
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from tests.support.simulation.model import spsa
-from zoray._core.evaluation import Evaluation
-from zoray._core.methods.probes import ProbeResult
-from zoray._core.protocol.messages import (
+from actors.protocol.messages import (
     Action,
     AppendCommit,
     Assign,
@@ -21,10 +18,13 @@ from zoray._core.protocol.messages import (
     Reply,
     Tick,
 )
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Member, Settings, State
-from zoray._core.protocol.state_machine import transition
-from zoray._core.records import Kind, PassResult
+from actors.protocol.opening import initial_state
+from actors.protocol.state import Member, Settings, State
+from actors.protocol.state_machine import transition
+from tests.support.simulation.model import spsa
+from zoray.ledger.evaluation import Evaluation
+from zoray.spsa.methods.probes import ProbeResult
+from zoray.step.records import Kind, PassResult
 
 T = TypeVar("T", bound=Action)
 

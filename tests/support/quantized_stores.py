@@ -11,17 +11,17 @@ from torch import nn
 from tests.support.configs import with_traits
 from tests.support.local_run import run_steps
 from tests.support.run_builder import write_config
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.loading.check import Reference
-from zoray._core.loading.load import MakeMemory, load_placed, make_batches, make_replica
-from zoray._core.models.source import load_tokenizer
-from zoray._core.pacing.pace import Pacing
-from zoray._core.recipe import make_recipe
-from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import LoadCheckKeys
-from zoray._core.schema.traits import Trait
-from zoray._core.step import Committer, Worker
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.schema.traits import Trait
+from zoray.step.loading.check import Reference
+from zoray.step.loading.load import MakeMemory, load_placed, make_batches, make_replica
+from zoray.step.pacing.pace import Pacing
+from zoray.step.recipe import make_recipe
+from zoray.step.step import Committer, Worker
 
 
 def quantized_config(

@@ -18,8 +18,8 @@ from pydantic import ValidationError
 from tests.support.families import FAMILIES, load_plain
 from tests.support.four_bits import quantize
 from tests.support.paths import ROOT
-from zoray._core.methods import METHODS
-from zoray._core.schema import RunConfig
+from zoray.schema import RunConfig
+from zoray.spsa.methods import METHODS
 
 NEW_TOKENS = 3
 

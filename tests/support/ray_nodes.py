@@ -18,15 +18,15 @@ import psutil
 import pytest
 import yaml
 
-from actors._internal.reporting.status import ReplicaStatus, RunStatus
-from launch._internal.jobs.job_client import JobServer
+from actors.metrics.status import ReplicaStatus, RunStatus
 from launch.control import Run
+from launch.jobs.job_client import JobServer
 from tests.support import hold
 from tests.support.commands import TOKEN, ZORAY
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 TIMEOUT = 240.0
 """Seconds in which anything a test waits for must happen, however busy the machine is."""
@@ -47,8 +47,8 @@ def likelihood(outputs, batch):
 """
 
 LEAN_RAY = """
-from actors._internal.cluster.ray_private import without_monitors
-from launch._internal.kubernetes.lean_ray import main
+from actors.cluster.ray_private import without_monitors
+from launch.kubernetes.lean_ray import main
 
 with without_monitors():
     main()
@@ -56,7 +56,7 @@ with without_monitors():
 """The command `ray` for nodes without a job server or an autoscaler. They start with less CPU time."""
 
 PLAIN_RAY = """
-from actors._internal.cluster.ray_private import without_client_server
+from actors.cluster.ray_private import without_client_server
 from ray.scripts.scripts import main
 
 with without_client_server():  # on a busy machine it times out, and takes the head along

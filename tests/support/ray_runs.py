@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 from transformers import PreTrainedModel, modeling_utils
 
-from zoray._core.lookup.borrowed import warn_of_missing
+from zoray.system.borrowed import warn_of_missing
 
 
 @contextmanager

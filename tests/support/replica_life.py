@@ -5,13 +5,13 @@ from functools import cache
 from itertools import chain
 from types import SimpleNamespace
 
-from actors.replica import ReplicaActor
+from actors.protocol.messages import Item
+from actors.replica.actor import ReplicaActor
 from tests.support.local_run import run_steps
-from zoray._core.memory.process_group import processes_of
-from zoray._core.pacing.pace import Pacing
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind
-from zoray._core.step import Committer
+from zoray.shards.process_group import processes_of
+from zoray.step.pacing.pace import Pacing
+from zoray.step.records import Kind
+from zoray.step.step import Committer
 
 
 def live(config, snapshots, rank=0, on_loaded=lambda model: None):

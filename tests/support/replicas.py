@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from actors.replica import HandshakeReply, ReplicaActor
+from actors.replica.actor import HandshakeReply, ReplicaActor
 from tests.support.run_builder import write_config
-from zoray._core.config.load import load
-from zoray._core.replica import Replica
+from zoray.model.replica import Replica
+from zoray.run_file.load import load
 
 
 def start_replica(folder: Path, **keys: Any) -> HandshakeReply:

@@ -15,18 +15,18 @@ from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.snapshots import save
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray._core.batches import Batches
-from zoray._core.config.load import load
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.data.base import Task
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.log import Ledger
-from zoray._core.methods.probes import StepUpdate
-from zoray._core.replica import Replica
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import identify, ledger_header
-from zoray._core.schema import RunConfig
-from zoray._core.schema.traits import Trait
+from zoray.data.base import Task
+from zoray.ledger.evaluation import Evaluation
+from zoray.ledger.log import Ledger
+from zoray.model.replica import Replica
+from zoray.run.folder import RunFolder
+from zoray.run.identity import identify, ledger_header
+from zoray.run_file.load import load
+from zoray.run_file.yaml12 import dump_yaml
+from zoray.schema import RunConfig
+from zoray.schema.traits import Trait
+from zoray.spsa.methods.probes import StepUpdate
+from zoray.step.batches import Batches
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"optimizer": "muon", "batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}

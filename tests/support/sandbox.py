@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zoray import rewards
-from zoray._sandbox import sandbox_obstacle
+from zoray.system.sandbox import sandbox_obstacle
 
 
 def skip_without_sandbox() -> None:

@@ -1,10 +1,10 @@
 """The sections of a run file, with their keys."""
 
-from zoray._core.lookup.registry import TASKS, TRAINABLES
-from zoray._core.schema import RunConfig
-from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
-from zoray._core.schema.privacy import PrivacyConfig
-from zoray._core.schema.sites import SiteConfig
+from zoray.schema import RunConfig
+from zoray.schema.memory import MemoryConfig, QuantizationConfig
+from zoray.schema.privacy import PrivacyConfig
+from zoray.schema.sites import SiteConfig
+from zoray.system.registry import TASKS, TRAINABLES
 
 
 def declared_keys():

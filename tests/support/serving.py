@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from aiohttp import web
 
-from launch._internal.serving.serve import Served, application
+from launch.serving.serve import Served, application
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import torch
 from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 from tests.support.tiny_models import TinyModel
-from zoray._core.memory.process_group import Rendezvous
+from zoray.shards.process_group import Rendezvous
 
 
 def start(*words: object, env: Mapping[str, str] | None = None) -> subprocess.Popen[str]:

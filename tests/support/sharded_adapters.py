@@ -8,10 +8,10 @@ from tests.support.adapters import save_adapter
 from tests.support.directions import commit_of
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
-from zoray._core.config.load import load
-from zoray._core.loading.check import Reference
-from zoray._core.loading.load import load_placed, make_replica
-from zoray._core.schema.replica_keys import LoadCheckKeys
+from zoray.run_file.load import load
+from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.step.loading.check import Reference
+from zoray.step.loading.load import load_placed, make_replica
 
 
 def check_continued_adapter(base: Path, device: str, **settings) -> None:

@@ -1,7 +1,7 @@
 """Writes a snapshot as a run does, and waits for it."""
 
-from zoray._core.run.retention import remove_incomplete
-from zoray._core.run.snapshot import _finish, _Part
+from zoray.run.retention import remove_incomplete
+from zoray.run.snapshot import _finish, _Part
 
 
 def save(folder, replica, keep=None):

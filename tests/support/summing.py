@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 
 from tests.support.numpy_rounding import NumpyRounding
-from zoray._core.codecs.rounding import rotations
-from zoray._core.optimizers.adamw import AdamW
-from zoray._core.recipe import plain_recipe
-from zoray._core.records import EncodedGradient, PassResult, Step
-from zoray._core.step import Committer
+from zoray.step.codecs.rounding import rotations
+from zoray.step.optimizers.adamw import AdamW
+from zoray.step.recipe import plain_recipe
+from zoray.step.records import EncodedGradient, PassResult, Step
+from zoray.step.step import Committer
 
 BLOCKS = 12
 STEP = Step(0, 0.01)

@@ -2,8 +2,8 @@
 
 import contextlib
 
-from actors._internal.supervision.supervisor import Supervisor
-from zoray._core.run.folder import RunFolder
+from actors.coordinator.supervision.supervisor import Supervisor
+from zoray.run.folder import RunFolder
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.paths import MODEL
-from zoray._core.config.yaml12 import dump_yaml
+from zoray.run_file.yaml12 import dump_yaml
 
 LABELS = ("bad", "good", "long")
 

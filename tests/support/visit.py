@@ -8,18 +8,18 @@ from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import Mock
 
-from actors._internal.guests.host import GuestHost, TurnedAway
-from actors._internal.guests.reception import Reception
-from actors._internal.guests.replicas import GuestTerms
-from actors._internal.reporting.status import Progress, RunStatus
-from zoray._core.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
-from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.protocol.messages import DigestValue, Item, Reply
-from zoray._core.protocol.wire import decode_request, encode_reply
-from zoray._core.records import EncodedGradient, Kind, PassResult
-from zoray._core.schema import RunConfig
-from zoray._core.transport import mail, records
-from zoray._core.transport.base import Link, Transport
+from actors.guests.host import GuestHost, TurnedAway
+from actors.guests.reception import Reception
+from actors.guests.replicas import GuestTerms
+from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.metrics.status import Progress, RunStatus
+from actors.protocol.messages import DigestValue, Item, Reply
+from actors.protocol.wire import decode_request, encode_reply
+from actors.transport import mail, records
+from actors.transport.base import Link, Transport
+from zoray.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
+from zoray.schema import RunConfig
+from zoray.step.records import EncodedGradient, Kind, PassResult
 
 LLAMA_8B = 2_621_440
 LLAMA_70B = 12_943_360

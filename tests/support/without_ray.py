@@ -13,11 +13,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from unittest.mock import Mock, patch
 
-from actors._internal.cluster.server import ReplicaServer
-from actors._internal.supervision.in_process import run_here
-from actors.coordinator import Coordinator
-from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.transport.base import Link, Transport
+from actors.cluster.server import ReplicaServer
+from actors.coordinator.coordinator import Coordinator
+from actors.coordinator.supervision.in_process import run_here
+from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.transport.base import Link, Transport
 from zoray.errors import NumericsError
 
 
@@ -129,10 +129,10 @@ def without_ray(stop_after=None):
 
     ray = Mock(util=Mock(get_node_ip_address=lambda: "127.0.0.1"), get_runtime_context=lambda: Mock(get_node_id=str))
     with (
-        patch("actors._internal.reporting.frontend.ray", ray),
-        patch("actors.coordinator.RayTransport", lambda *_: InProcess()),
-        patch("launch._internal.runtime.cluster.server_for_children", nullcontext),
-        patch("launch._internal.training.train._run", run),
+        patch("actors.metrics.frontend.ray", ray),
+        patch("actors.coordinator.coordinator.RayTransport", lambda *_: InProcess()),
+        patch("launch.runtime.cluster.server_for_children", nullcontext),
+        patch("launch.training.train._run", run),
         patch.object(Coordinator, "report", report_and_stop),
     ):
         yield

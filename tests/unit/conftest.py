@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zoray._core.run.folder import RunFolder
+from zoray.run.folder import RunFolder
 
 
 @pytest.fixture(scope="session")

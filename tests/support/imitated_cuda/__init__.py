@@ -44,8 +44,8 @@ _ANSWERS = {
 def install():
     """Give this process a GPU. `streams.faults` then collects what a real one would refuse or get wrong."""
     os.environ.pop("DS_ACCELERATOR", None)
-    patch("zoray._core.system.devices.require_driver", lambda: None).start()
-    patch("zoray._core.update.apply.has_kernel", lambda *_: False).start()
+    patch("zoray.system.devices.require_driver", lambda: None).start()
+    patch("zoray.spsa.update.apply.has_kernel", lambda *_: False).start()
     for name, answer in _ANSWERS.items():
         patch(f"torch.cuda.{name}", lambda *_, answer=answer, **__: answer).start()
     streams.install()

@@ -26,9 +26,9 @@ def read_capped(paths):
 
 
 def main():
-    from zoray._core.config.load import load
-    from zoray._core.data.source import find_files, read_rows
+    from zoray.data.source import find_files, read_rows
     from zoray.errors import ZorayError
+    from zoray.run_file.load import load
 
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
     resource.setrlimit(resource.RLIMIT_CPU, (TIMEOUT, TIMEOUT))

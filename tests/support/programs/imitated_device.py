@@ -16,13 +16,13 @@ from tests.support import imitated_cuda
 from tests.support.imitated_cuda.streams import faults
 from tests.support.imitated_cuda.tensors import tally
 from tests.support.local_run import LocalRun
-from zoray._core.config.load import load
-from zoray._core.loading.check import Reference
-from zoray._core.loading.load import load_model, load_placed, make_replica
-from zoray._core.models.source import load_tokenizer
-from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.turn_cache import TurnCache
-from zoray._core.schema.replica_keys import LoadCheckKeys
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.step.loading.check import Reference
+from zoray.step.loading.load import load_model, load_placed, make_replica
+from zoray.step.rollouts.groups import with_samples
+from zoray.step.rollouts.turn_cache import TurnCache
 
 NAME = "cuda"
 

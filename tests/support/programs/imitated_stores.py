@@ -17,8 +17,8 @@ import torch
 from tests.support import imitated_cuda
 from tests.support.imitated_cuda.streams import Event, Stream, faults
 from tests.support.replica_life import live
-from zoray._core.config.load import load
-from zoray._core.memory.process_group import join_process_group
+from zoray.run_file.load import load
+from zoray.shards.process_group import join_process_group
 
 
 def main(rank, rendezvous, paths):

@@ -11,8 +11,8 @@ from datetime import timedelta
 import torch
 from torch import distributed
 
-from zoray._core.memory.pipeline.channel import Channel
-from zoray._core.memory.process_group import join_process_group, peer_failed
+from zoray.shards.pipeline.channel import Channel
+from zoray.shards.process_group import join_process_group, peer_failed
 
 TIMEOUT = 4.0
 MESSAGES = 8

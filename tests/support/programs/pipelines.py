@@ -18,11 +18,11 @@ from transformers import modeling_utils
 from transformers.models.llama import modeling_llama as llama
 
 from tests.support.replica_life import live
-from zoray._core.backward.taps import Taps
-from zoray._core.config.load import load
-from zoray._core.memory.pipeline.store import Pipeline
-from zoray._core.memory.process_group import join_process_group
 from zoray.errors import ZorayError
+from zoray.model.backward.taps import Taps
+from zoray.run_file.load import load
+from zoray.shards.pipeline.store import Pipeline
+from zoray.shards.process_group import join_process_group
 
 _block = llama.LlamaDecoderLayer.forward
 _model = llama.LlamaModel.forward

@@ -9,12 +9,12 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
-from actors.replica import ReplicaActor
-from zoray._core.config.load import load
-from zoray._core.memory.gathering import Gatherer
-from zoray._core.protocol import wire
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind
+from actors.protocol import wire
+from actors.protocol.messages import Item
+from actors.replica.actor import ReplicaActor
+from zoray.run_file.load import load
+from zoray.shards.gathering import Gatherer
+from zoray.step.records import Kind
 
 
 def start(rank, place, config, file=None, self_checks=None):

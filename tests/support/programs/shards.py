@@ -30,7 +30,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers import AutoConfig
 
-from launch._internal.doctor.hardware import check_prefetch
+from launch.doctor.hardware import check_prefetch
 from tests.support.directions import commit_of
 from tests.support.local_run import LocalRun
 from tests.support.memory import batch_of, load
@@ -39,26 +39,26 @@ from tests.support.renamed import renamed
 from tests.support.run_builder import write_config
 from tests.support.sharded_adapters import check_continued_adapter
 from tests.support.snapshots import save
-from zoray._core.config.load import load as load_config
-from zoray._core.forward.loss import RowLosses
-from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
-from zoray._core.gradients.spsa import Spsa
-from zoray._core.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
-from zoray._core.memory.arrival import noting_progress
-from zoray._core.memory.blocks import transformer_blocks
-from zoray._core.memory.partitioning import partitioned_loading
-from zoray._core.memory.process_group import join_process_group, peer_failed
-from zoray._core.memory.zero3 import Zero3
-from zoray._core.models.bnb import quantized_layers
-from zoray._core.optimizers.muon import Muon
-from zoray._core.recipe import Recipe, make_recipe, plain_recipe
-from zoray._core.records import Step
-from zoray._core.replica import Replica
-from zoray._core.rollouts.groups import with_samples
-from zoray._core.run.snapshot import load_newest
-from zoray._core.step import Committer, Worker
-from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.errors import ModelError, NumericsError
+from zoray.model.forward.loss import RowLosses
+from zoray.model.replica import Replica
+from zoray.model.weights.bnb import quantized_layers
+from zoray.run.snapshot import load_newest
+from zoray.run_file.load import load as load_config
+from zoray.shards.arrival import noting_progress
+from zoray.shards.blocks import transformer_blocks
+from zoray.shards.partitioning import partitioned_loading
+from zoray.shards.process_group import join_process_group, peer_failed
+from zoray.shards.zero3 import Zero3
+from zoray.step.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
+from zoray.step.gradients.spsa import Spsa
+from zoray.step.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
+from zoray.step.optimizers.muon import Muon
+from zoray.step.recipe import Recipe, make_recipe, plain_recipe
+from zoray.step.records import Step
+from zoray.step.rollouts.groups import with_samples
+from zoray.step.step import Committer, Worker
+from zoray.step.trainables.new_tokens import add_token_rows
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]
 
@@ -129,7 +129,7 @@ def check_transfers_of_loading(folder: Path) -> None:
     """While a model loads, each process receives its own parts once, and no whole weight. Its share advances."""
     with (
         noting_progress(),
-        patch("zoray._core.memory.arrival.share_line") as line,
+        patch("zoray.shards.arrival.share_line") as line,
         partitioned_loading(torch.float32),
         patch.object(distributed, "scatter", wraps=distributed.scatter) as scatter,
         patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast,
@@ -229,15 +229,15 @@ def check_policy_gradient(folder: Path, **keys: Any) -> None:
     expected = resident.task.objective.player.with_replica(resident.replica, rows, 1.0)
     for free, is_once in ((2**40, True), (2**40 * RANK, False)):
         with (
-            patch("zoray._core.memory.zero3.free_bytes", return_value=free),
+            patch("zoray.shards.zero3.free_bytes", return_value=free),
             patch.object(gatherer, "gather", wraps=gatherer.gather) as gather,
         ):
             assert resident.task.objective.player.with_replica(replica, rows, 1.0) == expected
         assert (gather.call_count == len(model.get_decoder().layers)) == is_once and weight.numel() == 0
     for has_gradient in (True, RANK > 0, False):
         with (
-            patch("zoray._core.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK),
-            patch("zoray._core.rollouts.groups.Groups._is_used", return_value=has_gradient),
+            patch("zoray.step.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK),
+            patch("zoray.step.rollouts.groups.Groups._is_used", return_value=has_gradient),
         ):
             sketches = sharded.run_pass(0, RANK).sketches
             assert sketches == resident.worker.run_pass(0, RANK).sketches and bool(sketches.slopes) == has_gradient
@@ -354,7 +354,7 @@ def check_sweeps(folder: Path, **keys: Any) -> None:
     for step, (free, sweeps, by_broadcasts) in enumerate([(2**40, 1, DEVICE == "cpu"), (2**40 * RANK, 3, False)]):
         memory.gatherer.by_broadcasts = by_broadcasts
         with (
-            patch("zoray._core.memory.zero3.free_bytes", return_value=free),
+            patch("zoray.shards.zero3.free_bytes", return_value=free),
             patch.object(memory.gatherer, "gather", wraps=memory.gatherer.gather) as gather,
             patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast,
         ):

@@ -13,11 +13,11 @@ from unittest.mock import patch
 
 import torch
 
-from actors.replica import ReplicaActor
+from actors.replica.actor import ReplicaActor
 from tests.support.programs.unlike_shards import require_the_same_collectives
 from tests.support.replica_life import live
-from zoray._core.config.load import load
-from zoray._core.memory.process_group import join_process_group
+from zoray.run_file.load import load
+from zoray.shards.process_group import join_process_group
 
 
 def outcome(config, folder, rank=0):
@@ -50,7 +50,7 @@ def main(rank, rendezvous, paths):
         print(path, flush=True)
         config = load(path)
         is_cramped = rank and config.run_name == "cramped"
-        with patch("zoray._core.memory.zero3.free_bytes", lambda device: 1000) if is_cramped else nullcontext():
+        with patch("zoray.shards.zero3.free_bytes", lambda device: 1000) if is_cramped else nullcontext():
             torch.save(outcome(config, path.parent, rank), path.with_suffix(f".{rank}.pt"))
     print("done", flush=True)
     os._exit(0)  # the threads of torch and DeepSpeed do not always end with the interpreter

@@ -21,19 +21,19 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from tests.support.local_run import run_steps
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.loading.check import Reference
-from zoray._core.loading.load import load_placed, make_batches, make_replica
-from zoray._core.memory.process_group import join_process_group
-from zoray._core.memory.zero3 import Zero3
-from zoray._core.models.source import load_tokenizer
-from zoray._core.pacing.pace import Pacing
-from zoray._core.recipe import make_recipe
-from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import LoadCheckKeys
-from zoray._core.step import Committer, Worker
+from zoray.data.load import load_task
 from zoray.errors import ModelError
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
+from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.shards.process_group import join_process_group
+from zoray.shards.zero3 import Zero3
+from zoray.step.loading.check import Reference
+from zoray.step.loading.load import load_placed, make_batches, make_replica
+from zoray.step.pacing.pace import Pacing
+from zoray.step.recipe import make_recipe
+from zoray.step.step import Committer, Worker
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 
-from zoray._core.memory.process_group import Rendezvous, Shards, join_process_group
+from zoray.shards.process_group import Rendezvous, Shards, join_process_group
 
 _CLONE_NEWUTS = 0x04000000
 _CLONE_NEWNET = 0x40000000

@@ -15,9 +15,9 @@ import torch
 from torch import distributed
 
 from tests.support.replica_life import live
-from zoray._core.config.load import load
-from zoray._core.data.tasks.reward import Reward
-from zoray._core.memory.process_group import Shards, join_process_group
+from zoray.data.tasks.reward import Reward
+from zoray.run_file.load import load
+from zoray.shards.process_group import Shards, join_process_group
 
 
 def require_the_same_collectives():
@@ -68,7 +68,7 @@ def main(rank, rendezvous, paths):
     require_the_same_collectives()
     require_the_same_samples()
     if rank:
-        patch("zoray._core.memory.zero3.free_bytes", lambda device: 1000).start()
+        patch("zoray.shards.zero3.free_bytes", lambda device: 1000).start()
     for path in paths:
         config = load(path)
         on_loaded = round_badly if rank and config.run_name != "kernels-only" else lambda model: None

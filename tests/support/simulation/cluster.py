@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from actors.membership.roster import NODE_LABEL, ZONE_LABEL
 from tests.support.simulation.clock import NEVER
-from zoray._core.protocol.roster import NODE_LABEL, ZONE_LABEL
-from zoray._core.schema.sites import SITE_LABEL
+from zoray.schema.sites import SITE_LABEL
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation

@@ -1,4 +1,4 @@
-"""A disk in memory that forgets what was not synced, for the real `zoray._core.ledger.log.Ledger` to write on."""
+"""A disk in memory that forgets what was not synced, for the real `zoray.ledger.log.Ledger` to write on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.simulation.identity import HEADER
-from zoray._core.ledger.log import Files, Ledger
+from zoray.ledger.log import Files, Ledger
 
 FOLDER = Path("simulated-run")
 _FILE = 3

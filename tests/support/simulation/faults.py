@@ -6,12 +6,12 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from actors.protocol.state import Settings
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import INBOUND, OUTBOUND, PEERS, Machine
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.replica import DEFECTS, Replica
-from zoray._core.methods import METHODS
-from zoray._core.protocol.state import Settings
+from zoray.spsa.methods import METHODS
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation

@@ -18,12 +18,12 @@ from functools import partial
 from itertools import pairwise
 from unittest.mock import patch
 
-from actors import coordinator
+from actors.coordinator import coordinator
+from actors.protocol.messages import Item
 from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.trace import TraceSimulation
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind
+from zoray.step.records import Kind
 
 GROW = None
 """In place of a number of passes: `grow: replicas`, from a first batch of four passes."""

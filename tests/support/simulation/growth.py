@@ -6,24 +6,24 @@ import itertools
 import random
 from dataclasses import dataclass, replace
 
+from actors.protocol.attendance import Sites, follow_sites
+from actors.protocol.messages import Finish, Item, Payload
+from actors.protocol.state import Settings
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.disk import empty_ledger
 from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.model import Problem, Undisturbed, apply, spsa
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.simulator import Simulation
-from zoray._core.codecs.scalars import ScalarCodec
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.commits import HASH_SIZE, Commit
-from zoray._core.methods.base import Method
-from zoray._core.methods.probes import ProbeResult
-from zoray._core.pacing.pace import Extent, Pacing
-from zoray._core.protocol.attendance import Sites, follow_sites
-from zoray._core.protocol.messages import Finish, Item, Payload
-from zoray._core.protocol.state import Settings
-from zoray._core.records import Kind, PassResult, Step
-from zoray._core.schema.rules import Grow
-from zoray._core.step import Committer
+from zoray.ledger.commits import HASH_SIZE, Commit
+from zoray.ledger.evaluation import Evaluation
+from zoray.schema.rules import Grow
+from zoray.spsa.methods.base import Method
+from zoray.spsa.methods.probes import ProbeResult
+from zoray.step.codecs.scalars import ScalarCodec
+from zoray.step.pacing.pace import Extent, Pacing
+from zoray.step.records import Kind, PassResult, Step
+from zoray.step.step import Committer
 
 MACHINES = "abcdefgh"
 """Enough for eight replicas of two processes at each of two sites."""

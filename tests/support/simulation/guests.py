@@ -7,14 +7,14 @@ from collections import Counter, deque
 from dataclasses import replace
 from functools import partial
 
-from actors._internal.guests.link import GuestLink
-from actors._internal.guests.reception import _STRIKES
+from actors.guests.link import GuestLink
+from actors.guests.reception import _STRIKES
+from actors.membership.rebalancing import guest_machine
+from actors.transport import records
+from actors.transport.mail import Answer, Order
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.replica import Call, Replica
-from zoray._core.ledger.commits import HASH_SIZE
-from zoray._core.protocol.membership import guest_machine
-from zoray._core.transport import records
-from zoray._core.transport.mail import Answer, Order
+from zoray.ledger.commits import HASH_SIZE
 
 _AWAY_SECONDS = 200.0
 

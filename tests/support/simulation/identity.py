@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 from functools import cache
 
-from zoray._core import FORMAT, __version__
-from zoray._core.run.identity import Identity, _config_digest, code_digest
-from zoray._core.schema import RunConfig
-from zoray._core.transport.records import HandshakeReply
+from actors.transport.records import HandshakeReply
+from zoray.run.identity import Identity, _config_digest, code_digest
+from zoray.schema import RunConfig
+from zoray.system.release import FORMAT, __version__
 
 SITES = "xy"
 """The sites of a run that has any."""

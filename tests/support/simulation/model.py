@@ -7,23 +7,23 @@ import math
 import struct
 from dataclasses import dataclass, field, replace
 
+from actors.protocol.decide import MAX_SKIPPED_STEPS
+from actors.protocol.messages import DigestValue, Item, Payload
+from actors.protocol.state import Settings
 from tests.support.simulation.disk import empty_ledger
-from zoray._core.codecs.scalars import ScalarCodec
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.commits import HASH_SIZE, Commit
-from zoray._core.lookup.registry import ESTIMATOR_VARIANTS
-from zoray._core.methods import METHODS
-from zoray._core.methods.base import Method
-from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
-from zoray._core.optimizers.base import MethodOptimizer
-from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
-from zoray._core.protocol.messages import DigestValue, Item, Payload
-from zoray._core.protocol.state import Settings
-from zoray._core.recipe import Recipe
-from zoray._core.records import Kind, PassResult
-from zoray._core.rollouts.source import Examples
-from zoray._core.step import Committer
+from zoray.ledger.commits import HASH_SIZE, Commit
+from zoray.ledger.evaluation import Evaluation
+from zoray.spsa.methods import METHODS
+from zoray.spsa.methods.base import Method
+from zoray.spsa.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
+from zoray.step.codecs.scalars import ScalarCodec
+from zoray.step.optimizers.base import MethodOptimizer
+from zoray.step.pacing.pace import Extent
+from zoray.step.recipe import Recipe
+from zoray.step.records import Kind, PassResult
+from zoray.step.rollouts.source import Examples
+from zoray.step.step import Committer
+from zoray.system.registry import ESTIMATOR_VARIANTS
 
 START = 1.5
 """The base model."""

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 from ray.exceptions import RayError
 
-from actors.coordinator import Coordinator
+from actors.coordinator.coordinator import Coordinator
+from actors.membership.rebalancing import Membership
+from actors.protocol import messages as m
+from actors.protocol.state import State
+from actors.transport.base import ProcessFailed
 from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.disk import FOLDER, PowerCutError
 from tests.support.simulation.identity import run_config
 from tests.support.simulation.store import MemoryStore, MemoryTerm
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.membership import Membership
-from zoray._core.protocol.state import State
-from zoray._core.transport.base import ProcessFailed
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
 
 if TYPE_CHECKING:

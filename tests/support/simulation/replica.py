@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
-from actors._internal.cluster.server import _WITHOUT_COLLECTIVES, ReplicaServer
+from actors.cluster.server import _WITHOUT_COLLECTIVES, ReplicaServer
+from actors.protocol import messages as m
+from actors.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
+from actors.transport import records
+from actors.transport.base import ORPHAN_TIMEOUT, OutOfOrder
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import COMPUTING, OUTBOUND, PEERS, Machine
 from tests.support.simulation.identity import handshake_reply
 from tests.support.simulation.model import START, apply, digest
-from zoray._core.ledger.commits import Commit
-from zoray._core.pacing.pace import Extent
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
-from zoray._core.records import NO_SLOPE
-from zoray._core.transport import records
-from zoray._core.transport.base import ORPHAN_TIMEOUT, OutOfOrder
 from zoray.errors import ResourceError
+from zoray.ledger.commits import Commit
+from zoray.step.pacing.pace import Extent
+from zoray.step.records import NO_SLOPE
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+from actors.membership.roster import machine_of
+from actors.protocol import messages as m
+from actors.protocol.state import State
+from actors.transport.base import Link
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
-from zoray._core.pacing.pace import Extent
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.roster import machine_of
-from zoray._core.protocol.state import State
-from zoray._core.transport.base import Link
+from zoray.step.pacing.pace import Extent
 
 if TYPE_CHECKING:
     from tests.support.simulation.replica import Replica

@@ -8,13 +8,13 @@ from functools import partial
 
 import pytest
 
+from actors.protocol import messages as m
+from actors.protocol.state import Settings
 from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import DEFAULT_CHECK_SHARE
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.state import Settings
 
 UNLIKE_SPEEDS = (1.0, 1.0, 1.4, 2.7, 8.0)
 

@@ -15,16 +15,16 @@ import pytest
 import ray
 import ray.autoscaler.sdk
 
-from actors import coordinator
-from actors._internal.cluster import autoscaler, heartbeats, machines, pool, server
-from actors._internal.reporting.frontend import Frontend
-from actors._internal.storage.routes import SnapshotRoutes
+from actors.cluster import autoscaler, heartbeats, machines, pool, server
+from actors.coordinator import coordinator
+from actors.metrics.frontend import Frontend
+from actors.protocol import planner, state_machine
+from actors.storage.routes import SnapshotRoutes
 from tests.support.simulation.cluster import HEAD
 from tests.support.simulation.guests import Reception
 from tests.support.simulation.store import Keeper
 from tests.support.simulation.transport import SimulatedTransport
-from zoray._core.protocol import planner, state_machine
-from zoray._core.run import folder
+from zoray.run import folder
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation
@@ -51,7 +51,7 @@ async def _serve_nothing(frontend: Frontend, last_url: str) -> None:
 @cache
 def _readers_of_time() -> list[ModuleType]:
     """Return the modules that get the virtual clock. Other tests' threads, in the same process, keep the real one."""
-    ours = (module for name, module in sys.modules.items() if name.startswith(("actors.", "zoray._core.transport.")))
+    ours = (module for name, module in sys.modules.items() if name.startswith(("actors.", "launch.joining.")))
     return [module for module in list(ours) if vars(module).get("time") is time]
 
 

@@ -15,6 +15,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from actors.membership.roster import machine_of
+from actors.protocol import messages as m
+from actors.protocol.state import Settings, State
 from tests.support.simulation.clock import NEVER, Clock
 from tests.support.simulation.cluster import COMPUTING, INBOUND, OUTBOUND, PEERS, Cluster, Machine
 from tests.support.simulation.disk import Disk
@@ -24,11 +27,8 @@ from tests.support.simulation.process import Process
 from tests.support.simulation.replica import Replica, Snapshot
 from tests.support.simulation.requirements import InvariantError, Progress, RightResult, Throughput, Work
 from tests.support.simulation.seams import simulated
-from zoray._core.ledger.commits import Commit
-from zoray._core.protocol import messages as m
-from zoray._core.protocol.roster import machine_of
-from zoray._core.protocol.state import Settings, State
-from zoray._core.run.folder import table_name
+from zoray.ledger.commits import Commit
+from zoray.run.folder import table_name
 
 PASS_SECONDS = 10.0
 LATEST_END = 300_000.0

@@ -8,11 +8,11 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from tests.support.simulation.disk import FOLDER, PowerCutError
-from zoray._core.ledger.commits import Commit
-from zoray._core.ledger.floor import first_kept
-from zoray._core.ledger.log import Ledger
-from zoray._core.store.folder import FolderStore
-from zoray._core.store.folder_lock import FolderTerm
+from zoray.ledger.commits import Commit
+from zoray.ledger.floor import first_kept
+from zoray.ledger.log import Ledger
+from zoray.ledger.store.folder import FolderStore
+from zoray.ledger.store.folder_lock import FolderTerm
 
 if TYPE_CHECKING:
     from tests.support.simulation.process import Process

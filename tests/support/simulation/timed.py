@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from actors._internal.reporting.status import Progress
+from actors.metrics.status import Progress
+from actors.protocol.messages import Item, Payload
 from tests.support.simulation.fleets import FleetSimulation
 from tests.support.simulation.growth import GrowingProblem
-from zoray._core.pacing.pace import Extent
-from zoray._core.protocol.messages import Item, Payload
-from zoray._core.records import Kind
+from zoray.step.pacing.pace import Extent
+from zoray.step.records import Kind
 
 Times = Sequence[Sequence[float]]
 """Seconds of each pass of some steps. Later steps repeat them."""

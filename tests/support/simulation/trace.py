@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from actors.protocol.messages import Item
 from tests.support.simulation.cluster import Machine
 from tests.support.simulation.disk import empty_ledger
 from tests.support.simulation.faults import Faults
@@ -15,9 +16,8 @@ from tests.support.simulation.growth import GrowingProblem, growing
 from tests.support.simulation.model import Undisturbed, apply
 from tests.support.simulation.simulator import PASS_SECONDS as PASS_SECONDS
 from tests.support.simulation.simulator import Simulation
-from zoray._core.ledger.commits import HASH_SIZE, Commit
-from zoray._core.protocol.messages import Item
-from zoray._core.records import Kind, Step
+from zoray.ledger.commits import HASH_SIZE, Commit
+from zoray.step.records import Kind, Step
 
 _FIRST_PASSES = 4
 DEFAULT_CHECK_SHARE = 0.01

@@ -9,12 +9,12 @@ from functools import partial
 
 from ray.exceptions import ActorUnavailableError, RayError
 
-from actors._internal.cluster.processes import _RESERVE_TIMEOUT, ReplicaProcesses
-from actors._internal.cluster.ray_transport import RayTransport
+from actors.cluster.processes import _RESERVE_TIMEOUT, ReplicaProcesses
+from actors.cluster.ray_transport import RayTransport
+from actors.transport.base import Link, OutOfOrder, RoomTaken
+from actors.transport.records import is_record
 from tests.support.simulation.cluster import INBOUND, OUTBOUND
 from tests.support.simulation.replica import Call, Replica, Shard
-from zoray._core.transport.base import Link, OutOfOrder, RoomTaken
-from zoray._core.transport.records import is_record
 from zoray.errors import ZorayError
 
 _LATENCY = 1e-4

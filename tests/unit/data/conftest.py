@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.chat_templates import ROLE_IN_BRACKETS
 from tests.support.paths import MODEL
-from zoray._core.config.load import load
+from zoray.run_file.load import load
 
 
 @pytest.fixture

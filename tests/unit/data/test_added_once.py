@@ -8,17 +8,17 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer, T5Config
 
-from launch._internal.serving.generation import Prompts
-from launch._internal.serving.request import Request
+from launch.serving.generation import Prompts
+from launch.serving.request import Request
 from tests.support.chat_templates import TEMPLATES
 from tests.support.configs import inheriting
 from tests.support.paths import ROOT
-from zoray._core.data.chat.messages import prompt_chat
-from zoray._core.data.chat.template import ChatTemplate
-from zoray._core.data.load import load_task
-from zoray._core.schema import RunConfig
-from zoray._core.schema.traits import Trait
+from zoray.data.chat.messages import prompt_chat
+from zoray.data.chat.template import ChatTemplate
+from zoray.data.load import load_task
 from zoray.errors import DataError
+from zoray.schema import RunConfig
+from zoray.schema.traits import Trait
 
 MODEL = str(ROOT / "tests" / "model")
 CHATML = (

@@ -16,14 +16,14 @@ from pydantic import BaseModel, ValidationError
 
 from tests.support.configs import inheriting
 from tests.support.paths import ROOT
-from zoray._core.data import dependencies
-from zoray._core.data.load import load_task
-from zoray._core.data.parts import contents
-from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import SourceKeys
-from zoray._core.schema.traits import Trait
+from zoray.data import dependencies
+from zoray.data.load import load_task
+from zoray.data.parts import contents
 from zoray.errors import ZorayError
+from zoray.model.weights.source import load_tokenizer
+from zoray.schema import RunConfig
+from zoray.schema.replica_keys import SourceKeys
+from zoray.schema.traits import Trait
 
 MODEL = str(ROOT / "tests" / "model")
 TEMPLATE = "{% for m in messages %}{{ mark }}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"

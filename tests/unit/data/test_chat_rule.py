@@ -11,21 +11,21 @@ import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedTokenizerFast
 
-from launch._internal.results.export import export
-from launch._internal.serving.request import RequestError, parse
-from launch._internal.serving.served import Served
+from launch.results.export import export
+from launch.serving.request import RequestError, parse
+from launch.serving.served import Served
 from tests.support.chat_templates import CALLS, CONTENT, SWITCH, SYSTEM, TEMPLATES, TOKENS, template, when
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
-from zoray._core.config.load import dump
-from zoray._core.data.chat.messages import prompt_chat
-from zoray._core.data.encoders import make_encoder
-from zoray._core.data.load import load_task
-from zoray._core.data.tokens import trained_mask
-from zoray._core.inference.generation import Sampling
-from zoray._core.schema import RunConfig
 from zoray.config import load
+from zoray.data.chat.messages import prompt_chat
+from zoray.data.encoders import make_encoder
+from zoray.data.load import load_task
+from zoray.data.tokens import trained_mask
 from zoray.errors import ConfigError, DataError, ModelError
+from zoray.inference.generation import Sampling
+from zoray.run_file.load import dump
+from zoray.schema import RunConfig
 
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)
 TOKENIZER.add_tokens(TOKENS, special_tokens=True)

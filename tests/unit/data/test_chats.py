@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.chats import ASK, EOS, PLAIN, SHAREGPT, TOKENIZER, TWO_TURNS, assistant, opened, user
 from tests.support.configs import inheriting
-from zoray._core.schema.traits import Trait
 from zoray.errors import DataError, ModelError
+from zoray.schema.traits import Trait
 
 TOOLS = (
     "{% if tools %}[tools] {{ tools | tojson }}{% endif %}{% for m in messages %}[{{ m.role }}] {{ m.content }}"

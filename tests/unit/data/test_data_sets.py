@@ -9,16 +9,16 @@ from contextlib import nullcontext
 import openpyxl
 import pytest
 
-from launch._internal.inputs import local_files
-from launch._internal.preparing.preview import preview
+from launch.inputs import local_files
+from launch.preparing.preview import preview
 from tests.support.data_sets import CHAT, learned, opened
 from tests.support.paths import MODEL
-from zoray._core.config import data_size as _data_size
-from zoray._core.config.load import dump
-from zoray._core.data.encoders.choices import choices_of
-from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
+from zoray.data.encoders.choices import choices_of
 from zoray.errors import ConfigError, DataError, ZorayError
+from zoray.run_file import data_size as _data_size
+from zoray.run_file.load import dump
+from zoray.schema.fixed import fixed_keys
 
 ALPACA = {"instruction": "Hour?", "output": "Noon.", "text": "formatted"}
 TICKETS = "A lamp,electric\nA tap,water\nA fuse,electric\nA pipe,water\n"

@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from launch._internal.preparing.preview import preview
+from launch.preparing.preview import preview
 from tests.support.paths import MODEL
-from zoray._core.config.load import load
-from zoray._core.data.encoders.useless_rows import counting_empty
-from zoray._core.data.load import load_task
-from zoray._core.models.source import load_tokenizer
+from zoray.data.encoders.useless_rows import counting_empty
+from zoray.data.load import load_task
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
 
 
 def test_the_warning_has_the_number_and_the_first_row(tmp_path, capsys):

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from launch._internal.preparing.preview import preview
-from launch._internal.program.rows import write_rows
-from launch._internal.runtime.preflight import check_inputs
+from launch.preparing.preview import preview
+from launch.program.rows import write_rows
+from launch.runtime.preflight import check_inputs
 from tests.support.data_sets import CHAT, learned, odd, opened, rows, warnings_of
-from zoray._core.config.differences import Difference
-from zoray._core.config.load import load
 from zoray.errors import ConfigError, DataError, ZorayError
+from zoray.run_file.differences import Difference
+from zoray.run_file.load import load
 
 IDS = [11, 12, 13, 12, 14]
 TOKENS = {"input_ids": IDS, "attention_mask": [1] * 5}
@@ -192,7 +192,7 @@ def test_the_columns_that_nothing_reads_are_named(configure, tmp_path, code, dat
 
 def test_the_preview_and_the_run_say_the_same(configure, tmp_path, capsys, monkeypatch):
     difference = Difference("name", "Theirs.", "Ours.", lambda config: True)
-    monkeypatch.setattr("zoray._core.config.differences.DIFFERENCES", (difference,))
+    monkeypatch.setattr("zoray.run_file.differences.DIFFERENCES", (difference,))
     config = configure({"a.jsonl": rows(2, text="a long text " * 9, label=odd, rank="#")}, "task.max_length=8")
     unused, cut = opened(config).warnings
     preview(str(tmp_path / "run.yaml"), ["task.max_length=8"])
@@ -255,7 +255,7 @@ def test_an_environment_without_rows_is_told_which_to_give(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("chat", [True, False])
 def test_the_preview_has_the_prompt_that_an_episode_begins_with(configure, tmp_path, code, capsys, chat):
-    from zoray._core.rollouts.tool_loop import ToolLoop
+    from zoray.step.rollouts.tool_loop import ToolLoop
 
     keys = [GAME, "optimizer=adamw", "task.max_length=256", f"task.chat={chat}"]
     config = configure({"a.jsonl": EMPTY}, *keys)

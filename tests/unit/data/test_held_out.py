@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from launch._internal.policy.uploads import local_matches
 from launch.cli import app
+from launch.policy.uploads import local_matches
 from tests.support.paths import ROOT
 from tests.support.without_ray import without_ray
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.data.source import find_files
-from zoray._core.models.source import load_tokenizer
-from zoray._core.schema.fixed import fixed_keys
+from zoray.data.load import load_task
+from zoray.data.source import find_files
 from zoray.errors import ConfigError, DataError
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema.fixed import fixed_keys
 
 ROWS = [{"text": f"the film number {number}", "label": number % 2} for number in range(200)]
 FIRST_HELD_OUT = {"row": [3, 6, 16, 19, 21], "prompt": [4, 10, 11, 26, 34]}
@@ -146,7 +146,7 @@ def test_an_eval_file_with_other_answers_to_trained_prompts_loses_those_rows(kin
 
 @pytest.mark.slow
 def test_a_prompt_has_one_side_in_files_of_all_forms_and_in_all_parts(monkeypatch):
-    monkeypatch.setattr("zoray._core.data.parallel._CHUNK_ROWS", 4)
+    monkeypatch.setattr("zoray.data.parallel._CHUNK_ROWS", 4)
     alpaca = [{"instruction": "describe  item", "input": f"{item} now.", "output": "No."} for item in range(60)]
     files = [saved(rows_of(kind, range(60)), f"{kind}.jsonl") for kind in ("references", "chats")]
     files.append(saved(alpaca, "alpaca.csv"))
@@ -270,10 +270,10 @@ def test_held_out_examples_that_are_trained_on_leave_the_scores_and_are_named():
 
 
 def test_a_replica_that_joins_does_not_compare_large_data(monkeypatch):
-    monkeypatch.setattr("zoray._core.data.base._QUICKLY_COMPARED", 100)
+    monkeypatch.setattr("zoray.data.base._QUICKLY_COMPARED", 100)
     keys = LABELS | {"train": saved(ROWS[2:]), "eval": saved(ROWS[:5], "eval.jsonl")}
     first = opened(keys)
-    monkeypatch.setattr("zoray._core.data.base.also_trained", None)
+    monkeypatch.setattr("zoray.data.base.also_trained", None)
     assert sides(opened(keys))[1] == sides(first)[1] == [row["text"] for row in ROWS[:2]]
 
 

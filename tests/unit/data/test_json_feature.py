@@ -7,9 +7,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.paths import MODEL
-from zoray._core.config.load import load
-from zoray._core.data.class_labels.classes import read_classes
-from zoray._core.data.source import find_files, read_rows
+from zoray.data.class_labels.classes import read_classes
+from zoray.data.source import find_files, read_rows
+from zoray.run_file.load import load
 
 CALL = {"name": "pick", "arguments": {"kind": "pear"}}
 ROWS = [

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from tests.support.data_files import write_labels
-from zoray._core.data.class_labels.classes import read_classes
-from zoray._core.data.labels import number_of_label
-from zoray._core.data.load import load_task
-from zoray._core.schema import RunConfig
+from zoray.data.class_labels.classes import read_classes
+from zoray.data.labels import number_of_label
+from zoray.data.load import load_task
 from zoray.errors import DataError
+from zoray.schema import RunConfig
 
 COMPOSED, DECOMPOSED = "n\xe9gatif", "ne\u0301gatif"
 SENTIMENT = ["POSITIVE", "NEGATIVE"]

@@ -10,9 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.programs.capped import read_capped
-from zoray._core.data.readers import columnar
-from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW
-from zoray._core.data.source import find_files, read_rows
+from zoray.data.readers import columnar
+from zoray.data.readers.limits import MAX_DEPTH, MAX_ROW
+from zoray.data.source import find_files, read_rows
 from zoray.errors import DataError
 
 RUN = "model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: t}\n"

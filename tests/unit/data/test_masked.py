@@ -12,26 +12,26 @@ import transformers
 import yaml
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
-from launch._internal.preparing.preview import preview
-from launch._internal.results.evaluate import evaluation, show_answers
-from launch._internal.results.export import export
-from launch._internal.runtime.preflight import check_inputs
-from launch._internal.serving.classify import ServedClassifier
-from launch._internal.serving.request import RequestError
-from launch._internal.serving.served import Served
+from launch.preparing.preview import preview
+from launch.results.evaluate import evaluation, show_answers
+from launch.results.export import export
+from launch.runtime.preflight import check_inputs
+from launch.serving.classify import ServedClassifier
+from launch.serving.request import RequestError
+from launch.serving.served import Served
 from tests.support import private_runs
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import BuiltRun, build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray._core.config.load import load
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.data.base import Task
-from zoray._core.data.load import load_task
-from zoray._core.forward.batch import IGNORED, cut_rows, predicts_label
-from zoray._core.forward.self_check.loss import find_loss
-from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.key import make_key
+from zoray.data.base import Task
+from zoray.data.load import load_task
 from zoray.errors import ConfigError, ModelError, RunError
+from zoray.model.forward.batch import IGNORED, cut_rows, predicts_label
+from zoray.model.forward.self_check.loss import find_loss
+from zoray.model.weights.source import load_tokenizer
+from zoray.privacy.key import make_key
+from zoray.run_file.load import load
+from zoray.run_file.yaml12 import dump_yaml
 
 VOCABULARY = 400
 PROMPT = "{text} is <mask> film"

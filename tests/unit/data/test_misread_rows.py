@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.preparing.preview import preview
-from launch._internal.program.rows import write_rows
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.data.readers.columnar import class_names
+from launch.preparing.preview import preview
+from launch.program.rows import write_rows
+from zoray.data.readers.columnar import class_names
+from zoray.run_file.yaml12 import dump_yaml
 
 MODEL = str(Path(__file__).parents[2] / "model")
 EOS = "<|endoftext|>"

@@ -6,20 +6,20 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch._internal.results.export import export
-from launch._internal.serving.classify import ServedClassifier
-from launch._internal.serving.request import RequestError
+from launch.results.export import export
+from launch.serving.classify import ServedClassifier
+from launch.serving.request import RequestError
 from tests.support.data_files import write_labels
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES
-from zoray._core.config.load import load
-from zoray._core.data.class_labels.classes import read_classes
-from zoray._core.data.load import load_task
-from zoray._core.forward.batch import pad_to_bucket
-from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import RunConfig
+from zoray.data.class_labels.classes import read_classes
+from zoray.data.load import load_task
 from zoray.errors import DataError
+from zoray.model.forward.batch import pad_to_bucket
+from zoray.model.weights.source import load_tokenizer
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 SETS = [[0], [0, 1], [1, 2], []]
 TABLE = "text,label\nthe film,a\ngood good,a#b\nend,c#b\na,\n"

@@ -7,11 +7,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from launch._internal.preparing.init import init
-from launch._internal.program.rows import write_rows
+from launch.preparing.init import init
+from launch.program.rows import write_rows
 from tests.support.data_sets import CHAT, learned, odd, opened, rows, warnings_of
-from zoray._core.config.load import load
 from zoray.errors import ConfigError
+from zoray.run_file.load import load
 
 NAMES = ["_".join(words) for words in product(("card", "cash", "fee", "pin", "rate"), repeat=2)]
 

@@ -6,11 +6,11 @@ import pytest
 from transformers import AutoTokenizer
 
 from tests.support.paths import ROOT
-from zoray._core.config.load import load
-from zoray._core.data.chat.repeated_prompt import Exchange
-from zoray._core.data.encoders import make_encoder
-from zoray._core.data.source import find_files
+from zoray.data.chat.repeated_prompt import Exchange
+from zoray.data.encoders import make_encoder
+from zoray.data.source import find_files
 from zoray.errors import DataError
+from zoray.run_file.load import load
 
 MODEL = str(ROOT / "tests" / "model")
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)
@@ -111,7 +111,7 @@ def test_answers_that_begin_with_the_prompt_get_no_second_one(tmp_path, row, exp
 def test_other_rows_keep_their_tokens_and_doubt_is_a_warning(tmp_path, row, warns, monkeypatch):
     text, warnings = read(tmp_path, [row])
     for module in ("choices", "supervised"):
-        name = f"zoray._core.data.encoders.{module}.with_one_prompt"
+        name = f"zoray.data.encoders.{module}.with_one_prompt"
         monkeypatch.setattr(name, lambda prompt, answers, *_, **__: Exchange(prompt, answers))
     assert text == read(tmp_path, [row])[0]
     assert len(warnings) == warns

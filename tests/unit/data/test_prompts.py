@@ -11,13 +11,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.support.paths import MODEL
 from tests.support.prompts import TOKENIZER, opened
-from zoray._core.evaluation import Evaluation
-from zoray._core.loading.load import load_model
-from zoray._core.replica import Replica
-from zoray._core.schema import RunConfig
-from zoray._core.schema.templates import TEMPLATES
 from zoray.errors import DataError
+from zoray.ledger.evaluation import Evaluation
+from zoray.model.replica import Replica
 from zoray.rewards import exact, overlap
+from zoray.schema import RunConfig
+from zoray.schema.templates import TEMPLATES
+from zoray.step.loading.load import load_model
 
 """A small GPT-2 with a real byte-level tokenizer."""
 
@@ -146,7 +146,7 @@ def test_label_words_are_tokenized_once_and_not_after_each_text(
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(tokenizer), "__call__", counted)
-    monkeypatch.setattr("zoray._core.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
+    monkeypatch.setattr("zoray.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
     rows = [{"sentence": f"{i} is {word}", "label": 0} for i in range(9) for word in ("good", "dull")]
     words = ["x", "x1"]
     _, task = opened(tmp_path, rows, {"template": "sst2", "label_words": dict(enumerate(words))}, tokenizer)

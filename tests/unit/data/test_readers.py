@@ -19,8 +19,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.paths import ROOT
-from zoray._core.data.readers import delimited, json_rows
-from zoray._core.data.source import CONTINUED, find_files, read_rows
+from zoray.data.readers import delimited, json_rows
+from zoray.data.source import CONTINUED, find_files, read_rows
 from zoray.errors import DataError
 
 COLUMNS = {"text": "text", "label": "label"}
@@ -306,7 +306,7 @@ def _use_the_library(folder):
     """In a process of its own, because `datasets` reads its environment once."""
     import datasets
 
-    from zoray._core.data.source import class_names
+    from zoray.data.source import class_names
 
     folder = Path(folder)
     for split in ("train", "validation", "test"):

@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 
 from tests.support.configs import task_config
 from tests.support.data_files import Rows, jsonl
-from zoray._core.data import examples as sampling
-from zoray._core.data.base import Task
-from zoray._core.data.encoders.supervised import CausalEncoder
-from zoray._core.data.examples import open_examples
-from zoray._core.data.load import load_task
-from zoray._core.forward.batch import IGNORED
-from zoray._core.schema import RunConfig
-from zoray._core.schema.tasks.supervised import CausalLMTask
+from zoray.data import examples as sampling
+from zoray.data.base import Task
+from zoray.data.encoders.supervised import CausalEncoder
+from zoray.data.examples import open_examples
+from zoray.data.load import load_task
 from zoray.errors import DataError
+from zoray.model.forward.batch import IGNORED
+from zoray.schema import RunConfig
+from zoray.schema.tasks.supervised import CausalLMTask
 
 TEXTS = ["the quick brown fox", "a dull film", "one byte per gradient", "the ledger is the run", "a good film"]
 

@@ -15,21 +15,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from launch._internal.results.copy import copy
+from launch.results.copy import copy
 from tests.support.chats import TOKENIZER
 from tests.support.paths import MODEL
-from zoray._core.data import examples, parallel
-from zoray._core.data.base import Task
-from zoray._core.data.load import load_task, task_of_worker
-from zoray._core.data.parts import with_run
-from zoray._core.data.parts.with_run import RunTokens
-from zoray._core.data.preparation import Preparation
-from zoray._core.data.tokens import token_ids
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
-from zoray._core.schema.prompt import ENVIRONMENT, render
-from zoray._core.system.progress import progress
+from zoray.data import examples, parallel
+from zoray.data.base import Task
+from zoray.data.load import load_task, task_of_worker
+from zoray.data.parts import with_run
+from zoray.data.parts.with_run import RunTokens
+from zoray.data.preparation import Preparation
+from zoray.data.tokens import token_ids
 from zoray.errors import DataError
+from zoray.run.folder import RunFolder
+from zoray.schema import RunConfig
+from zoray.schema.prompt import ENVIRONMENT, render
+from zoray.system.progress import progress
 
 PAIRS = {"kind": "causal_lm", "prompt": "{question}", "text_column": "text"}
 DOCUMENTS = {"kind": "causal_lm", "max_length": 7}
@@ -87,8 +87,8 @@ def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     """Small files are treated as large ones: 40 rows are 7 pieces."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
     monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 2)
-    monkeypatch.setattr("zoray._core.data.parts.index._PART_INTEGERS", 100)
-    monkeypatch.setattr("zoray._core.data.preparation._SMALL_BYTES", 0)
+    monkeypatch.setattr("zoray.data.parts.index._PART_INTEGERS", 100)
+    monkeypatch.setattr("zoray.data.preparation._SMALL_BYTES", 0)
     monkeypatch.setattr(examples, "_KEPT_PARTS", 1)
     monkeypatch.setattr(with_run, "_POLL_SECONDS", 0.001)
     return Machines(tmp_path, monkeypatch)
@@ -106,7 +106,7 @@ def test_an_interrupted_preparation_goes_on_and_serves_all_machines(
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(parallel, "_CHUNK_ROWS", 100)
-        patch.setattr("zoray._core.data.parts.index._PART_INTEGERS", 10**6)
+        patch.setattr("zoray.data.parts.index._PART_INTEGERS", 10**6)
         whole = facts(machines.open(task, shares=False))
     with pytest.raises(KeyboardInterrupt):
         machines.open(task, stop=4)
@@ -114,7 +114,7 @@ def test_an_interrupted_preparation_goes_on_and_serves_all_machines(
     assert facts(machines.open(task)) == whole and machines.pieces == 2
     assert not machines.stored("drafts/*") and not machines.stored("turns/*")
     assert not list(machines.cache.rglob("index.json")), "other runs must not trust what this one has stored"
-    monkeypatch.setattr("zoray._core.data.source._numbered_rows", None)  # no row is read
+    monkeypatch.setattr("zoray.data.source._numbered_rows", None)  # no row is read
     opened = machines.open(task, writes=False)
     opened.batch([0])
     assert len(list(machines.cache.glob(f"tokenized/*/{'?' * 64}"))) == 1 < len(machines.stored("parts/*"))
@@ -171,9 +171,9 @@ def test_a_copy_of_the_data_finds_the_tokens(
     machines.data = machines.folder / "upload" / "rows.jsonl"
     machines.data.parent.mkdir()
     machines.write()
-    monkeypatch.setattr("zoray._core.data.source._numbered_rows", None)  # no row is read
+    monkeypatch.setattr("zoray.data.source._numbered_rows", None)  # no row is read
     assert machines.open(task).digest == digest
-    monkeypatch.setattr("zoray._core.data.parts.contents._read_digest", None)  # nor, by the next machine, a file
+    monkeypatch.setattr("zoray.data.parts.contents._read_digest", None)  # nor, by the next machine, a file
     assert machines.open(task, writes=False).digest == digest
 
 
@@ -188,7 +188,7 @@ def test_a_run_takes_its_tokens_along_into_a_bucket(
     copied = RunFolder(s3.uri("runs", "copied"))
     copy(folder.address, copied.address, "runs")
     machines.data.unlink()
-    monkeypatch.setattr("zoray._core.data.source._numbered_rows", None)  # no row is read
+    monkeypatch.setattr("zoray.data.source._numbered_rows", None)  # no row is read
     as_guest = Preparation(RunTokens(copied.address, may_write=False))
     assert facts(load_task(copied.config(), TOKENIZER, preparation=as_guest)) == whole
 
@@ -221,7 +221,7 @@ def test_tokens_that_do_not_fit_leave_the_disk_to_the_ledger(
     def free_bytes(_: str) -> int:
         return 0 if sum(map(Path.is_file, machines.stored(f"{folder}/**/*"))) > 1 else 1 << 40
 
-    monkeypatch.setattr("zoray._core.system.files.free_bytes", free_bytes)
+    monkeypatch.setattr("zoray.system.files.free_bytes", free_bytes)
     task = machines.open(CHOICES)
     assert not machines.stored("*.json") and not machines.stored("[dpt]*/*")
     assert facts(task) == facts(machines.open(CHOICES, shares=False))

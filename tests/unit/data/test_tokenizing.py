@@ -14,8 +14,8 @@ from pyarrow import Table, feather, parquet
 from tests.support.chats import PLAIN, TOKENIZER, assistant, opened, user
 from tests.support.configs import task_config
 from tests.support.data_files import jsonl
-from zoray._core.data import parallel
-from zoray._core.data.load import load_task
+from zoray.data import parallel
+from zoray.data.load import load_task
 from zoray.errors import DataError
 
 CHATS = {"kind": "causal_lm", "text_column": "messages"}
@@ -26,7 +26,7 @@ def in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small files are treated as large ones."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
     monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 1)
-    monkeypatch.setattr("zoray._core.system.progress._PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr("zoray.system.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(parallel, "usable_cpus", lambda: 2)
 
 
@@ -79,7 +79,7 @@ def test_no_process_starts_for_a_short_rest(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_document_in_pieces_has_the_tokens_of_the_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tiny_tokenizer: Any, style: str
 ) -> None:
-    monkeypatch.setattr("zoray._core.data.encoders.documents._PIECE", 100)
+    monkeypatch.setattr("zoray.data.encoders.documents._PIECE", 100)
     tokenizer = TOKENIZER if style == "bytes" else tiny_tokenizer(style)
     text = "".join(f"the quick {i} fox,\n\n    a good   film. " for i in range(60)) + "名前,\n" * 90
     (tmp_path / "a.txt").write_text(text, "utf-8")
@@ -101,7 +101,7 @@ def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch:
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(TOKENIZER), "__call__", measured)
-    monkeypatch.setattr("zoray._core.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
+    monkeypatch.setattr("zoray.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
     rows = [{"prompt": "a name " * 200_000 + "Day?", "text": " Monday" + " or" * 400_000}]
     task = opened(tmp_path, rows, None, {"kind": "causal_lm", "prompt": "{prompt}", "max_length": 32})
     assert "name Day? Monday or" in TOKENIZER.decode(task.batch([0])["input_ids"][0])

@@ -7,10 +7,10 @@ from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.support.paths import ROOT
-from zoray._core.config.load import load
-from zoray._core.data.encoders import make_encoder
-from zoray._core.data.source import find_files
-from zoray._core.data.tokens import trained_mask
+from zoray.data.encoders import make_encoder
+from zoray.data.source import find_files
+from zoray.data.tokens import trained_mask
+from zoray.run_file.load import load
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("adds_bos", [False, True])]
 

@@ -6,15 +6,15 @@ import json
 import pytest
 from transformers import AutoTokenizer, BertConfig, BertTokenizer
 
-from actors._internal.worker.redaction import redaction_for
-from launch._internal.preparing.preview import preview
-from launch._internal.results.evaluate import evaluate, show_answers
+from actors.replica.redaction import redaction_for
+from launch.preparing.preview import preview
+from launch.results.evaluate import evaluate, show_answers
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import build_run
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
+from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
+from zoray.run_file.load import load
 
 MODEL = str(ROOT / "tests" / "model")
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)

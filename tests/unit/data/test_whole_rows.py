@@ -14,15 +14,15 @@ from tests.support.chats import assistant, user
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
-from zoray._core.config.load import dump, load
-from zoray._core.config.row_length import context_of, keys_for_cluster, leaving_remote_data
-from zoray._core.data.load import load_task
-from zoray._core.loading.activations import pass_bytes
-from zoray._core.loading.row_memory import check_row_memory
-from zoray._core.loading.shapes import shapes_of
-from zoray._core.models.source import load_tokenizer
-from zoray._core.run.folder import RunFolder
+from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
+from zoray.model.weights.source import load_tokenizer
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import dump, load
+from zoray.run_file.row_length import context_of, keys_for_cluster, leaving_remote_data
+from zoray.step.loading.activations import pass_bytes
+from zoray.step.loading.row_memory import check_row_memory
+from zoray.step.loading.shapes import shapes_of
 
 pytestmark = pytest.mark.slow
 
@@ -99,7 +99,7 @@ def test_the_length_covers_the_longest_row(form):
 
 
 def test_the_longest_row_is_that_with_most_tokens_in_any_chunk_and_file(monkeypatch):
-    monkeypatch.setattr("zoray._core.data.parallel._CHUNK_ROWS", 4)
+    monkeypatch.setattr("zoray.data.parallel._CHUNK_ROWS", 4)
     texts = [" function" * 300, *SHORT, "\U0001f600" * 200, *SHORT]
     config = of_texts("completions", texts)
     assert config.task.max_length > 800 and opened(config)._train.cut == 0
@@ -201,7 +201,7 @@ def test_a_run_trains_a_long_row_in_a_split_batch(recipe, tmp_path, tiny_model):
 
 
 def test_a_row_that_does_not_fit_into_memory_is_refused_before_the_run_begins(monkeypatch):
-    monkeypatch.setattr("zoray._core.loading.row_memory.free_host_bytes", lambda: 100 << 20)
+    monkeypatch.setattr("zoray.step.loading.row_memory.free_host_bytes", lambda: 100 << 20)
     roomy = of_texts("completions", SHORT, task={"max_length": 8192})
     check_row_memory(roomy, opened(roomy))
     of_texts("completions", [*SHORT, " the" * 8000])

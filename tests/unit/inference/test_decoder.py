@@ -8,10 +8,10 @@ import transformers
 
 from tests.support.paths import MODEL
 from tests.support.tiny_models import make_model, make_tokenizer
-from zoray._core.inference import packed_decoder
-from zoray._core.inference.decoder import Decoder
-from zoray._core.inference.generation import Detokenizer, Generation, Sampling
-from zoray._core.inference.network import Network
+from zoray.inference import packed_decoder
+from zoray.inference.decoder import Decoder
+from zoray.inference.generation import Detokenizer, Generation, Sampling
+from zoray.inference.network import Network
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from launch._internal.results.export import export
-from launch._internal.results.predictor import Predictor, forms_of
-from launch._internal.results.stored import open_run
-from launch._internal.training.train import train
+from launch.results.export import export
+from launch.results.predictor import Predictor, forms_of
+from launch.results.stored import open_run
+from launch.training.train import train
 from tests.support.chats import PLAIN, assistant, user
 from tests.support.paths import MODEL
 from tests.support.tables import LABELS, labeled_rows

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from launch._internal.kubernetes import templates
 from launch.cli import main
+from launch.kubernetes import templates
 from tests.support.cli import Said, Zoray
 from tests.support.job_server import Head
 

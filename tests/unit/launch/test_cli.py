@@ -21,9 +21,9 @@ from tests.support.paths import ROOT
 from tests.support.reward_functions import variety
 from tests.support.run_builder import BuiltRun, build_run, write_config
 from zoray import __version__
-from zoray._core.ledger.log import Ledger
-from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError, ZorayError
+from zoray.ledger.log import Ledger
+from zoray.run.folder import RunFolder
 
 
 def edit(folder: RunFolder, **keys: Any) -> None:
@@ -50,7 +50,7 @@ def test_version(zoray: Zoray) -> None:
     assert zoray("--version") == (0, f"zoray {__version__}\n", "")
 
 
-HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray._core.config"]
+HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray.run_file"]
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_an_error_is_a_short_message_and_its_exit_status(
     def fail(*arguments: Any) -> None:
         raise kind("It broke [bold].", where="here", advice="fix it")
 
-    monkeypatch.setattr("launch._internal.watching.plot.plot", fail)
+    monkeypatch.setattr("launch.watching.plot.plot", fail)
     assert zoray("plot", "a") == (kind.exit_code, "", "error: It broke [bold].\n  where: here\n  to do: Fix it.\n")
     with pytest.raises(kind):
         zoray("--debug", "plot", "a")
@@ -117,7 +117,7 @@ def test_repair_keeps_the_steps_before_the_damage(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     damage(copied, 3)
-    monkeypatch.setattr("launch._internal.training.train._run", lambda *_, **__: None)
+    monkeypatch.setattr("launch.training.train._run", lambda *_, **__: None)
     assert zoray("resume", str(copied.path), "--repair").status == 0
     with Ledger.open(copied.ledger) as ledger:
         assert ledger.next_step == 3
@@ -137,7 +137,7 @@ def test_a_damaged_ledger_is_noticed_by_every_command(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "launch._internal.training.train.connect", lambda _: pytest.fail("Ray was started for a ledger that is damaged")
+        "launch.training.train.connect", lambda _: pytest.fail("Ray was started for a ledger that is damaged")
     )
     offset = damage(copied, 3)
     before = (copied.ledger / "commits.bin").read_bytes()
@@ -160,7 +160,7 @@ def test_an_incomplete_last_record_is_a_warning(zoray: Zoray, copied: RunFolder)
 
 def test_a_finished_run_is_not_started_again(zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "launch._internal.training.train.connect", lambda _: pytest.fail("Ray was started for a run that is finished")
+        "launch.training.train.connect", lambda _: pytest.fail("Ray was started for a run that is finished")
     )
     copied.write_state({"state": "done", "step": 6, "text": "all 6 steps are committed"})
     said = zoray("resume", str(copied.path))
@@ -276,7 +276,7 @@ def test_plot_draws_something_in_each_panel(zoray: Zoray, copied: RunFolder) -> 
 
 
 def test_an_unexpected_exception_keeps_its_traceback(zoray: Zoray, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("launch._internal.watching.plot.plot", lambda *arguments: {}["unexpected"])
+    monkeypatch.setattr("launch.watching.plot.plot", lambda *arguments: {}["unexpected"])
     with pytest.raises(KeyError, match="unexpected"):
         zoray("plot", "a")
 

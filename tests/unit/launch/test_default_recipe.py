@@ -2,13 +2,13 @@
 
 import pytest
 
-from launch._internal.results.export import export
+from launch.results.export import export
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.private_runs import write_rows
 from tests.support.run_builder import build_run
-from zoray._core.config.load import load
-from zoray._core.config.yaml12 import dump_yaml
+from zoray.run_file.load import load
+from zoray.run_file.yaml12 import dump_yaml
 
 OF_TRL = {"trainable": {"lora": {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}}, "learning_rate": 2e-4}
 TEAMS = {"I was charged twice": "billing", "My parcel is late": "shipping", "I forgot my password": "accounts"}

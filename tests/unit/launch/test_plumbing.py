@@ -10,11 +10,11 @@ from threading import Thread
 
 import pytest
 
-from launch._internal.kubernetes.api import RunObjects
-from launch._internal.preparing.plan import _bytes
-from launch._internal.results.tables import WRITERS
-from zoray._core.config.yaml12 import read_document
+from launch.kubernetes.api import RunObjects
+from launch.preparing.plan import _bytes
+from launch.results.tables import WRITERS
 from zoray.errors import ConfigError, ResourceError
+from zoray.run_file.yaml12 import read_document
 
 
 def test_an_amount_of_memory_is_read_whole_or_refused():
@@ -63,7 +63,7 @@ def test_a_pod_asks_the_api_server_directly_and_checks_its_certificate(tmp_path,
     with HTTPServer(("127.0.0.1", 0), Api) as server:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
-        monkeypatch.setattr("launch._internal.kubernetes.api._ACCOUNT", tmp_path)
+        monkeypatch.setattr("launch.kubernetes.api._ACCOUNT", tmp_path)
         monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
         monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.server_port))
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{server.server_port}")  # which is no proxy

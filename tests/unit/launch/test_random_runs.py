@@ -7,15 +7,15 @@ import pytest
 import torch
 import transformers
 
-from launch._internal.results.compact import compact
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
-from launch._internal.training.train import resume, train
+from launch.results.compact import compact
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.training.train import resume, train
 from tests.support.four_bits import BITSANDBYTES
 from tests.support.random_runs import NEW_TOKENS, Draw, draw, write_run
 from tests.support.without_ray import end_shards, without_ray
-from zoray._core.data.load import load_task
-from zoray._core.run.folder import RunFolder
+from zoray.data.load import load_task
+from zoray.run.folder import RunFolder
 
 KINDS = {
     "spsa on shards": lambda run: run.store == "zero3" and run.keys.get("trainable") == "calibrated",

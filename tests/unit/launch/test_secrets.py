@@ -10,23 +10,23 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from accelerate import tracking
 
-from actors._internal.reporting.frontend import Server
-from actors._internal.reporting.page.data import encode, run_data
-from actors._internal.reporting.public import public_status
-from actors._internal.reporting.record import RecordReader
-from actors._internal.reporting.status import Progress, RunStatus
-from actors._internal.reporting.trackers import Trackers
-from launch._internal.jobs.dashboard import Dashboard
-from launch._internal.runtime.cluster import connect
-from launch._internal.watching.comparison import flat_keys
+from actors.metrics.frontend import Server
+from actors.metrics.page.data import encode, run_data
+from actors.metrics.public import public_status
+from actors.metrics.record import RecordReader
+from actors.metrics.status import Progress, RunStatus
+from actors.metrics.trackers import Trackers
 from launch.cli import app
+from launch.jobs.dashboard import Dashboard
+from launch.runtime.cluster import connect
+from launch.watching.comparison import flat_keys
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
-from zoray._core.config.load import RunFile
-from zoray._core.engines import vllm_server
-from zoray._core.run.folder import RunFolder
-from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ModelError, ResourceError
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import RunFile
+from zoray.schema import RunConfig
+from zoray.step.engines import vllm_server
 
 MARKER = "made-up-marker"
 """Each secret has its own suffix, so that masking one does not hide the others."""

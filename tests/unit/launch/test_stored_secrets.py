@@ -10,17 +10,17 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from actors._internal.storage.run_log import file_logger
-from launch._internal.inputs import with_inputs_in_bucket
-from launch._internal.jobs.package import upload_files
-from launch._internal.program.arguments import as_arguments
-from launch._internal.program.rows import write_rows
-from launch._internal.stored.summary import write_start_error
+from actors.storage.run_log import file_logger
+from launch.inputs import with_inputs_in_bucket
+from launch.jobs.package import upload_files
+from launch.program.arguments import as_arguments
+from launch.program.rows import write_rows
+from launch.stored.summary import write_start_error
 from tests.support.paths import MODEL
-from zoray._core.config.load import RunFile
-from zoray._core.user_code.functions import import_name
-from zoray._core.user_code.secret_references import with_references
 from zoray.errors import ConfigError, RunError
+from zoray.run_file.load import RunFile
+from zoray.user_code.functions import import_name
+from zoray.user_code.secret_references import with_references
 
 KEY = "made-up-key-0123456789"
 ROWS = [{"prompt": f"Return the {word}"} for word in ("list", "name", "size")]
@@ -96,7 +96,7 @@ def test_a_module_that_spells_out_the_secret_is_neither_stored_nor_uploaded(own_
     Path("rows.jsonl").write_text(json.dumps(ROWS[0]))
     keys = [f"model={MODEL}", "max_steps=1", "optimizer=adamw", "task={kind: reward, train: rows.jsonl}"]
     config = RunFile(None, [*keys, "task.reward=spelled_grader:score", f"task.functions_dir={file.parent}"])
-    with patch("launch._internal.inputs._Input.upload") as upload, patch("launch._internal.inputs.Objects"):
+    with patch("launch.inputs._Input.upload") as upload, patch("launch.inputs.Objects"):
         refusal(with_inputs_in_bucket, config.complete(), "s3://bucket/runs")
     assert upload.call_count == 1, "only the rows, which come first"
 

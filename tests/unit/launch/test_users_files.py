@@ -11,17 +11,17 @@ import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
-from launch._internal.jobs.replies import _staging_place
-from launch._internal.training import repeat
-from launch._internal.watching.monitor import write_settings
 from launch.cli import app
+from launch.jobs.replies import _staging_place
+from launch.training import repeat
+from launch.watching.monitor import write_settings
 from tests.support.compaction import new_run
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
-from zoray._core.run.own_files import remove_run
-from zoray._core.system.deleting import Proof, Unproven, remove_tree
-from zoray._core.system.files import new_files
 from zoray.errors import ResourceError, RunError, ZorayError
+from zoray.run.own_files import remove_run
+from zoray.system.deleting import Proof, Unproven, remove_tree
+from zoray.system.files import new_files
 
 HEX = "0123456789abcdef"
 LEFTOVER = f".new-{socket.gethostname()}_99999999_abcd1234"

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zoray._core.ledger.commits import Commit, float32, make_commit, read_header
 from zoray.errors import LedgerError
+from zoray.ledger.commits import Commit, float32, make_commit, read_header
 
 PREVIOUS = bytes(range(32))
 

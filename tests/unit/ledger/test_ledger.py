@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.simulation.disk import FOLDER, Disk, PowerCutError
-from zoray._core.ledger.commits import Commit, make_commit
-from zoray._core.ledger.log import Files, Ledger
 from zoray.errors import LedgerError
+from zoray.ledger.commits import Commit, make_commit
+from zoray.ledger.log import Files, Ledger
 
 HEADER = {"model": "tiny", "seed": 0}
 UNSYNCED = Files(fsync=lambda fd: None)  # thousands of files need not wait for the disk
@@ -228,8 +228,8 @@ def long_ledger(folder: Path, sizes: list[int]) -> list[Commit]:
 def test_a_ledger_that_is_opened_quickly_is_the_same(
     sizes: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray._core.ledger.log._CHECKED_TAIL", 1000)
-    monkeypatch.setattr("zoray._core.ledger.log.READ_CHUNK", 600)
+    monkeypatch.setattr("zoray.ledger.log._CHECKED_TAIL", 1000)
+    monkeypatch.setattr("zoray.ledger.log.READ_CHUNK", 600)
     commits = long_ledger(tmp_path, sizes)
     with (tmp_path / "commits.bin").open("ab") as file:
         file.write(make_commit(len(sizes), 0.5, 1.0, 1.0, [1] * 200, commits[-1].hash).encode()[:-5])
@@ -242,7 +242,7 @@ def test_a_ledger_that_is_opened_quickly_is_the_same(
 def test_opening_quickly_reads_the_tail_and_finds_older_damage_when_it_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray._core.ledger.log._CHECKED_TAIL", 1000)
+    monkeypatch.setattr("zoray.ledger.log._CHECKED_TAIL", 1000)
     long_ledger(tmp_path, [200] * 100)
     data = bytearray((tmp_path / "commits.bin").read_bytes())
     data[1000] ^= 1
@@ -268,7 +268,7 @@ def test_calls_that_move_only_a_part_are_repeated(tmp_path, monkeypatch):
         assert len(data) <= 50
         return os.pwrite(fd, data[:7], offset)
 
-    monkeypatch.setattr("zoray._core.ledger.log._MOST_AT_ONCE", 50)
+    monkeypatch.setattr("zoray.ledger.log._MOST_AT_ONCE", 50)
     files = Files(read=read, write=write)
     records = b""
     with Ledger.create(tmp_path, {}, files=files) as ledger:

@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
-from actors.coordinator import read_end
+from actors.coordinator.coordinator import read_end
+from actors.protocol.opening import initial_state
+from actors.protocol.state import Settings
 from tests.support.simulation.model import spsa
-from zoray._core.ledger.commits import HEADER_SIZE, Commit, make_commit
-from zoray._core.ledger.log import Files, Ledger
-from zoray._core.pacing.history import PaceCheck, recorded_schedule
-from zoray._core.pacing.pace import Pacing
-from zoray._core.plan import DirectionPlan
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Settings
 from zoray.errors import LedgerError
+from zoray.ledger.commits import HEADER_SIZE, Commit, make_commit
+from zoray.ledger.log import Files, Ledger
+from zoray.step.pacing.history import PaceCheck, recorded_schedule
+from zoray.step.pacing.pace import Pacing
+from zoray.step.plan import DirectionPlan
 
 UNSYNCED = Files(fsync=lambda fd: None)
 PACING = Pacing(DirectionPlan(seed=0, directions=8, directions_per_pass=4, batch_size=2), 10_000, grow="replicas")
@@ -52,7 +52,7 @@ def counting(reads: list[int]) -> Files:
 @pytest.mark.parametrize("tail", [50, 1000, 5000, 14_000, 15_000])
 @pytest.mark.parametrize("grow", ["replicas", "noise"])
 def test_opened_quickly_it_is_the_same(tail: int, grow: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.ledger.log._CHECKED_TAIL", tail)
+    monkeypatch.setattr("zoray.ledger.log._CHECKED_TAIL", tail)
     commits = write(tmp_path, GROWN, replace(PACING, grow=grow), lambda: 0.01)
     assert len({len(commit.encode()) for commit in commits}) > 2
     with (tmp_path / "commits.bin").open("ab") as file:
@@ -65,7 +65,7 @@ def test_opened_quickly_it_is_the_same(tail: int, grow: Any, tmp_path: Path, mon
 @pytest.mark.parametrize("step", [10, 20, 35, 70, 98])
 @pytest.mark.parametrize("byte", [3, HEADER_SIZE + 14], ids=["length", "content"])
 def test_damage_is_found_and_repaired(step: int, byte: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.ledger.log._CHECKED_TAIL", 1000)
+    monkeypatch.setattr("zoray.ledger.log._CHECKED_TAIL", 1000)
     commits = write(tmp_path, GROWN)
     data = bytearray((tmp_path / "commits.bin").read_bytes())
     offset = len(data) - sum(len(commit.encode()) for commit in commits[step:])
@@ -78,7 +78,7 @@ def test_damage_is_found_and_repaired(step: int, byte: int, tmp_path: Path, monk
 
 
 def test_a_long_ledger_is_hardly_read_for_its_schedule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.ledger.log._CHECKED_TAIL", 2000)
+    monkeypatch.setattr("zoray.ledger.log._CHECKED_TAIL", 2000)
     write(tmp_path, [1] * 100 + [200] * 100 + [100] * 100, replace(PACING, max_steps=10**6))
     reads: list[int] = []
     with Ledger.open(tmp_path, quick=True, files=counting(reads)) as ledger:

@@ -16,38 +16,38 @@ import torch
 import yaml
 from prometheus_client import generate_latest
 
-from actors._internal.reporting.describe import describe_progress
-from actors._internal.reporting.exporter import Exporter
-from actors._internal.reporting.journal import Journal
-from actors._internal.reporting.status import Progress
-from actors._internal.reporting.trackers import Trackers
-from actors._internal.storage.run_log import LogReader
-from actors._internal.worker import redaction
-from actors._internal.worker.redaction import redaction_for
-from actors.replica import ReplicaActor
-from launch._internal.jobs.job_client import JobServer
-from launch._internal.jobs.submit import resume, submit
-from launch._internal.kubernetes.transfer import _files_to_upload
-from launch._internal.runtime.preflight import check_inputs
-from launch._internal.stored.summary import stored_status
-from launch._internal.terminal.view import facts, line
-from launch._internal.watching.plot import plot
+from actors.membership.rebalancing import Membership
+from actors.metrics.describe import describe_progress
+from actors.metrics.exporter import Exporter
+from actors.metrics.journal import Journal
+from actors.metrics.status import Progress
+from actors.metrics.trackers import Trackers
+from actors.protocol.messages import Item
+from actors.protocol.opening import initial_state
+from actors.protocol.state import Member, Settings
+from actors.protocol.wire import decode_reply, encode_request
+from actors.replica import redaction
+from actors.replica.actor import ReplicaActor
+from actors.replica.redaction import redaction_for
+from actors.storage.run_log import LogReader
+from launch.jobs.job_client import JobServer
+from launch.jobs.submit import resume, submit
+from launch.kubernetes.transfer import _files_to_upload
+from launch.runtime.preflight import check_inputs
+from launch.stored.summary import stored_status
+from launch.terminal.view import facts, line
+from launch.watching.plot import plot
 from tests.support.journal import record
 from tests.support.paths import ROOT
 from tests.support.simulation.model import spsa
 from tests.support.tiny_models import SENTENCES
-from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.key import make_key
-from zoray._core.protocol.membership import Membership
-from zoray._core.protocol.messages import Item
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state import Member, Settings
-from zoray._core.protocol.wire import decode_reply, encode_request
-from zoray._core.records import Kind
-from zoray._core.run.folder import RunFolder
+from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
+from zoray.model.weights.source import load_tokenizer
+from zoray.privacy.key import make_key
+from zoray.run.folder import RunFolder
+from zoray.run_file.load import load
+from zoray.step.records import Kind
 
 MODEL = str(ROOT / "tests" / "model")
 SECRET = "Jane-Roe"
@@ -193,10 +193,10 @@ def uploaded(monkeypatch, tmp_path):
     monkeypatch.setattr(
         JobServer, "history", lambda _: [("r", {"status": "FAILED", "metadata": job[1]}) for job in jobs]
     )
-    monkeypatch.setattr("launch._internal.jobs.package._ask_head", lambda _, paths, __: dict.fromkeys(paths))
-    monkeypatch.setattr("launch._internal.jobs.submit.code_at_head", lambda *_: None)
+    monkeypatch.setattr("launch.jobs.package._ask_head", lambda _, paths, __: dict.fromkeys(paths))
+    monkeypatch.setattr("launch.jobs.submit.code_at_head", lambda *_: None)
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: jobs.append(job))
-    monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
+    monkeypatch.setattr("launch.jobs.submit.print_output", lambda *_: None)
 
     def uploaded():
         command, _, environment = jobs[-1]

@@ -12,18 +12,18 @@ import numpy as np
 import pytest
 import torch
 
-from actors._internal.worker.redaction import redaction_for
+from actors.replica.redaction import redaction_for
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import alone, shares_passes, vectors
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import SENTENCES
-from zoray._core.config.load import load
-from zoray._core.gradients.curator import RADIUS, clipped_sum
-from zoray._core.privacy.accounting import BudgetTerms, calibrated
-from zoray._core.privacy.key import make_key
-from zoray._core.privacy.randomness import Secret
-from zoray._core.records import Step
 from zoray.errors import ConfigError, DataError
+from zoray.privacy.accounting import BudgetTerms, calibrated
+from zoray.privacy.key import make_key
+from zoray.privacy.randomness import Secret
+from zoray.run_file.load import load
+from zoray.step.gradients.curator import RADIUS, clipped_sum
+from zoray.step.records import Step
 
 SPSA = {"optimizer": None, "method": "mezo", "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
 
@@ -144,7 +144,7 @@ def test_spsa_commits_slopes_with_that_noise(tmp_path):
 def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch):
     first = list(islice(LocalRun(configure(tmp_path)).steps(), 3))
     with monkeypatch.context() as patch:  # as a copy or a repaired run, perhaps on other hardware
-        patch.delattr("zoray._core.gradients.curator.with_noise")
+        patch.delattr("zoray.step.gradients.curator.with_noise")
         assert list(islice(LocalRun(configure(tmp_path)).steps(), 3)) == first
 
     rolled_back = LocalRun(configure(tmp_path))

@@ -9,21 +9,21 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from actors._internal.worker.redaction import redaction_for
-from launch._internal.runtime.preflight import check_inputs
+from actors.replica.redaction import redaction_for
+from actors.transport.comparison import Comparison
+from actors.transport.records import HandshakeReply
 from launch.cli import app
+from launch.runtime.preflight import check_inputs
 from tests.support.private_runs import configure, curator_of, notes, write_rows
-from zoray._core import FORMAT
-from zoray._core.data.load import load_task
-from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.accounting import BudgetTerms, spent
-from zoray._core.privacy.key import make_key
-from zoray._core.privacy.randomness import Secret
-from zoray._core.run.identity import Identity
-from zoray._core.schema import RunConfig
-from zoray._core.transport.comparison import Comparison
-from zoray._core.transport.records import HandshakeReply
+from zoray.data.load import load_task
 from zoray.errors import ConfigError
+from zoray.model.weights.source import load_tokenizer
+from zoray.privacy.accounting import BudgetTerms, spent
+from zoray.privacy.key import make_key
+from zoray.privacy.randomness import Secret
+from zoray.run.identity import Identity
+from zoray.schema import RunConfig
+from zoray.system.release import FORMAT
 
 OLD_KEY = bytes(range(32))
 OLD_NOISE = 0.5
@@ -31,7 +31,7 @@ OLD_NOISE = 0.5
 
 @pytest.fixture(autouse=True)
 def _no_search_for_noise(monkeypatch):
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
 
 
 @pytest.fixture
@@ -298,7 +298,7 @@ def test_another_format_gets_only_what_is_left_of_a_key(folder, site, monkeypatc
     first = curator_of(config)
     first.budget.charge("of the old run")
     name = first.data_name
-    monkeypatch.setattr("zoray._core.data.load.FORMAT", FORMAT + 1)
+    monkeypatch.setattr("zoray.data.load.FORMAT", FORMAT + 1)
     if site:
         before = contents(folder)
         with pytest.raises(ConfigError, match="format"):

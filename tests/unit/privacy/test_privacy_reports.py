@@ -5,16 +5,16 @@ import warnings
 
 import pytest
 
-from actors._internal.worker.redaction import redaction_for
-from launch._internal.policy import policy_of
-from launch._internal.preparing.plan import plan
-from launch._internal.results.evaluate import evaluate
+from actors.replica.redaction import redaction_for
+from launch.policy import policy_of
+from launch.preparing.plan import plan
+from launch.results.evaluate import evaluate
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import configure, notes, run_file, write_rows
-from zoray._core.privacy.key import make_key
-from zoray._core.records import Step
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import identify, ledger_header
+from zoray.privacy.key import make_key
+from zoray.run.folder import RunFolder
+from zoray.run.identity import identify, ledger_header
+from zoray.step.records import Step
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from tests.support.local_run import LocalRun
 from tests.support.private_runs import alone, shares_passes, vectors
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import SENTENCES, VOCABULARY
-from zoray._core.config.load import load
-from zoray._core.forward.batch import Batch
-from zoray._core.gradients.curator import RADIUS, clipped_sum
+from zoray.model.forward.batch import Batch
+from zoray.run_file.load import load
+from zoray.step.gradients.curator import RADIUS, clipped_sum
 
 pytestmark = pytest.mark.slow
 

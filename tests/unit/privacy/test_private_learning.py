@@ -13,21 +13,21 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch._internal.serving.classify import ServedClassifier
+from launch.serving.classify import ServedClassifier
 from tests.support.families import check_exports, exported
 from tests.support.local_run import LocalRun
 from tests.support.private_classes import private_keys
 from tests.support.private_runs import alone, vectors
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import make_model
-from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
-from zoray._core.loading.load import load_model, make_trainable_file
-from zoray._core.privacy.randomness import Secret
-from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import fixed_keys
-from zoray._core.schema.traits import Trait
 from zoray.config import load
 from zoray.errors import ConfigError
+from zoray.privacy.randomness import Secret
+from zoray.schema import RunConfig
+from zoray.schema.fixed import fixed_keys
+from zoray.schema.traits import Trait
+from zoray.step.gradients.curator import RADIUS, clipped_sum, with_noise
+from zoray.step.loading.load import load_model, make_trainable_file
 
 WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}
 
@@ -35,8 +35,8 @@ WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}
 @pytest.fixture(autouse=True)
 def _no_accountant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Take a usual noise: searching for it takes seconds, and test_privacy.py checks that."""
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
-    monkeypatch.setattr("zoray._core.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
 
 
 def configure(task: dict[str, Any] | None = None, **keys: Any) -> RunConfig:

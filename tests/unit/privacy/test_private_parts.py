@@ -7,21 +7,21 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors._internal.worker.redaction import redaction_for
+from actors.coordinator.settings import protocol_settings
+from actors.protocol.messages import AppendCommit, Assign, Item, ReplicaLost, ReplicaReady, Reply
+from actors.protocol.opening import initial_state
+from actors.protocol.state_machine import transition
+from actors.protocol.wire import encode_reply
+from actors.replica.redaction import redaction_for
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import configure, notes, run_file, write_rows
-from zoray._core.config.load import dump
-from zoray._core.gradients.curator import dealt
-from zoray._core.privacy.key import make_key
-from zoray._core.protocol.messages import AppendCommit, Assign, Item, ReplicaLost, ReplicaReady, Reply
-from zoray._core.protocol.opening import initial_state
-from zoray._core.protocol.state_machine import transition
-from zoray._core.protocol.wire import encode_reply
-from zoray._core.records import Kind, PassResult
-from zoray._core.run.coordination import protocol_settings
-from zoray._core.schema.fixed import as_settled, changed
 from zoray.config import load
 from zoray.errors import ConfigError
+from zoray.privacy.key import make_key
+from zoray.run_file.load import dump
+from zoray.schema.fixed import as_settled, changed
+from zoray.step.gradients.curator import dealt
+from zoray.step.records import Kind, PassResult
 
 SPSA = {"optimizer": None, "method": "mezo", "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 8}
 DONE = PassResult((), 0.0, 0.0)
@@ -30,8 +30,8 @@ DONE = PassResult((), 0.0, 0.0)
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     """A folder with rows and a key. The noise is a usual one: searching for it takes seconds."""
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
-    monkeypatch.setattr("zoray._core.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
     key = make_key(str(tmp_path / "key"))
     (tmp_path / "key/key.json").write_text(json.dumps({"key": "07" * 32, "address": key}))
     write_rows(tmp_path / "rows.jsonl", notes(range(90)))
@@ -78,7 +78,7 @@ def test_a_part_tells_nothing_and_nothing_is_computed_twice(folder, monkeypatch)
             Reply("r0", Item(Kind.PASS, 0), DONE)
         )
     assert len(files(folder, "sums.parts")) == 3 and not files(folder, "sums")
-    monkeypatch.delattr("zoray._core.gradients.curator.clipped_sum")
+    monkeypatch.delattr("zoray.step.gradients.curator.clipped_sum")
     one.run_pass(0, 1)
     result = one.run_pass(0, 3)
     other.run_pass(0, 0)

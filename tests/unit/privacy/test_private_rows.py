@@ -10,15 +10,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from launch._internal.preparing.preview import preview
+from launch.preparing.preview import preview
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import configure, curator_of, notes, run_file, vectors, write_rows
-from zoray._core.data.private_rows import PrivateRows
-from zoray._core.gradients.curator import RADIUS, Draw, clipped_sum
-from zoray._core.privacy.key import make_key
-from zoray._core.privacy.randomness import Secret
-from zoray._core.schema.fixed import fixed_keys
+from zoray.data.private_rows import PrivateRows
 from zoray.errors import DataError
+from zoray.privacy.key import make_key
+from zoray.privacy.randomness import Secret
+from zoray.schema.fixed import fixed_keys
+from zoray.step.gradients.curator import RADIUS, Draw, clipped_sum
 
 SPSA = {
     "optimizer": None,
@@ -31,7 +31,7 @@ SPSA = {
 
 @pytest.fixture(autouse=True)
 def _no_search_for_noise(monkeypatch):
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
 
 
 @pytest.fixture

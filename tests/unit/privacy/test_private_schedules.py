@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.local_run import LocalRun
 from tests.support.private_runs import configure, curator_of, notes, write_rows
-from zoray._core.gradients.curator import terms_of
-from zoray._core.pacing.pace import Extent
-from zoray._core.privacy.key import make_key
-from zoray._core.privacy.randomness import Secret
 from zoray.errors import ConfigError
+from zoray.privacy.key import make_key
+from zoray.privacy.randomness import Secret
+from zoray.step.gradients.curator import terms_of
+from zoray.step.pacing.pace import Extent
 
 SCHEDULE = {"batch_size": {0: 8, 2: 32}, "max_steps": 13}
 SIZES = [8, 8, 32, 32, 24]
@@ -29,8 +29,8 @@ def folder(tmp_path):
 @pytest.fixture
 def _no_accountant(monkeypatch):
     """Take a usual noise: searching for it takes seconds."""
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
-    monkeypatch.setattr("zoray._core.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
 
 
 @pytest.mark.parametrize("grow", ["replicas", "noise"])

@@ -11,19 +11,19 @@ from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.private_runs import configure, curator_of, notes, write_rows
-from zoray._core.data.load import load_task
-from zoray._core.lookup.registry import TASKS
-from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.key import make_key
-from zoray._core.schema.traits import Trait
+from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
+from zoray.model.weights.source import load_tokenizer
+from zoray.privacy.key import make_key
+from zoray.schema.traits import Trait
+from zoray.system.registry import TASKS
 
 SITE = "north"
 
 
 @pytest.fixture(autouse=True)
 def _no_search_for_noise(monkeypatch):
-    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
 
 
 @pytest.fixture
@@ -56,8 +56,8 @@ def fails_on(word):
 def refusal(config, monkeypatch):
     """Return the error of a run that must be refused before it opens the data."""
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match="bound to its first run") as caught:
-        patch.delattr("zoray._core.data.load.PrivateRows")
-        patch.delattr("zoray._core.data.load.class_of")
+        patch.delattr("zoray.data.load.PrivateRows")
+        patch.delattr("zoray.data.load.class_of")
         curator_of(config)
     assert caught.value.is_free_of_data
     return str(caught.value)
@@ -148,7 +148,7 @@ def test_the_prompt_does_not_meet_changed_rows(folder):
 def test_other_weights_do_not_run_on_the_rows(folder, monkeypatch):
     config = asking(folder)
     assert LocalRun(config).worker and LocalRun(config).worker
-    monkeypatch.delattr("zoray._core.batches.Batches.first")
+    monkeypatch.delattr("zoray.step.batches.Batches.first")
     with pytest.raises(ConfigError, match="seed"):
         _ = LocalRun(config.model_copy(update={"seed": 1})).worker
     path = folder / "model" / "model.safetensors"

@@ -14,10 +14,10 @@ from tests.support.advice import loaded, write_inputs
 from tests.support.paths import ROOT
 from tests.support.schema_keys import declared_keys
 from tests.support.without_ray import without_ray
-from zoray._core.config.other_trainers.source import GivenKeys
-from zoray._core.config.other_trainers.table import RULES
-from zoray._core.config.yaml12 import parse
 from zoray.errors import ConfigError
+from zoray.run_file.other_trainers.source import GivenKeys
+from zoray.run_file.other_trainers.table import RULES
+from zoray.run_file.yaml12 import parse
 
 VERBS = typer.main.get_command(app).commands
 GAP = "\0"

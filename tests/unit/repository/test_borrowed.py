@@ -7,12 +7,12 @@ from ray.experimental import internal_kv
 from ray.util import scheduling_strategies
 from transformers import AutoModelForCausalLM
 
-from actors._internal.cluster import claims, ray_private
+from actors.cluster import claims, ray_private
 from tests.support.renamed import renamed
-from zoray._core.lookup.borrowed import warn_of_missing
-from zoray._core.memory.arrival import reserving_nothing
-from zoray._core.models.stored_tensors import rewriting
 from zoray.errors import ModelError
+from zoray.model.weights.stored_tensors import rewriting
+from zoray.shards.arrival import reserving_nothing
+from zoray.system.borrowed import warn_of_missing
 
 
 @pytest.fixture(autouse=True)

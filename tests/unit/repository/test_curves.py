@@ -18,8 +18,8 @@ from benchmarks.support.curves import Curve, Journal, MezoTrainer, Point, ZorayT
 from benchmarks.support.mezo import KeptDirection, mezo_step
 from tests.support.run_builder import weights, write_config
 from tests.support.tiny_models import make_model
-from zoray._core.config.load import load
-from zoray._core.schema import RunConfig
+from zoray.run_file.load import load
+from zoray.schema import RunConfig
 
 
 def configure(folder: Path, **keys: Any) -> Callable[[Sequence[str]], RunConfig]:

@@ -8,9 +8,7 @@ import pytest
 from tests.support.paths import ROOT
 
 
-@pytest.mark.parametrize(
-    ("module", "is_refused"), [("launch/tidy.py", True), ("zoray/_core/system/deleting.py", False)]
-)
+@pytest.mark.parametrize(("module", "is_refused"), [("launch/tidy.py", True), ("zoray/system/deleting.py", False)])
 def test_only_the_door_may_delete(tmp_path, module, is_refused):
     source = tmp_path / module
     source.parent.mkdir(parents=True)

@@ -17,7 +17,7 @@ import json, sys
 from pathlib import Path
 from tests.support.run_builder import build_run, weights
 from launch.cli import app
-from zoray._core.loading.load import load_model
+from zoray.step.loading.load import load_model
 from tests.support.local_run import LocalRun
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
@@ -39,8 +39,8 @@ def follow_the_page(copy: Path) -> None:
         if title.endswith(".py"):
             (copy / title).write_text(code)
             continue
-        registry = copy / "zoray" / "_core" / ("methods/__init__.py" if title == "METHODS" else "lookup/registry.py")
-        imports = re.findall(r"`(from zoray\._core\.methods\S+ import \w+)`", page) if title == "METHODS" else []
+        registry = copy / "zoray" / ("spsa/methods/__init__.py" if title == "METHODS" else "system/registry.py")
+        imports = re.findall(r"`(from zoray\.spsa\.methods\S+ import \w+)`", page) if title == "METHODS" else []
         (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
         registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
 

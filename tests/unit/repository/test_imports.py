@@ -16,8 +16,8 @@ from tests.support.paths import ROOT
 PACKAGES = ("zoray", "actors", "launch")
 
 IMPORTERS = {
-    "deepspeed": [f"zoray/_core/memory/{name}.py" for name in ("partitioning", "zero3")],
-    "triton": ["zoray/_core/update/triton_kernel.py"],
+    "deepspeed": [f"zoray/shards/{name}.py" for name in ("partitioning", "zero3")],
+    "triton": ["zoray/spsa/update/triton_kernel.py"],
 }
 """Libraries that only these modules may import."""
 
@@ -80,8 +80,10 @@ def test_each_form_of_such_an_import_is_found(source: str) -> None:
 
 
 def test_each_unit_test_is_in_the_folder_of_a_package() -> None:
-    packages = {path.stem for path in (ROOT / "zoray" / "_core").iterdir()} | {"actors", "launch", "repository"}
-    assert [path for path in (ROOT / "tests" / "unit").rglob("test_*.py") if path.parent.name not in packages] == []
+    unit = ROOT / "tests" / "unit"
+    folders = {path.parent.relative_to(unit) for path in unit.rglob("test_*.py")} - {Path("repository")}
+    sources = (ROOT / folder if folder.parts[0] in PACKAGES else ROOT / "zoray" / folder for folder in folders)
+    assert [source for source in sources if not (source / "__init__.py").exists()] == []
 
 
 @pytest.mark.slow

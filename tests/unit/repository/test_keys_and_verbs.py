@@ -1,6 +1,6 @@
 """All keys and verbs. Each is a promise to every later release, so adding one is a decision, which is made here.
 
-For a new key, also decide what it does not combine with (`zoray._core.schema.conflicts`), and whether random runs
+For a new key, also decide what it does not combine with (`zoray.schema.conflicts`), and whether random runs
 should draw it (`tests.support.random_runs`).
 """
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import yaml
 
-from actors._internal.reporting.exporter import Exporter
+from actors.metrics.exporter import Exporter
 from benchmarks.support.dashboards import panels
 from tests.support.paths import ROOT
 

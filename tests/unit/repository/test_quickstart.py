@@ -8,8 +8,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from tests.support.paths import ROOT
-from zoray._core.config.load import load
-from zoray._core.pacing.pace import Pacing
+from zoray.run_file.load import load
+from zoray.step.pacing.pace import Pacing
 
 QUICKSTART = runpy.run_path(str(ROOT / "configs" / "quickstart" / "run.py"))
 ON_SHARDS = runpy.run_path(str(ROOT / "configs" / "quickstart" / "zero3.py"))

@@ -8,16 +8,16 @@ import pytest
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 
-from launch._internal.results import stored
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results import stored
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.families import make_family
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
-from zoray._core.run.identity import check_header, identify
-from zoray._core.run.model_settings import changed_settings, read_settings
-from zoray._core.schema import RunConfig
 from zoray.errors import LedgerError
+from zoray.run.identity import check_header, identify
+from zoray.run.model_settings import changed_settings, read_settings
+from zoray.schema import RunConfig
 
 LORA = {"trainable": {"lora": {"r": 2, "target_modules": "all-linear"}}, "max_steps": 1}
 LLAMA = {"model_type": "llama", "rope_theta": 5e5, "rope_scaling": None, "torch_dtype": "bfloat16"}

@@ -4,12 +4,12 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from launch._internal.terminal.outcome import better_than_last, outcome, step_to_load
+from launch.terminal.outcome import better_than_last, outcome, step_to_load
 from tests.support.compaction import new_run
-from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.floor import Floor, Kept
-from zoray._core.run.keeping import kept_steps
-from zoray._core.run.retention import Shelf
+from zoray.ledger.evaluation import Evaluation
+from zoray.ledger.floor import Floor, Kept
+from zoray.run.keeping import kept_steps
+from zoray.run.retention import Shelf
 
 
 def resumed_run(tmp_path, data_before, data_after, count_after=200):

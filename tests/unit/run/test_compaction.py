@@ -12,26 +12,26 @@ from pathlib import Path
 
 import pytest
 
-from launch._internal.results import stored
-from launch._internal.results.compact import compact
-from launch._internal.results.copy import copy
-from launch._internal.results.evaluate import evaluation as evaluate
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
-from launch._internal.serving.served import Served
-from launch._internal.watching.log import log
+from launch.results import stored
+from launch.results.compact import compact
+from launch.results.copy import copy
+from launch.results.evaluate import evaluation as evaluate
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.serving.served import Served
+from launch.watching.log import log
 from tests.support.compaction import drop, extend, floor_at, new_run
 from tests.support.run_builder import build_run
-from zoray._core.config.conversion import convert
-from zoray._core.ledger import log as ledger_log
-from zoray._core.ledger.floor import CONTEXT
-from zoray._core.ledger.log import Files, Ledger, decode_header
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.only_copy import check_floor
-from zoray._core.run.retention import Shelf, snapshot_steps
-from zoray._core.store import ledger as bucket_ledger
-from zoray._core.system.file_clients import Client
 from zoray.errors import LedgerError, RunError, ZorayError
+from zoray.ledger import log as ledger_log
+from zoray.ledger.floor import CONTEXT
+from zoray.ledger.log import Files, Ledger, decode_header
+from zoray.ledger.store import ledger as bucket_ledger
+from zoray.run.folder import RunFolder
+from zoray.run.only_copy import check_floor
+from zoray.run.retention import Shelf, snapshot_steps
+from zoray.run_file.conversion import convert
+from zoray.system.file_clients import Client
 
 STEPS = 12
 BEST = 2

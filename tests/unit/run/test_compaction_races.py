@@ -10,14 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors._internal.storage import keeper as keeper_module
-from actors._internal.storage.keeper import Keeper
+from actors.storage import keeper as keeper_module
+from actors.storage.keeper import Keeper
 from tests.support.compaction import drop, extend, floor_at, new_run
-from zoray._core.ledger.log import Ledger
-from zoray._core.run.folder import RunFolder, StorageError
-from zoray._core.run.retention import Shelf, prune_unclaimed, snapshot_steps
-from zoray._core.store import ledger as bucket_ledger
 from zoray.errors import LedgerError
+from zoray.ledger.log import Ledger
+from zoray.ledger.store import ledger as bucket_ledger
+from zoray.run.folder import RunFolder, StorageError
+from zoray.run.retention import Shelf, prune_unclaimed, snapshot_steps
 
 
 def once(monkeypatch, objects, method, wanted, instead):

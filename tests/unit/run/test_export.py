@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import nn
 
-from launch._internal.results.export import export
+from launch.results.export import export
 from tests.support.run_builder import BuiltRun, build_run, weights
-from zoray._core.loading.load import load_model
-from zoray._core.run.export import Export
 from zoray.errors import NumericsError, RunError
+from zoray.run.export import Export
+from zoray.step.loading.load import load_model
 
 LORA = {"lora": {"r": 2, "target_modules": ["q_proj", "v_proj"]}}
 
@@ -163,7 +163,7 @@ def test_an_adapter_of_a_tied_head_leaves_the_embeddings(tied: BuiltRun, tmp_pat
 
 @pytest.mark.slow
 def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.models.peft._untie_if_adapted", lambda model: None)
+    monkeypatch.setattr("zoray.model.weights.peft._untie_if_adapted", lambda model: None)
     with pytest.raises(NumericsError, match="logits"):
         exported(tied, tmp_path / "out")
     assert list((tmp_path / "out").iterdir()) == []

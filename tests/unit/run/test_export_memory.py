@@ -13,19 +13,19 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from launch._internal.results import stored
-from launch._internal.results.compact import compact
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results import stored
+from launch.results.compact import compact
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.families import make_family
 from tests.support.private_classes import private_keys
 from tests.support.run_builder import BuiltRun, build_run
 from tests.support.tiny_models import make_model, make_tokenizer
-from zoray._core.models import experts, mapped
-from zoray._core.models.checkpoint import read_checkpoint
-from zoray._core.run.export import Export
-from zoray._core.schema.traits import Trait
 from zoray.errors import ModelError, NumericsError, ResourceError, RunError
+from zoray.model.weights import experts, mapped
+from zoray.model.weights.checkpoint import read_checkpoint
+from zoray.run.export import Export
+from zoray.schema.traits import Trait
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 ADAMW: dict[str, Any] = {"optimizer": "adamw", "trainable": LORA, "max_steps": 2, "batch_size": 2}
@@ -91,7 +91,7 @@ def test_a_later_digest_proves_an_earlier_step(
 def test_other_first_weights_are_noticed(
     lora: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    monkeypatch.setattr("zoray._core.models.initial.initialize_adapters", lambda model, seed: None)
+    monkeypatch.setattr("zoray.model.weights.initial.initialize_adapters", lambda model, seed: None)
     with pytest.raises(NumericsError, match=f"{lora.digests[2]:016x}"):
         export("tiny", str(tmp_path / "out"), step, True, lora.output_dir)
     assert list((tmp_path / "out").iterdir()) == []
@@ -170,7 +170,7 @@ def test_a_whole_model_waits_in_files_and_is_written_in_shards(
 
     monkeypatch.setattr(PreTrainedModel, "save_pretrained", lambda m, *a, **k: note(m) or save(m, *a, **k))
     monkeypatch.setattr(Export, "_logits", lambda self, model: note(model) or logits(self, model))
-    monkeypatch.setattr("zoray._core.run.export._SHARD_SIZE", "10KB")
+    monkeypatch.setattr("zoray.run.export._SHARD_SIZE", "10KB")
     folder = tmp_path / "shards"
     export("tiny", str(folder), None, False, run.output_dir)
     assert in_memory == []
@@ -189,7 +189,7 @@ def test_a_full_disk_while_the_model_loads(lora: BuiltRun, tmp_path: Path, monke
     def full(values: torch.Tensor) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("zoray._core.models.mapped.bytes_of", full)
+    monkeypatch.setattr("zoray.model.weights.mapped.bytes_of", full)
     with pytest.raises(ResourceError, match="No space left"):
         export("tiny", str(tmp_path / "out"), None, False, lora.output_dir)
     assert list((tmp_path / "out").iterdir()) == []

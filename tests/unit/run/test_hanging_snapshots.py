@@ -13,10 +13,10 @@ import torch
 from safetensors.torch import load
 
 from tests.support.replicas import new_replica
-from zoray._core.ledger.commits import make_commit
-from zoray._core.replica import Replica
-from zoray._core.run import snapshot
-from zoray._core.system import files as stores
+from zoray.ledger.commits import make_commit
+from zoray.model.replica import Replica
+from zoray.run import snapshot
+from zoray.system import files as stores
 
 
 @pytest.fixture

@@ -12,9 +12,10 @@ import torch
 from torch import nn
 
 from zoray import __version__
-from zoray._core.forward.self_check import SelfCheck
-from zoray._core.replica import Replica
-from zoray._core.run.identity import (
+from zoray.errors import LedgerError, RunError
+from zoray.model.forward.self_check import SelfCheck
+from zoray.model.replica import Replica
+from zoray.run.identity import (
     Identity,
     check_base,
     check_header,
@@ -23,9 +24,8 @@ from zoray._core.run.identity import (
     identify,
     ledger_header,
 )
-from zoray._core.schema import RunConfig
-from zoray._core.user_code.functions import SOURCE
-from zoray.errors import LedgerError, RunError
+from zoray.schema import RunConfig
+from zoray.user_code.functions import SOURCE
 
 
 def config(**keys: Any) -> RunConfig:

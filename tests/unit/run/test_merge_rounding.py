@@ -4,7 +4,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch._internal.results.export import export
+from launch.results.export import export
 from tests.support.run_builder import build_run
 
 

@@ -15,9 +15,9 @@ from tests.support.families import FAMILIES, exported, load_plain, logits
 from tests.support.paths import ROOT
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray._core.models.base_settings import save_model
-from zoray._core.models.checkpoint import read_checkpoint
-from zoray._core.schema import RunConfig
+from zoray.model.weights.base_settings import save_model
+from zoray.model.weights.checkpoint import read_checkpoint
+from zoray.schema import RunConfig
 
 pytestmark = pytest.mark.slow
 

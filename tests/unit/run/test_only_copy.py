@@ -22,22 +22,22 @@ from hypothesis import Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from actors._internal.storage import keeper
-from launch._internal.results import stored
-from launch._internal.results.compact import compact
-from launch._internal.results.copy import copy
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
-from launch._internal.terminal.outcome import better_than_last
-from launch._internal.training.train import resume
+from actors.storage import keeper
+from launch.results import stored
+from launch.results.compact import compact
+from launch.results.copy import copy
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.terminal.outcome import better_than_last
+from launch.training.train import resume
 from tests.support.run_builder import build_run
-from zoray._core.ledger.commits import make_commit
-from zoray._core.run import compaction, keeping, only_copy, retention, snapshot
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.retention import MANIFEST, MOMENTS, Shelf, snapshot_names
-from zoray._core.system import files
-from zoray._core.system.file_clients import Client
 from zoray.errors import LedgerError, RunError, ZorayError
+from zoray.ledger.commits import make_commit
+from zoray.run import compaction, keeping, only_copy, retention, snapshot
+from zoray.run.folder import RunFolder
+from zoray.run.retention import MANIFEST, MOMENTS, Shelf, snapshot_names
+from zoray.system import files
+from zoray.system.file_clients import Client
 
 pytestmark = pytest.mark.slow
 

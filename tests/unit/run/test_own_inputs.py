@@ -14,23 +14,23 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from launch._internal.results.compact import compact
-from launch._internal.results.copy import copy
-from launch._internal.results.evaluate import evaluation
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results.compact import compact
+from launch.results.copy import copy
+from launch.results.evaluate import evaluation
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support import run_builder
 from tests.support.adapters import save_adapter, with_adapter
 from tests.support.families import exported, logits
 from tests.support.tiny_models import make_model
-from zoray._core.config.load import load
-from zoray._core.loading.load import load_model
-from zoray._core.lookup.registry import TRAINABLES
-from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import identify
-from zoray._core.run.kept_inputs import keep_inputs
-from zoray._core.schema.traits import Trait
 from zoray.errors import LedgerError, ModelError, ZorayError
+from zoray.run.folder import RunFolder
+from zoray.run.identity import identify
+from zoray.run.kept_inputs import keep_inputs
+from zoray.run_file.load import load
+from zoray.schema.traits import Trait
+from zoray.step.loading.load import load_model
+from zoray.system.registry import TRAINABLES
 
 pytestmark = pytest.mark.slow
 
@@ -161,7 +161,7 @@ def test_exports_of_two_processes_are_the_same_bytes(base, adapter, tmp_path):
         run = run_builder.build_run(tmp_path / name, base=adapter if keys is ADAMW else base, max_steps=1, **keys)
         forms = [False] if name in ("full", "head", "scales") else [False, True]
         jobs += [(run.folder.address, f"{name}-{form}", None, form, "runs") for form in forms]
-    code = f"from launch._internal.results.export import export\nfor job in {jobs!r}: export(*job)"
+    code = f"from launch.results.export import export\nfor job in {jobs!r}: export(*job)"
     results = []
     for seed in "12":
         folder = tmp_path / seed

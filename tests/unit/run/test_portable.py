@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 import torch
 
-from launch._internal.results.evaluate import evaluate
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.configs import inheriting, model_config
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
-from zoray._core.loading.drawn_adapters import UniformKernel
-from zoray._core.loading.load import load_model
-from zoray._core.replica import base_digest
-from zoray._core.schema.traits import Trait
 from zoray.errors import DataError, LedgerError, ModelError, RunError
+from zoray.model.replica import base_digest
+from zoray.schema.traits import Trait
+from zoray.step.loading.drawn_adapters import UniformKernel
+from zoray.step.loading.load import load_model
 
 DRAWN = (Trait.LIBRARY_INITIALIZATION, Trait.DIGEST_BY_INDEX)  # no run has the first without the second
 LORA = {"lora": {"r": 2}}
@@ -67,9 +67,7 @@ def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
         build_run(tmp_path / "sketches", "llama", estimator="backprop", trainable=LORA, dtype="bfloat16", max_steps=2),
         build_run(tmp_path / "old", "llama", trainable=LORA, traits=DRAWN, max_steps=2),
     ]
-    code = (
-        "import sys\nfrom launch._internal.results.verify import verify\nfor run in sys.argv[1:]: verify(run, 'runs')"
-    )
+    code = "import sys\nfrom launch.results.verify import verify\nfor run in sys.argv[1:]: verify(run, 'runs')"
     command = [sys.executable, "-c", code, *(str(run.folder.path) for run in runs)]
     done = subprocess.run(command, env=os.environ | {"ATEN_CPU_CAPABILITY": "default"}, capture_output=True, text=True)
     assert done.stdout.count("as on the replicas") == len(runs), done.stderr
@@ -81,7 +79,7 @@ def test_old_adapters_of_either_kernel_are_found(tmp_path: Path, fused: bool, ca
     with UniformKernel(fused):
         model = load_model(model_config(make_model("gpt2", tmp_path), trainable=LORA, **inheriting(*DRAWN)))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("zoray._core.loading.load.load_model", lambda *_, **__: model)
+        patch.setattr("zoray.step.loading.load.load_model", lambda *_, **__: model)
         run = build_run(tmp_path, trainable=LORA, traits=DRAWN, max_steps=1)
     verify("tiny", run.output_dir)
     assert f"{run.digests[1]:016x} as on the replicas" in capsys.readouterr().out

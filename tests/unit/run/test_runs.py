@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from tests.support.configs import folder_config
-from zoray._core.run.folder import RunFolder
-from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import RunError
+from zoray.ledger.store.folder_lock import FolderLock
+from zoray.run.folder import RunFolder
 
 
 def test_a_run_is_found_by_name_and_path_and_never_overwritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,7 +33,7 @@ def test_a_run_is_found_by_name_and_path_and_never_overwritten(tmp_path: Path, m
 
 def test_a_drawn_name_that_is_taken_is_drawn_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     digits = iter(["aaaa", "aaaa", "bbbb"])
-    monkeypatch.setattr("zoray._core.run.folder.secrets.token_hex", lambda _: next(digits))
+    monkeypatch.setattr("zoray.run.folder.secrets.token_hex", lambda _: next(digits))
     assert [RunFolder.create(folder_config(tmp_path), "run").name for _ in range(2)] == ["run-aaaa", "run-bbbb"]
 
 

@@ -17,14 +17,14 @@ from fsspec.implementations.memory import MemoryFileSystem
 from tests.support.replicas import new_replica
 from tests.support.s3 import S3
 from tests.support.snapshots import save
-from zoray._core.ledger.commits import make_commit
-from zoray._core.ledger.log import Ledger
-from zoray._core.replica import Replica
-from zoray._core.run import snapshot
-from zoray._core.run.snapshot import Agreed, load_newest, replay
-from zoray._core.system import files as stores
-from zoray._core.system.deleting import Proof
 from zoray.errors import LedgerError, RunError
+from zoray.ledger.commits import make_commit
+from zoray.ledger.log import Ledger
+from zoray.model.replica import Replica
+from zoray.run import snapshot
+from zoray.run.snapshot import Agreed, load_newest, replay
+from zoray.system import files as stores
+from zoray.system.deleting import Proof
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
-from launch._internal.results.verify import verify
+from launch.results.verify import verify
 from tests.support.chats import PLAIN, user
 from tests.support.configs import inheriting, task_config
 from tests.support.local_run import LocalRun
@@ -12,9 +12,9 @@ from tests.support.paths import MODEL
 from tests.support.prompts import opened
 from tests.support.reward_tasks import TASK, rewards_of
 from tests.support.run_builder import build_run
-from zoray._core.pacing.pace import Pacing
-from zoray._core.run.usage.code import code_of
-from zoray._core.schema.traits import Trait
+from zoray.run.usage.code import code_of
+from zoray.schema.traits import Trait
+from zoray.step.pacing.pace import Pacing
 
 BOS = "<|endoftext|>"
 COMPLETIONS = {"kind": "causal_lm", "prompt": "{prompt}", "text_column": "completion"}

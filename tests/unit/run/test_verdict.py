@@ -6,11 +6,11 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 
-from launch._internal.terminal.outcome import step_to_evaluate, step_to_load
+from launch.terminal.outcome import step_to_evaluate, step_to_load
 from tests.support.compaction import new_run
-from zoray._core.evaluation import LOSS, Evaluation
-from zoray._core.run.verdict import fault_of, lack_of_signal
 from zoray.errors import NumericsError
+from zoray.ledger.evaluation import LOSS, Evaluation
+from zoray.run.verdict import fault_of, lack_of_signal
 
 
 class Tables:

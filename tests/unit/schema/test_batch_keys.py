@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 
 from docs.configuration import markdown
-from launch._internal.preparing.plan import plan
-from launch._internal.training.repeat import lengthened
-from launch._internal.training.train import check_length
-from launch._internal.training.tune import _load
+from launch.preparing.plan import plan
+from launch.training.repeat import lengthened
+from launch.training.train import check_length
+from launch.training.tune import _load
 from tests.support.paths import MODEL
-from zoray._core.config.load import RunFile, dump, with_memory
-from zoray._core.ledger.commits import Pace
-from zoray._core.plan import ExamplePlan
-from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import as_settled, changed, fixed_keys
 from zoray.config import load
 from zoray.errors import ConfigError, RunError
+from zoray.ledger.commits import Pace
+from zoray.run_file.load import RunFile, dump, with_memory
+from zoray.schema import RunConfig
+from zoray.schema.fixed import as_settled, changed, fixed_keys
+from zoray.step.plan import ExamplePlan
 
 HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the, max_length: 64}}\nmax_steps: 400\n"
 SPSA = "find_rate: true\n"

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from tests.support.advice import loaded, problems, ways_out, write_inputs
-from zoray._core.schema import features
-from zoray._core.schema.conflicts import CONFLICTS
+from zoray.schema import features
+from zoray.schema.conflicts import CONFLICTS
 
 TEXTS = {
     "model": "model",

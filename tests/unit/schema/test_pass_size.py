@@ -6,8 +6,8 @@ import pytest
 import torch
 import yaml
 
-from actors._internal.storage.scaling import idle_warning, with_growth
-from launch._internal.training.repeat import _as_begun
+from actors.storage.scaling import idle_warning, with_growth
+from launch.training.repeat import _as_begun
 from tests.support.continuing import begun_run
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
@@ -15,13 +15,13 @@ from tests.support.policy_gradient import start_with_rewards
 from tests.support.prompts import opened
 from tests.support.reward_tasks import ROWS, TASK
 from tests.support.tensor_sizes import SHAPES
-from zoray._core.config.load import RunFile, dump
-from zoray._core.loading.activations import pass_bytes
-from zoray._core.pacing.pace import Pacing
-from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
 from zoray.errors import RunError
+from zoray.run_file.load import RunFile, dump
+from zoray.schema import RunConfig
+from zoray.schema.fixed import fixed_keys
+from zoray.step.loading.activations import pass_bytes
+from zoray.step.pacing.pace import Pacing
 
 REWARDS = {"model": "m", "max_steps": 9, "gpus_per_replica": 1, "task": TASK | {"train": "t"}}
 SPSA = REWARDS | {"method": "evolution"}
@@ -89,7 +89,7 @@ def test_or_resume_keeps_it(tmp_path, capsys, is_rendered):
     assert (config.replicas, config.per_pass_batch_size) == (4, 8)
     assert "per_pass_batch_size of 8" in capsys.readouterr().err
     with pytest.MonkeyPatch.context() as patched, pytest.raises(RunError, match="would become 3"):
-        patched.setattr("launch._internal.training.repeat.how_to_continue", lambda folder: "")
+        patched.setattr("launch.training.repeat.how_to_continue", lambda folder: "")
         resumed("per_pass_batch_size=3")
 
 

@@ -11,14 +11,14 @@ from torch import nn
 
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
-from zoray._core.batches import Batches
-from zoray._core.config.load import load
-from zoray._core.loading.check import Reference
-from zoray._core.loading.load import load_placed, make_replica
-from zoray._core.lookup.registry import TRAINABLES
-from zoray._core.models.checkpoint import load_checkpoint
-from zoray._core.schema.replica_keys import LoadCheckKeys
-from zoray._core.trainables.base import Trainable
+from zoray.model.weights.checkpoint import load_checkpoint
+from zoray.run_file.load import load
+from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.step.batches import Batches
+from zoray.step.loading.check import Reference
+from zoray.step.loading.load import load_placed, make_replica
+from zoray.step.trainables.base import Trainable
+from zoray.system.registry import TRAINABLES
 
 
 @pytest.mark.slow

@@ -10,14 +10,14 @@ from tests.support.configs import by_spsa
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_config
-from zoray._core.config.load import dump
-from zoray._core.methods.base import Slopes
-from zoray._core.pacing.pace import Pacing
-from zoray._core.recipe import make_recipe
-from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import changed
-from zoray._core.schema.spsa import CRITICAL_DIRECTIONS
 from zoray.config import load
+from zoray.run_file.load import dump
+from zoray.schema import RunConfig
+from zoray.schema.fixed import changed
+from zoray.schema.spsa import CRITICAL_DIRECTIONS
+from zoray.spsa.methods.base import Slopes
+from zoray.step.pacing.pace import Pacing
+from zoray.step.recipe import make_recipe
 
 NOTHING = dict.fromkeys(["method", "learning_rate", "directions", "per_direction_batch_size", "directions_per_pass"])
 WORDS = {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}, "max_length": 32}

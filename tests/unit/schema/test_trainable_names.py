@@ -2,11 +2,11 @@
 
 import pytest
 
-from zoray._core.config.load import dump
-from zoray._core.schema import RunConfig
-from zoray._core.schema.fixed import fixed_keys
 from zoray.config import load
 from zoray.errors import ConfigError
+from zoray.run_file.load import dump
+from zoray.schema import RunConfig
+from zoray.schema.fixed import fixed_keys
 
 TEXT = "{kind: causal_lm, train: t}"
 CLASSES = "{kind: classification, train: t}"

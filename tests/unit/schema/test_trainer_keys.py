@@ -7,17 +7,17 @@ import pytest
 import torch
 import transformers
 
-from launch._internal.results.evaluate import evaluate
-from launch._internal.results.export import export
-from launch._internal.serving.served import Served
-from launch._internal.stored.summary import stored_status
-from launch._internal.watching.status import show_end
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.serving.served import Served
+from launch.stored.summary import stored_status
+from launch.watching.status import show_end
 from tests.support.run_builder import build_run
-from zoray._core.config.load import dump
-from zoray._core.plan import _dealt
-from zoray._core.schema.fixed import changed, fixed_keys
 from zoray.config import load
 from zoray.errors import ConfigError
+from zoray.run_file.load import dump
+from zoray.schema.fixed import changed, fixed_keys
+from zoray.step.plan import _dealt
 
 
 @pytest.fixture

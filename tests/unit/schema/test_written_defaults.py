@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from launch._internal.runtime.threads import with_shared_cores
+from launch.runtime.threads import with_shared_cores
 from tests.support.advice import write_inputs
-from zoray._core.config.load import from_document
-from zoray._core.config.yaml12 import Document
-from zoray._core.schema import RunConfig
-from zoray._core.schema.defaults import unused_keys
-from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError
+from zoray.run_file.load import from_document
+from zoray.run_file.yaml12 import Document
+from zoray.schema import RunConfig
+from zoray.schema.defaults import unused_keys
+from zoray.schema.fixed import fixed_keys
 
 RECIPES = {
     "adamw": {"optimizer": "adamw"},

@@ -7,28 +7,28 @@ import numpy as np
 import pytest
 import torch
 
-from actors._internal.guests.link import most_evaluation_bytes
-from actors._internal.reporting.class_tables import class_tables
-from actors._internal.worker.redaction import redaction_for
-from launch._internal.results.evaluate import evaluate
-from launch._internal.terminal.class_lines import class_details, class_summary
+from actors.guests.link import most_evaluation_bytes
+from actors.metrics.class_tables import class_tables
+from actors.protocol.messages import Item, Reply
+from actors.protocol.wire import decode_reply, encode_reply
+from actors.replica.redaction import redaction_for
+from launch.results.evaluate import evaluate
+from launch.terminal.class_lines import class_details, class_summary
 from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
-from zoray._core.config.load import load
-from zoray._core.config.yaml12 import dump_yaml
-from zoray._core.data.class_labels.class_weights import check_class_weight, class_weights
-from zoray._core.evaluation import Evaluation
-from zoray._core.forward.loss import RowLosses
-from zoray._core.protocol.messages import Item, Reply
-from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.records import Kind
-from zoray._core.run.class_report import ClassReporter
-from zoray._core.schema.fixed import fixed_keys
-from zoray._core.schema.traits import Trait
+from zoray.data.class_labels.class_weights import check_class_weight, class_weights
 from zoray.errors import ConfigError, RunError
+from zoray.ledger.evaluation import Evaluation
+from zoray.model.forward.loss import RowLosses
+from zoray.run.class_report import ClassReporter
+from zoray.run_file.load import load
+from zoray.run_file.yaml12 import dump_yaml
+from zoray.schema.fixed import fixed_keys
+from zoray.schema.traits import Trait
+from zoray.step.records import Kind
 
 NAMES = ["fault", "fine", "slow"]
 LABELS = [1] * 8 + [0] + [2] * 3

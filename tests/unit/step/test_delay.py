@@ -12,10 +12,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from actors.replica import ReplicaActor
-from launch._internal.results import stored
-from launch._internal.results.export import export
-from launch._internal.results.verify import verify
+from actors.protocol.messages import Failed, Item
+from actors.protocol.wire import decode_reply, encode_request
+from actors.replica.actor import ReplicaActor
+from launch.results import stored
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.support.adamw import Unrounded, UnroundedColumns, flat, local_run, trained
 from tests.support.delay import BY_SPSA, check_passes_at_each_step, message
 from tests.support.local_run import LocalRun
@@ -23,26 +25,24 @@ from tests.support.paths import MODEL
 from tests.support.policy_gradient import start_with_episodes, start_with_rewards
 from tests.support.preferences import configure_pairs
 from tests.support.run_builder import build_run, write_config
-from zoray._core.codecs import slopes as slope_codec
-from zoray._core.config.load import load
-from zoray._core.loading.dry_run import dry_run
-from zoray._core.loading.load import load_model, make_replica
-from zoray._core.loading.memory_plan import needs, snapshot_bytes
-from zoray._core.memory.optimizer_state import OptimizerState
-from zoray._core.memory.streamed import Streamed
-from zoray._core.models.generator import Completion
-from zoray._core.optimizers import adamw
-from zoray._core.protocol.messages import Failed, Item
-from zoray._core.protocol.wire import decode_reply, encode_request
-from zoray._core.recipe import make_recipe
-from zoray._core.records import NOT_FINITE, Kind, Step
-from zoray._core.replica import Replica
-from zoray._core.run.identity import check_header, identify
-from zoray._core.run.only_copy import stored_digests
-from zoray._core.run.snapshot import load_newest, write
-from zoray._core.schema.fixed import changed, fixed_keys
-from zoray._core.step import Worker
 from zoray.errors import ConfigError, LedgerError, NumericsError
+from zoray.model.replica import Replica
+from zoray.model.weights.generator import Completion
+from zoray.run.identity import check_header, identify
+from zoray.run.only_copy import stored_digests
+from zoray.run.snapshot import load_newest, write
+from zoray.run_file.load import load
+from zoray.schema.fixed import changed, fixed_keys
+from zoray.shards.optimizer_state import OptimizerState
+from zoray.shards.streamed import Streamed
+from zoray.step.codecs import slopes as slope_codec
+from zoray.step.loading.dry_run import dry_run
+from zoray.step.loading.load import load_model, make_replica
+from zoray.step.loading.memory_plan import needs, snapshot_bytes
+from zoray.step.optimizers import adamw
+from zoray.step.recipe import make_recipe
+from zoray.step.records import NOT_FINITE, Kind, Step
+from zoray.step.step import Worker
 
 ADAMW = {"optimizer": "adamw", "learning_rate": 1e-2}
 WORDS = {"prompt": "{text}", "label_words": {"bad": "dull", "good": "good"}}
@@ -110,7 +110,7 @@ def test_vllm_samples_with_the_predicted_adapter(keys, tmp_path, monkeypatch):
                 text = "".join(Random(hashes[adapter] + seed).choices("abcdef", k=6))
                 yield {row: Completion(text, list(text.encode()), [-5.0] * 6, True)}
 
-    monkeypatch.setattr("zoray._core.engines.vllm_server.VllmServer", lambda *_: Server())
+    monkeypatch.setattr("zoray.step.engines.vllm_server.VllmServer", lambda *_: Server())
     check_passes_at_each_step(start_with_rewards(tmp_path, {"engine": "vllm"}, delay=1, max_steps=2, **keys))
 
 
@@ -120,7 +120,7 @@ def test_without_rounding_it_is_torchs_adamw_with_gradients_at_predicted_weights
     monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
     monkeypatch.setattr(slope_codec, "Columns", UnroundedColumns)
     monkeypatch.setattr(adamw, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
-    monkeypatch.setattr("zoray._core.ledger.commits.RoundedSlopes.check", lambda *_: None)
+    monkeypatch.setattr("zoray.ledger.commits.RoundedSlopes.check", lambda *_: None)
     keys = {"max_steps": 8, "batch_size": 2, "learning_rate": 3e-3, "adam_beta1": 0.8, "adam_epsilon": 1e-5}
     run = local_run(tmp_path, delay=delay, **keys)
     model = copy.deepcopy(run.model)

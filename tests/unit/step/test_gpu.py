@@ -14,10 +14,10 @@ from tests.support.directions import commit_of
 from tests.support.memory import batch_of
 from tests.support.sharded import run_checks
 from tests.support.tiny_models import TinyModel
-from zoray._core.memory.disk import loading_to_disk
-from zoray._core.memory.streamed import Streamed
-from zoray._core.replica import Replica
-from zoray._core.update.apply import has_kernel
+from zoray.model.replica import Replica
+from zoray.shards.disk import loading_to_disk
+from zoray.shards.streamed import Streamed
+from zoray.spsa.update.apply import has_kernel
 
 pytestmark = [
     pytest.mark.gpu,

@@ -11,10 +11,10 @@ from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 from tests.support.programs.imitated_device import NAME, train
 from tests.support.tiny_models import SENTENCES
-from zoray._core.config.load import load
-from zoray._core.loading.load import load_model
-from zoray._core.privacy.key import make_key
-from zoray._core.replica import base_digest
+from zoray.model.replica import base_digest
+from zoray.privacy.key import make_key
+from zoray.run_file.load import load
+from zoray.step.loading.load import load_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes through Python
 

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zoray._core.directions import BLOCK_BYTES, make_layout, matrix_view
 from zoray.errors import ModelError
+from zoray.spsa.directions import BLOCK_BYTES, make_layout, matrix_view
 
 SHAPES = st.lists(st.integers(1, 12), min_size=0, max_size=4).map(tuple)
 

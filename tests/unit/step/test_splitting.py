@@ -7,15 +7,15 @@ from statistics import fmean, pstdev
 import pytest
 import torch
 
+from actors.protocol.messages import Failed, Item
+from actors.protocol.wire import decode_reply, encode_reply
 from tests.support.local_run import LocalRun
 from tests.support.policy_gradient import distance, start_with_rewards
 from tests.support.preferences import configure_pairs
 from tests.support.run_builder import write_config
-from zoray._core.config.load import load
-from zoray._core.loading.memory_plan import shortage_error
-from zoray._core.protocol.messages import Failed, Item
-from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.records import Gradient, Kind
+from zoray.run_file.load import load
+from zoray.step.loading.memory_plan import shortage_error
+from zoray.step.records import Gradient, Kind
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 TWO_ROWS_EACH = {"prompt": "{text}", "label_words": {"bad": "the a", "good": "the the"}, "max_length": 24}
@@ -166,7 +166,7 @@ def test_completions_are_sampled_and_scored_once_however_their_rows_are_split(tm
     if cause == "max_tokens":
         batch.max_tokens = one_row
     elif cause == "default limit":
-        monkeypatch.setattr("zoray._core.rollouts.groups.backward_tokens", lambda longest: longest)
+        monkeypatch.setattr("zoray.step.rollouts.groups.backward_tokens", lambda longest: longest)
     with run.model.get_decoder().h[0].mlp.register_forward_hook(check):
         split, counts = gradient()
     assert counts == once and once[0] == 16

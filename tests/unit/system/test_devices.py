@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from zoray._core.backward.runner import Determinism
-from zoray._core.engines.vllm_server import starting_alone
-from zoray._core.system import devices
 from zoray.errors import ResourceError
+from zoray.model.backward.runner import Determinism
+from zoray.step.engines.vllm_server import starting_alone
+from zoray.system import devices
 
 T4, A100, V100 = (7, 5), (8, 0), (7, 0)
 

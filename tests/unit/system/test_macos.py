@@ -15,13 +15,13 @@ from torch import nn
 
 from tests.support.macos import as_on_macos
 from tests.support.tiny_models import SENTENCES
-from zoray._core.config import data_size
-from zoray._core.ledger.commits import make_commit
-from zoray._core.ledger.log import Ledger
-from zoray._core.memory import disk
-from zoray._core.schema import RunConfig
-from zoray._core.system.files import list_files
 from zoray.errors import ResourceError
+from zoray.ledger.commits import make_commit
+from zoray.ledger.log import Ledger
+from zoray.run_file import data_size
+from zoray.schema import RunConfig
+from zoray.shards import disk
+from zoray.system.files import list_files
 
 FACILITIES = """
 import ctypes, os, pathlib, socket, sys
@@ -42,11 +42,11 @@ for attempt in attempts:
 
 NO_FORK_SERVER = """
 import os
-from actors._internal.cluster.fork_servers import _Starter
-from launch._internal.kubernetes import pods
-from launch._internal.runtime.cluster import importing_ahead
-from launch._internal.runtime.cluster import _LOOPBACK
-from zoray._core.system import cpus, devices
+from actors.cluster.fork_servers import _Starter
+from launch.kubernetes import pods
+from launch.runtime.cluster import importing_ahead
+from launch.runtime.cluster import _LOOPBACK
+from zoray.system import cpus, devices
 
 with importing_ahead():
     assert "ZORAY_FORK_SERVER" not in os.environ and os.environ["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] == "YES"
@@ -69,7 +69,7 @@ print(asyncio.run(rewards.tests(["x = 1"], [["assert x == 1", "assert x == 2"]])
 
 DEAD_REWARD = """
 import os, signal, psutil
-from zoray._core.user_code.rewards import RewardProcess
+from zoray.user_code.rewards import RewardProcess
 
 reward = RewardProcess("zoray.rewards:exact", 60.0)
 call = {"answers": ["yes"], "answer": ["yes"]}

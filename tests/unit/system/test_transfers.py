@@ -2,7 +2,7 @@
 
 import torch
 
-from zoray._core.system.transfers import are_equal, host_copy, on_host, with_host_copy
+from zoray.system.transfers import are_equal, host_copy, on_host, with_host_copy
 
 
 def test_a_tensor_that_is_changed_in_place_loses_its_host_copy():

@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.prompts import opened
 from tests.support.reward_tasks import rewards_of
-from zoray._core.user_code.rewards import RewardProcess, rate
-from zoray._core.user_code.toolbox import EnvironmentCopy, Toolbox
-from zoray._core.user_code.tools import Call, ToolProcesses
-from zoray._core.user_code.variables import Variables, unshared
 from zoray.errors import ConfigError
+from zoray.user_code.rewards import RewardProcess, rate
+from zoray.user_code.toolbox import EnvironmentCopy, Toolbox
+from zoray.user_code.tools import Call, ToolProcesses
+from zoray.user_code.variables import Variables, unshared
 
 _numbers = itertools.count()
 

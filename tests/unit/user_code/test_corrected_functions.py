@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from launch._internal.program.arguments import as_arguments
-from zoray._core.user_code.functions import import_name
+from launch.program.arguments import as_arguments
 from zoray.errors import ConfigError
+from zoray.user_code.functions import import_name
 
 pytestmark = pytest.mark.usefixtures("without_earlier_copies")
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from zoray._core.user_code.functions import import_function
-from zoray._core.user_code.rewards import RewardProcess
-from zoray._core.user_code.toolbox import Toolbox
-from zoray._core.user_code.tools import Call, ToolProcesses
+from zoray.user_code.functions import import_function
+from zoray.user_code.rewards import RewardProcess
+from zoray.user_code.toolbox import Toolbox
+from zoray.user_code.tools import Call, ToolProcesses
 
 pytestmark = pytest.mark.slow
 

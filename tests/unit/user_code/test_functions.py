@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import launch
-from zoray._core.user_code.functions import import_function
-from zoray._core.user_code.rewards import RewardProcess
 from zoray.errors import ConfigError
+from zoray.user_code.functions import import_function
+from zoray.user_code.rewards import RewardProcess
 
 SOURCE = "from neighbor import VALUE\n\ndef score(completions):\n    return [VALUE] * len(completions)\n"
 

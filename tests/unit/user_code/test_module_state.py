@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from actors._internal.joining.code import find_code
-from launch._internal.program.arguments import as_arguments
-from zoray._core.user_code.copies import keep_code
-from zoray._core.user_code.functions import import_name
-from zoray._core.user_code.rewards import RewardProcess
+from launch.joining.code import find_code
+from launch.program.arguments import as_arguments
 from zoray.errors import ConfigError
+from zoray.user_code.copies import keep_code
+from zoray.user_code.functions import import_name
+from zoray.user_code.rewards import RewardProcess
 
 pytestmark = pytest.mark.usefixtures("without_earlier_copies")
 
@@ -174,7 +174,7 @@ def test_the_workers_of_a_pool_have_the_state_of_a_package(own_module, tmp_path)
 def test_the_import_of_a_module_may_start_the_run(own_module, tmp_path):
     source = f"""
     import pathlib
-    from launch._internal.program.arguments import as_arguments
+    from launch.program.arguments import as_arguments
     class Points: each = 4
     def score(): return Points.each
     KEYS = as_arguments({{"task": {{"reward": score}}}}, {{}}, None, pathlib.Path("{tmp_path}/inputs")).overrides

@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors._internal.worker.redaction import Redaction
+from actors.replica.redaction import Redaction
 from tests.support.journal import EVALUATION, journal_of, record
-from zoray._core.data.base import Task
-from zoray._core.evaluation import comparable_rows
-from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.user_code.functions import SOURCE, import_function
+from zoray.data.base import Task
+from zoray.ledger.evaluation import comparable_rows
+from zoray.schema.tasks.reward import RewardTask
+from zoray.user_code.functions import SOURCE, import_function
 
 pytestmark = pytest.mark.usefixtures("without_earlier_copies")
 

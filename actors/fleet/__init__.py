@@ -1,0 +1,1 @@
+"""The coordinator's hold on its replicas, on any transport."""

@@ -1,1 +1,0 @@
-../../../k8s/base/run/network-policy.yaml

@@ -1,1 +1,0 @@
-"""One `zoray._core.data.base.Task` for each kind of task: its batches, its objective and its evaluation."""

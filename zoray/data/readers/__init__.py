@@ -1,0 +1,1 @@
+"""A reader for each format of data files. `zoray.data.source` chooses one, and checks the cells."""

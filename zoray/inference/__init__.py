@@ -1,0 +1,14 @@
+"""The engine that says what a loaded model makes of some rows. `predict`, `answers`, `eval` and `serve` all use it.
+
+| module | job |
+|---|---|
+| `forms` | which columns a row needs, and how much of it is read |
+| `questions`, `prompts` | rows as tokens, by the encoders of training |
+| `network` | the model with the products of training, and its adapters merged |
+| `scoring` | the scores of classes and choices, in batches of like rows |
+| `generation`, `decoder`, `packed_decoder`, `padded_decoder` | completions, which join and leave a running batch |
+| `held_out` | the run's objective on held-out batches |
+| `engine` | all of these, from a stream of rows to predictions |
+
+It never changes the model's weights. The code of a model card (`zoray.run.usage`) is its oracle in the tests.
+"""

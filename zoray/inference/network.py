@@ -1,0 +1,96 @@
+"""A loaded model as the engine runs it: with the products of training, and LoRA merged where that keeps the answers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray.model.forward.adapters import is_lora_linear, lora_forwards
+from zoray.model.forward.linear import copied_forward, linear_forwards
+from zoray.model.forward.modules import is_linear, linear_weight, replaced_forwards
+from zoray.model.weights.checks import max_positions
+from zoray.step.rollouts.row_cache import follows_trees
+from zoray.step.trainables.linear_probe import LinearProbe
+from zoray.system.devices import merges
+
+
+class Network:
+    """Runs a model without gradients. It keeps merged copies of adapted weights, and changes none of the model's.
+
+    Args:
+        model: A replica's model, whole and in eval mode.
+        context: The most tokens that its files allow.
+        sample: Tokens of any text, with which the model's ways of attending are tried.
+
+    Attributes:
+        model: The model that reads tokens.
+        probe: The linear probe on it, if the run has trained one.
+        context: The most tokens that it reads.
+    """
+
+    def __init__(self, model: nn.Module, context: int, sample: list[int]) -> None:
+        self.probe = model if isinstance(model, LinearProbe) else None
+        inner: Any = self.probe.model if self.probe else model
+        self.model = inner
+        self.device: torch.device = self.model.device
+        self.context = min(context, max_positions(self.model) or context)
+        self.vocabulary: int = self.model.get_input_embeddings().weight.shape[0]
+        self.is_seq2seq = bool(self.model.config.is_encoder_decoder)
+        self.sample = [token % self.vocabulary for token in sample]
+        self._forwards: dict[nn.Module, Callable[..., Any]] | None = None
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Let the model compute the fast way during the block. Only one thread may be in it."""
+        with torch.no_grad():
+            if self._forwards is None:
+                self._forwards = linear_forwards(self.model) | lora_forwards(self.model) | _merged(self.model)
+            with replaced_forwards(self._forwards):
+                yield
+
+    def forget(self) -> None:
+        """Drop the merged copies, after the model's weights have changed."""
+        self._forwards = None
+
+    @cached_property
+    def packed_length(self) -> float:
+        """Return up to which length the rows of a decoder may be read as one, with an attention of ours; or 0."""
+        if self.is_seq2seq:
+            return 0
+        settings = self.model.config.get_text_config()
+        with self.running():
+            if not follows_trees(self.model, {"input_ids": torch.tensor([self.sample], device=self.device)}):
+                return 0
+        limits = [getattr(settings, name, None) for name in ("sliding_window", "attention_chunk_size", "floor_scale")]
+        rope = getattr(settings, "rope_parameters", None) or {}
+        if rope.get("rope_type") == "longrope":  # beyond it, the longest row changes the frequencies of all
+            limits.append(rope.get("original_max_position_embeddings"))
+        return float(min(filter(None, limits), default=math.inf))
+
+
+def _merged(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
+    """Return a forward with a merged copy for each plain LoRA layer, if training would sample with such copies."""
+    layers: list[Any] = list(filter(_is_plain_lora, model.modules()))
+    weights = [linear_weight(layer.base_layer) for layer in layers]
+    if not merges(sum(map(torch.numel, weights)), all(weight.dtype == torch.float32 for weight in weights)):
+        return {}
+    forwards: dict[nn.Module, Callable[..., Any]] = {}
+    for layer, weight in zip(layers, weights, strict=True):
+        factors = (layer.lora_B["default"].weight, layer.lora_A["default"].weight)
+        merged = torch.addmm(weight, *factors, alpha=layer.scaling["default"])
+        forwards[layer] = copied_forward(merged, layer.base_layer.bias)
+    return forwards
+
+
+def _is_plain_lora(layer: Any) -> bool:
+    """Return whether a module computes a linear layer plus one LoRA adapter, and nothing else."""
+    if not is_lora_linear(layer) or "forward" in vars(layer) or list(layer.lora_A) != ["default"]:
+        return False
+    has_hooks = any(module._forward_hooks for module in layer.modules())  # as the rows of new tokens have
+    return is_linear(layer.base_layer) and layer.lora_B["default"].bias is None and not has_hooks

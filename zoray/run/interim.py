@@ -1,0 +1,28 @@
+"""The evaluations along the way of a run without `eval_steps`, called *glances*. Any of them may be the best step."""
+
+from __future__ import annotations
+
+import math
+
+from zoray.schema import RunConfig
+
+_MOST = 9
+"""With the evaluation at the end, that makes one after each tenth of the run."""
+
+_SHARE = 0.1
+"""Most tokens of all glances, as a share of the tokens that the run trains on."""
+
+
+def has_glances(config: RunConfig) -> bool:
+    """Return whether a run may glance. The user's code and a judge may cost money, and hidden data tell no lengths."""
+    calls_code = any(name != config.optimizer for name in config.functions)
+    return config.eval_steps is None and not (calls_code or config.hides_data)
+
+
+def glance_steps(config: RunConfig, tokens_per_example: float, eval_tokens: float) -> int | None:
+    """Return the steps between a run's glances, or None if it has none. An evaluation reads `eval_tokens`."""
+    if not (eval_tokens > 0 and has_glances(config)):
+        return None
+    planned = config.max_steps * config.plan.examples * tokens_per_example
+    count = math.floor(min(_MOST, _SHARE * planned / eval_tokens))
+    return math.ceil(config.max_steps / (count + 1)) if count > 0 else None

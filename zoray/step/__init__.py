@@ -1,0 +1,1 @@
+"""The five stages of a training step, and what builds them."""

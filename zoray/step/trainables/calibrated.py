@@ -1,0 +1,221 @@
+"""`trainable: calibrated`: LoRA whose factor A comes from the layers' inputs. `calibration` finds it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray.errors import RunError, reason
+from zoray.schema.defaults import rules_for
+from zoray.schema.spsa import GROUPED, RATE, directions_of, rate_for_length
+from zoray.schema.tasks import section_of, with_template
+from zoray.schema.tasks.supervised import ClassificationTask
+from zoray.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
+from zoray.schema.traits import Trait
+from zoray.step.trainables.base import Trainable
+from zoray.step.trainables.lora import add_adapters
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray.data.base import Task
+
+_LORA_ALPHA = 16
+"""As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
+
+_FLOAT16_SCALING = 64
+"""In float16, A is divided by this and `lora_alpha` multiplied. Otherwise A x would overflow."""
+
+_DIRECTIONS_PER_WORD = 16
+_MOST_DIRECTIONS = 128
+"""Default size of a step with more than two label words or classes. Each is one more contrast to learn."""
+
+_AFTER_A_PROBE = 0.125
+"""Multiplier of the default rate if the head starts from a linear probe, which leaves little to gain and much to lose.
+
+A step's noise then outweighs its gain, so the best rate grows in proportion to the directions.
+"""
+
+_RATE_WITH_REWARDS = 2e-2
+
+_EXAMPLES = 128
+_COMPLETIONS = 32
+"""Defaults of `examples`, with labels and with rewards. A classification reads the first for each class but one."""
+
+
+class Calibrated(Trainable):
+    """LoRA on the output projections of the upper blocks. SPSA trains B alone, and a backward pass both factors."""
+
+    section = TrainableCalibrated
+    is_adapter = True
+    has_file = True
+    needs_store = True
+    takes_head_start = True
+    chooses_spsa = True
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return SPSA's defaults: steps of a fixed length, with the learning rate rounded to two digits."""
+        if rules_for(given).backpropagates:
+            return {}
+        task = section_of(given.get("task"))
+        defaults = GROUPED | task.defaults("calibrated")
+        rate = RATE if task.has_targets else _RATE_WITH_REWARDS
+        words = _count_label_words(given.get("task"))
+        if words > 2:
+            for_words = min(_DIRECTIONS_PER_WORD * words, _MOST_DIRECTIONS)
+            if _fits_max_batch_size(for_words, {**defaults, **given}):
+                defaults["directions"] = for_words
+            # Between the usual size and that for the words, the rate grows so that a step adds as much noise.
+            directions = min(directions_of(given, defaults), for_words)
+            rate *= math.sqrt(max(1.0, directions / GROUPED["directions"]))
+        if task is ClassificationTask and Trait.SEEDED_HEAD not in dict(given.get("inherited") or {}).get("traits", ()):
+            directions = min(directions_of(given, defaults), _MOST_DIRECTIONS)
+            rate *= _AFTER_A_PROBE * max(1.0, directions / GROUPED["directions"])
+        rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
+        return {**defaults, "learning_rate": rate}
+
+    def step_for_classes(self, classes: int) -> dict[str, Any]:
+        """Return as many directions as for that number of label words."""
+        directions = min(_DIRECTIONS_PER_WORD * classes, _MOST_DIRECTIONS)
+        is_grouped = self._is_for_spsa and self.config.method == GROUPED["method"]
+        fits = _fits_max_batch_size(directions, vars(self.config))
+        return {"directions": directions} if is_grouped and fits and classes > 2 else {}
+
+    @property
+    def overfits_by_repeating(self) -> bool:
+        return self._discriminates
+
+    @property
+    def settings(self) -> CalibratedConfig:
+        assert isinstance(self.config.trainable, TrainableCalibrated)
+        return self.config.trainable.calibrated
+
+    @property
+    def lora_rank(self) -> int:
+        return self.settings.r
+
+    @property
+    def starts_from_seed(self) -> bool:
+        """Return True, because A is in the run's file; except for a subclass, and for SPSA on a classifier.
+
+        There the head and any new pooler are frozen, so no digest would tell that a replay has missed one.
+        """
+        has_frozen_head = self._is_for_spsa and self._keys.task.architecture == "classifier"
+        return type(self) is Calibrated and not has_frozen_head
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Return the model wrapped by `peft`. The values of A come with `attach`, when there are data."""
+        from zoray.model.weights.checkpoint import model_kind
+        from zoray.step.trainables.calibrated_layers import add_head_adapter, output_projections
+
+        keys = self._keys
+        rank = self.settings.r
+        alpha = rank * self._scaling if self._is_for_spsa else _LORA_ALPHA
+        lora = LoraConfig(r=rank, lora_alpha=alpha, target_modules=list(output_projections(model)))
+        model = add_adapters(model, lora, model_kind(keys), new)
+        if self._is_for_spsa:
+            for name, parameter in model.named_parameters():
+                parameter.requires_grad_(".lora_B." in name)
+            if keys.task.architecture == "classifier":
+                add_head_adapter(model, rank)
+        return model
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the factors A.
+
+        Raises:
+            ZorayError: The model or the data give none.
+        """
+        from safetensors.torch import save
+
+        from zoray.step.trainables.calibrated_layers import calibration_targets
+        from zoray.step.trainables.calibration import find_factors
+        from zoray.step.trainables.head_start import needs_probe
+        from zoray.step.trainables.new_tokens import warn_of_untrained
+
+        model = runnable_model()
+        warn_of_untrained(self._keys, model, task, "Use trainable: lora with optimizer: adamw")
+        targets = calibration_targets(model)
+        factors = find_factors(
+            model,
+            targets,
+            task,
+            rank=self.settings.r,
+            examples=self.settings.examples or self._default_examples(task),
+            seed=self._keys.seed,
+            for_spsa=self._is_for_spsa,
+            memory=self.store,
+            for_classes=self._discriminates,
+            is_probed=needs_probe(self.config, model),
+        )
+        factors |= {name: factors[name] / self._scaling for name, (_, block) in targets.items() if block is not None}
+        return save({name: factor.bfloat16() for name, factor in factors.items()})
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the model, with the file's factors in its adapters."""
+        from safetensors import SafetensorError
+        from safetensors.torch import load
+
+        from zoray.step.trainables.calibrated_layers import write_factors
+
+        try:
+            factors = load(file)
+        except SafetensorError as error:
+            what = f"The run's calibration cannot be read: {reason(error)}."
+            raise RunError(what, where="core.safetensors", advice="restore the file, or start a new run") from error
+        write_factors(model, factors)
+        return model
+
+    def merged(self, model: Any) -> Any:
+        """Return the base model, with the adapters added to its weights."""
+        from zoray.model.weights.peft import merge_lora
+        from zoray.step.trainables.calibrated_layers import merge_head_adapter
+
+        merge_head_adapter(model)
+        return merge_lora(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """Write an ordinary LoRA adapter, with a classifier's head."""
+        from zoray.step.trainables.adapter_files import save_peft_model
+        from zoray.step.trainables.calibrated_layers import merge_head_adapter
+
+        merge_head_adapter(model)
+        return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
+
+    def _default_examples(self, task: Task) -> int:
+        if not self._discriminates:
+            return _EXAMPLES if task.settings.has_targets else _COMPLETIONS
+        classes = task.num_labels or _count_label_words(task.settings)
+        return _EXAMPLES * max(1, classes - 1)
+
+    @property
+    def _discriminates(self) -> bool:
+        """Return whether A is made for SPSA on classes."""
+        return self._is_for_spsa and self._keys.task.classifies
+
+    @property
+    def _scaling(self) -> int:
+        """Return the part of A's scale that LoRA's scaling takes over."""
+        return _FLOAT16_SCALING if self._is_for_spsa and self._keys.dtype == "float16" else 1
+
+    @property
+    def _is_for_spsa(self) -> bool:
+        return not self.config.recipe_rules.backpropagates
+
+
+def _fits_max_batch_size(directions: int, given: Mapping[str, Any]) -> bool:
+    """Return whether `max_batch_size` allows a step with this many directions. The keys need not be checked yet."""
+    limit = given.get("max_batch_size")
+    batch_size = given["per_direction_batch_size"]
+    return not (isinstance(limit, int) and isinstance(batch_size, int)) or directions * batch_size <= limit
+
+
+def _count_label_words(task: Any) -> int:
+    """Return the number of label words of a task, whose keys need not be checked yet."""
+    task = with_template(task)
+    words = task.get("label_words") if isinstance(task, dict) else getattr(task, "label_words", None)
+    return len(words) if isinstance(words, dict | list) else 0

@@ -1,0 +1,8 @@
+"""The version of Zoray, and the format of the runs that it stores."""
+
+from typing import Final
+
+__version__ = "0.10.0.dev0"
+
+FORMAT: Final = 10
+"""Format of the runs that this release stores. `zoray.run.upgrade` reads the earlier ones."""
