@@ -18,7 +18,7 @@ Up, from the gradient to the disk:
 
 5. The reply (`actors.protocol.wire`) becomes an event in the coordinator's loop.
 6. After the step's last reply, the `Committer` (`zoray.step.step`) makes the commit, in a thread. Large gradients stay
-   in Ray's object store (`cluster/objects.py`), where reducer processes, the *summers*, add them
+   in Ray's object store (`cluster/objects.py`), where the *reducers* add them
    (`actors.transport.split_sum`).
 7. The coordinator appends the commit to the ledger (`zoray.ledger.log`), and `reporting/journal.py` logs the
    step.

@@ -1,4 +1,4 @@
-"""The large parts of work in Ray's object store: commits on their way to replicas, and slices on theirs to summers."""
+"""The large parts of work in Ray's object store: commits on their way to replicas, and slices on theirs to reducers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Summers on Ray: one actor on a machine, which reserves nothing, and ends with the coordinator that has started it."""
+"""Reducers on Ray: one actor on a machine, which reserves nothing, and ends with the coordinator that started it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from actors.cluster import objects
 from actors.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors.cluster.remote import remote_class
-from actors.transport.reducer import Summer, SumOrder
+from actors.transport.reducer import Reducer, SumOrder
 from zoray.errors import RunError, reason
 from zoray.run.identity import code_digest
 
@@ -23,7 +23,7 @@ _MOST_PICKLED = 256
 """References in the calls of one job above which its order is stored once. Each takes time to pickle."""
 
 _TEST_OBJECTS = 16
-"""Objects that a summer fetches from each other one to test their link.
+"""Objects that a reducer fetches from each other one to test their link.
 
 Two raylets have four connections each way, and use them in turn. An outage of about 20 s can leave some of them closed
 at one end only. Ray notices that when it next uses one, loses that request, and repeats it 10 s later. So the test must
@@ -35,21 +35,21 @@ _TEST_BYTES = 12_500
 _TEST_TIMEOUT = 10.0
 
 
-class SummerActor:
-    """The process of a summer. `code` is the digest of the coordinator's Zoray."""
+class ReducerActor:
+    """The process of a reducer. `code` is the digest of the coordinator's Zoray."""
 
     def __init__(self, code: str) -> None:
         self._has_same_code = code == code_digest()
         self._is_wanted = True
-        self._summer = Summer(partial(objects.fetch, is_wanted=lambda: self._is_wanted))
+        self._reducer = Reducer(partial(objects.fetch, is_wanted=lambda: self._is_wanted))
         self._pulling: Future[bytes] | None = None
 
     def run(self, order: SumOrder, blocks: range) -> object:
-        """Return what `Summer.run` does."""
+        """Return what `Reducer.run` does."""
         if not self._has_same_code:
             raise RunError("its machine has another version of Zoray")
         self._is_wanted = True
-        return self._summer.run(order, blocks)
+        return self._reducer.run(order, blocks)
 
     def interrupt(self) -> None:
         """Let the order that runs stop waiting for slices. The actor's second thread serves this call."""
@@ -75,14 +75,14 @@ class _Started(NamedTuple):
     first_reply: Future[None]
 
 
-class RaySummers:
-    """The `SummerHosts` of a Ray cluster. `commits` and `delay` are those of the run."""
+class RayReducers:
+    """The `ReducerHosts` of a Ray cluster. `commits` and `delay` are those of the run."""
 
     def __init__(self, pool: ReplicaPool, commits: objects.SharedCommits, delay: int) -> None:
         self._pool = pool
         self._commits = commits
         self._delay = delay
-        self._summers: dict[str, _Started] = {}
+        self._reducers: dict[str, _Started] = {}
         self._test: list[Future[object]] = []
         self._is_open = True
         self._interruptions = 0
@@ -93,55 +93,55 @@ class RaySummers:
 
     def start(self, machine: str) -> None:
         options = {
-            "name": self._pool.name_of(f"summer-{secrets.token_hex(4)}"),
+            "name": self._pool.name_of(f"reducer-{secrets.token_hex(4)}"),
             "num_cpus": 0,
             "max_concurrency": 2,  # for `interrupt`. The coordinator sends one order at a time
             **CALL_OPTIONS,
             "runtime_env": self._pool.fork_servers.runtime_env(machine),
             "scheduling_strategy": NodeAffinitySchedulingStrategy(machine, soft=False),
         }
-        actor = remote_class(SummerActor).options(**options).remote(code_digest())
-        self._summers[machine] = _Started(actor, actor.pull.remote([]).future())
+        actor = remote_class(ReducerActor).options(**options).remote(code_digest())
+        self._reducers[machine] = _Started(actor, actor.pull.remote([]).future())
 
     def has_started(self, machine: str) -> bool:
-        summer = self._summers.get(machine)
-        return summer is None or summer.first_reply.done()
+        reducer = self._reducers.get(machine)
+        return reducer is None or reducer.first_reply.done()
 
     def avoid_links(self) -> None:
         self._commits.is_used = False
 
     def reach_each_other(self, machines: Collection[str]) -> bool:
         if not self._test:
-            actors = [self._summers[machine].actor for machine in machines]
+            actors = [self._reducers[machine].actor for machine in machines]
             offers = [actor.offer.remote() for actor in actors]
             self._test = [actor.fetches.remote(*offers).future() for actor in actors]
         if not all(reply.done() for reply in self._test):
             return False
         replies = [_reply(reply, _TEST_TIMEOUT) for reply in self._test]
         self._test = []
-        self._commits.is_used = False not in replies  # a summer that has died is replaced at its first order
+        self._commits.is_used = False not in replies  # a reducer that has died is replaced at its first order
         return self._commits.is_used
 
     def end(self, machine: str) -> None:
         self._test = []
-        ray.kill(self._summers.pop(machine).actor)
+        ray.kill(self._reducers.pop(machine).actor)
 
     def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> dict[str, object]:
         # From the object store, an order would queue behind the last commit, which is on its way to the same machines.
         stored = order if len(order.new) * len(shares) <= _MOST_PICKLED else ray.put(order)
         interruptions = self._interruptions
-        summers = dict(self._summers)
-        calls = {name: summers[name].actor.run.remote(stored, shares[name]) for name in shares if name in summers}
+        reducers = dict(self._reducers)
+        calls = {name: reducers[name].actor.run.remote(stored, shares[name]) for name in shares if name in reducers}
         replies = {name: call.future() for name, call in calls.items()}
         # Polls are counted, because a clock runs on while this process is frozen.
         for _ in range(int(seconds / objects.POLL_INTERVAL) + 1):
-            awaited = [name for name in replies if self._summers.get(name) is summers[name]]  # the others were ended
+            awaited = [name for name in replies if self._reducers.get(name) is reducers[name]]  # the others were ended
             if not self._is_open or not wait([replies[name] for name in awaited], objects.POLL_INTERVAL).not_done:
                 break
             if interruptions != self._interruptions:
                 for name in awaited:
                     if not replies[name].done():
-                        summers[name].actor.interrupt.remote()
+                        reducers[name].actor.interrupt.remote()
         return {name: _reply(replies.get(name), seconds) for name in shares}
 
     def hold(self, slices: Sequence[bytes]) -> object:
@@ -153,8 +153,8 @@ class RaySummers:
 
     def spread(self, record: bytes) -> None:
         references = self._commits.references(record, self._delay)
-        for summer in tuple(self._summers.values()) if references else ():
-            summer.actor.pull.remote(references)
+        for reducer in tuple(self._reducers.values()) if references else ():
+            reducer.actor.pull.remote(references)
 
     def interrupt(self) -> None:
         self._interruptions += 1
@@ -164,7 +164,7 @@ class RaySummers:
 
 
 def _reply(future: Future[object] | None, seconds: float) -> object:
-    """Return a summer's reply, or an exception that says why there is none."""
+    """Return a reducer's reply, or an exception that says why there is none."""
     if future is None or not future.done():
         return TimeoutError(f"it has not replied within {seconds:.0f} s")
     try:

@@ -17,7 +17,7 @@ from actors.cluster.objects import SharedCommits
 from actors.cluster.placeholders import Placeholders
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
-from actors.cluster.ray_reducers import RaySummers
+from actors.cluster.ray_reducers import RayReducers
 from actors.membership import zones
 from actors.membership.names import replica_owner
 from actors.membership.rebalancing import Membership, NodesSeen, ReplicaPhase, rebalance
@@ -86,8 +86,8 @@ class RayTransport(Transport):
         link.commits = self._commits
         return link
 
-    def summer_hosts(self, config: RunConfig) -> RaySummers | None:
-        return None if self.is_local else RaySummers(self._pool, self._commits, config.delay)
+    def reducer_hosts(self, config: RunConfig) -> RayReducers | None:
+        return None if self.is_local else RayReducers(self._pool, self._commits, config.delay)
 
     async def watch(self, report: Callable[[dict[str, bool]], None]) -> None:
         if not self.is_local:

@@ -77,7 +77,7 @@ from zoray.ledger.store.base import R
 from zoray.ledger.store.lock import Term
 from zoray.run.folder import RunFolder, storage_error
 from zoray.run.identity import check_header
-from zoray.run.interim import glance_steps
+from zoray.run.interim import interim_steps
 from zoray.run.skipped_steps import take_back_skipped
 from zoray.run.verdict import STEPS_WITHOUT_SIGNAL, fault_of, lack_of_signal
 from zoray.run_file.load import with_memory
@@ -111,7 +111,7 @@ class Coordinator:
         grow: Current value of the key `grow`. `scale` changes it, and leaves `config` as it is.
     """
 
-    _summers: SplitSum | None = None  # the fleet's, once the ledger says that the sum can be split
+    _reducers: SplitSum | None = None  # the fleet's, once the ledger says that the sum can be split
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
         self.config = config
@@ -192,10 +192,10 @@ class Coordinator:
                     self.events.put_nowait(event)  # handle it after the write, so that the step is still reported
                     continue
                 self.state, actions = transition(self.state, event, clock())  # decide
-                if self._summers is not None:
+                if self._reducers is not None:
                     self.fleet.follow_step(self.state.step, len(self.state.settings.committer.passes))
                     if isinstance(event, messages.MachinesSilent) and event.since:
-                        self._summers.interrupt()
+                        self._reducers.interrupt()
                 for action in _requests_first(actions):
                     await self._carry_out(action)
                 if (floor := self._keeper.ready) is not None:
@@ -218,8 +218,8 @@ class Coordinator:
                 self._record_doubts()
                 await self._in_store(self.ledger.append, commit)
                 self.events.put_nowait(messages.CommitDurable(commit.step))
-                if self._summers is not None and self._summers.cut and self.config.delay:  # replicas are still busy
-                    self._summers.spread(await self._commits(commit.step, commit.step + 1))
+                if self._reducers is not None and self._reducers.cut and self.config.delay:  # replicas are still busy
+                    self._reducers.spread(await self._commits(commit.step, commit.step + 1))
             case messages.Report(record):
                 for _ in range(_TURNS_TO_SEND):
                     await asyncio.sleep(0)
@@ -369,8 +369,8 @@ class Coordinator:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
             await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
-            glance = glance_steps(self.config, first.tokens_per_example, first.eval_tokens)
-            facts = first.is_quantized, first.trainable, glance
+            interim = interim_steps(self.config, first.tokens_per_example, first.eval_tokens)
+            facts = first.is_quantized, first.trainable, interim
             self.state = await self._in_store(self._first_state, self.ledger, first.eval_batches, handover, *facts)
             self.fleet.admit(self.ledger, self.state.workers)
         except BaseException as error:
@@ -542,14 +542,14 @@ class Coordinator:
         handover: Handover | None,
         is_quantized: bool = False,
         trained: int = 0,
-        glance: int | None = None,
+        interim: int | None = None,
     ) -> State:
         end = read_end(ledger)
         config = self.config.model_copy(update={"grow": self.grow})
-        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_summers, is_quantized, trained)
+        of_run = protocol_settings(config, eval_batches, ledger.header, self.fleet.make_reducers, is_quantized, trained)
         if of_run.pacing is not None:  # so that a resume or a takeover keeps the batch
             of_run = replace(of_run, pacing=replace(of_run.pacing, useful_size=self.journal.progress.useful_batch_size))
-        self._summers = self.fleet.summers
+        self._reducers = self.fleet.reducers
         paces = (end.pace, end.pace_before)
         workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
         # Skipped steps that a resume cannot take back must not end the run before its first pass.
@@ -559,7 +559,7 @@ class Coordinator:
         elif skipped == MAX_SKIPPED_STEPS:
             skipped = min(skipped, ledger.next_step - ledger.floor_step)
         state = initial_state(
-            replace(of_run, offloads=True, glance_steps=glance),
+            replace(of_run, offloads=True, interim_steps=interim),
             ledger.next_step,
             ledger.head,
             skipped=skipped,

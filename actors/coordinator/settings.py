@@ -12,7 +12,7 @@ from zoray.ledger.header import Header
 from zoray.run.retention import SLOWEST_RATE
 from zoray.schema import RunConfig
 from zoray.step.codecs.columns import Columns
-from zoray.step.codecs.jobs import OneSummer, Summers
+from zoray.step.codecs.jobs import OneReducer, Reducers
 from zoray.step.pacing.pace import Pacing
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Committer
@@ -28,19 +28,19 @@ def protocol_settings(
     config: RunConfig,
     eval_batches: int,
     header: Header,
-    summers: Callable[[Columns], Summers] = OneSummer,
+    reducers: Callable[[Columns], Reducers] = OneReducer,
     is_quantized: bool = False,
     trained: int = 0,
 ) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches.
 
     Args:
-        summers: Function that makes the summers for messages of some format. It is called if the sum can be split.
+        reducers: Function that makes the reducers for messages of some format. It is called if the sum can be split.
         is_quantized: Whether the replicas have loaded quantized layers, also if the run file asks for none.
         trained: Number of trained weights, which tells how long a snapshot may take.
     """
     recipe = make_recipe(config).for_ledger(header)
-    recipe = replace(recipe, codec=recipe.codec.summed_by(summers))
+    recipe = replace(recipe, codec=recipe.codec.summed_by(reducers))
     committer = Committer(recipe)
     bits = 32 if config.dtype == "float32" and not (is_quantized or config.quantization) else 16
     upload_seconds = trained * _SNAPSHOT_BYTES_PER_WEIGHT * (1 + config.delay) / SLOWEST_RATE

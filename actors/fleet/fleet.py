@@ -39,7 +39,7 @@ from zoray.ledger.store.lock import Term
 from zoray.schema import RunConfig
 from zoray.schema.sites import guest_sites
 from zoray.step.codecs.columns import Columns
-from zoray.step.codecs.jobs import OneSummer, Summers
+from zoray.step.codecs.jobs import OneReducer, Reducers
 from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind
 
@@ -77,7 +77,7 @@ class Fleet:
         stalls: What finds the replicas that are stuck.
         handshake: What brings replicas in, and keeps what they have agreed on.
         failed_passes: What knows the examples of the passes that have failed.
-        summers: Those that share the sum, if it can be split.
+        reducers: Those that share the sum, if it can be split.
         on_change: Function that is called when `members` has changed, before anything is done about it.
     """
 
@@ -94,9 +94,9 @@ class Fleet:
         self.handshake.comparison = Comparison(sites)
         self.failed_passes = FailedPasses()
         self.on_change: Callable[[], None] = lambda: None
-        self.summers: SplitSum | None = None
+        self.reducers: SplitSum | None = None
         self._summed_for: tuple[object, int] = (None, -1)
-        self._counted = 0  # bytes of the summers' replies
+        self._counted = 0  # bytes of the reducers' replies
         self._config = config
         self._journal = journal
         self._events = events
@@ -215,21 +215,21 @@ class Fleet:
             work = self._work(self._replicas[name], items, commits, extent, self._last_work.get(name))
             self._last_work[name] = self._run(work)
 
-    def make_summers(self, columns: Columns) -> Summers:
+    def make_reducers(self, columns: Columns) -> Reducers:
         """Return those that sum messages of this format. No process is started before `follow_step`."""
-        hosts = self._transport.summer_hosts(self._config)
-        self.summers = None if hosts is None else SplitSum(columns, hosts)
-        return self.summers or OneSummer(columns)
+        hosts = self._transport.reducer_hosts(self._config)
+        self.reducers = None if hosts is None else SplitSum(columns, hosts)
+        return self.reducers or OneReducer(columns)
 
     def follow_step(self, step: int, passes: int) -> None:
-        """Fit the summers to the replicas' machines and to a step's number of passes, and log what they have done."""
-        assert self.summers is not None
+        """Fit the reducers to the replicas' machines and to a step's number of passes, and log what they have done."""
+        assert self.reducers is not None
         if self._summed_for[0] is not self.members or self._summed_for[1] != step:
             self._summed_for = (self.members, step)
-            self.summers.follow(summing_machines(self.members), passes, self.members.hosts)
-        while self.summers.warnings:
-            self._journal.warn(self.summers.warnings.popleft())
-        received = self.summers.received
+            self.reducers.follow(summing_machines(self.members), passes, self.members.hosts)
+        while self.reducers.warnings:
+            self._journal.warn(self.reducers.warnings.popleft())
+        received = self.reducers.received
         self._journal.exchanged(received=received - self._counted)
         self._counted = received
 
@@ -297,8 +297,8 @@ class Fleet:
     async def close(self) -> None:
         """End all replicas, and ask for no more machines; unless another coordinator has taken them over."""
         started = bool(self._tasks)
-        if self.summers is not None:
-            self.summers.close()
+        if self.reducers is not None:
+            self.reducers.close()
         for name in tuple(self._replicas):
             self._replicas.pop(name).end(healthy=True)
         await self._tasks.cancel()
@@ -534,7 +534,7 @@ class Fleet:
         request_bytes = len(encode_request(first, b"", extent, further)) + len(commits)
         self._journal.exchanged(sent=request_bytes * len(replica.nodes))
         is_sweep = first.kind is Kind.EVAL and further and replica.round_trip.is_short
-        cut = self.summers.cut if self.summers else None
+        cut = self.reducers.cut if self.reducers else None
         with replica.following_evaluation(len(items)) if is_sweep else nullcontext():
             outcomes, received = await replica.run_items(items, commits, extent, cut)
         self._journal.exchanged(received=received)

@@ -39,7 +39,7 @@ class Progress:
         first, last, site_evaluations: First and latest evaluation, and each site's part of the latest.
         tokens_per_second, split: Training speed and times of recent steps.
         replicas: Number of replicas that are starting or active.
-        sent, received: Bytes of requests to replicas and of their replies since it started, also those for summers.
+        sent, received: Bytes of requests to replicas and of their replies since it started, also those for reducers.
         remaining: Seconds that the remaining steps will take, without evaluations, or None before the first step.
         replica_steps: Sum of the numbers of replicas over the steps since it started.
         weights, trainable: Numbers of the model's weights, and of those that are trained. Both are 0 before it loads.

@@ -158,7 +158,7 @@ def end_items(state: State, name: str, items: Collection[Item], actions: list[Ac
 
 
 def release_lingering(state: State, actions: list[Action]) -> None:
-    """Release the replicas that have left, once no summer needs the gradients that their processes still hold.
+    """Release the replicas that have left, once no reducer needs the gradients that their processes still hold.
 
     If the run has no member, they are released at once: the replica that must complete the step may need their machine.
     """

@@ -69,7 +69,7 @@ def set_out_work(state: State, now: float) -> None:
     step = state.step
     closing = state.stopping or state.is_complete
     items: list[Item] = []
-    evaluating = not state.stopping and (settings.evaluates(step, state.pace) or settings.glances(step, state.pace))
+    evaluating = not state.stopping and (settings.evaluates(step, state.pace) or settings.has_interim(step, state.pace))
     if evaluating:
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
     saving = not state.stopping and _snapshot_is_due(state, now)
@@ -142,7 +142,7 @@ def awaits_snapshot(state: State, now: float) -> bool:
     snapshot.
     """
     settings = state.settings
-    eval_steps = settings.eval_steps or settings.glance_steps
+    eval_steps = settings.eval_steps or settings.interim_steps
     intervals = (settings.save_steps, eval_steps if settings.saves_results else None)
     if not any(interval and interval - state.progress % interval <= settings.delay for interval in intervals):
         return False
@@ -161,7 +161,7 @@ def keeps_snapshot(state: State) -> bool:
 def _snapshot_is_due(state: State, now: float) -> bool:
     members = [member for member in awaited(state.present).values() if member.status is not Status.STUCK]
     writers = sum(member.owes(Kind.SNAPSHOT) for member in members)
-    may_be_best = state.settings.saves_results and state.step and state.settings.glances(state.step, state.pace)
+    may_be_best = state.settings.saves_results and state.step and state.settings.has_interim(state.step, state.pace)
     if may_be_best or keeps_snapshot(state):  # a single writer that is still busy does not keep two others from it
         return state.is_complete or (not state.expected and writers <= (len(members) > 2))
     if state.settings.save_steps is not None or state.replay_seconds < _LEAST_REPLAY:

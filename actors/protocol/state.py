@@ -73,7 +73,7 @@ class Settings:
         trusted_check_share: What replaces `check_share` while no guest takes part, if anything does.
         is_repeatable: Whether a pass gives the same bits on like machines, and repeating it costs only time.
         results_vary: Whether honest results of a pass may differ beyond any tolerance, as generated text does.
-        glance_steps: Steps between the evaluations of a run without `eval_steps` (`zoray.run.interim`).
+        interim_steps: Steps between the evaluations of a run without `eval_steps` (`zoray.run.interim`).
     """
 
     max_steps: int
@@ -99,7 +99,7 @@ class Settings:
     delay: int = 0
     trusted_check_share: float | None = None
     is_repeatable: bool = False
-    glance_steps: int | None = None
+    interim_steps: int | None = None
     results_vary: bool = False
 
     def owner(self, item: Item) -> str:
@@ -121,9 +121,9 @@ class Settings:
         is_due = self.eval_steps is not None and completes_interval(step, last, self.eval_steps)
         return step == 0 or is_due or progress_at(step, last) >= self.max_steps
 
-    def glances(self, step: int, last: Pace | None = None) -> bool:
-        """Return whether `glance_steps` asks for an evaluation of the weights at `step`."""
-        return self.glance_steps is not None and completes_interval(step, last, self.glance_steps)
+    def has_interim(self, step: int, last: Pace | None = None) -> bool:
+        """Return whether `interim_steps` asks for an evaluation of the weights at `step`."""
+        return self.interim_steps is not None and completes_interval(step, last, self.interim_steps)
 
     def at(self, extent: Extent) -> Settings:
         """Return the settings of a step with this extent. Each owner has equally many passes in it."""
@@ -273,7 +273,7 @@ class State:
         sizings, losses: What `growth` has chosen for each owner, and the times of the last passes that were lost.
         guesses, ahead, early: With a delay: the predicted sizes of the next steps, their passes that may run already,
             and the results of those passes.
-        lingering: Replicas that have left `members`, but stay alive because summers may still fetch their gradients.
+        lingering: Replicas that have left `members`, but stay alive because reducers may still fetch their gradients.
         silent_machines: Machines that do not answer, each with the time at which that was noticed.
         has_lost_pass: Whether a replica has become a suspect while it ran a pass of this step.
         fresh: Replicas that have joined since an item of this step has failed.

@@ -56,7 +56,7 @@ def expected_back(state: State, now: float) -> set[str]:
 
 
 def stranded_slices(state: State) -> list[EncodedGradient]:
-    """Return the step's large gradients that are still on a silent machine, where summers cannot fetch them."""
+    """Return the step's large gradients that are still on a silent machine, where reducers cannot fetch them."""
     results = chain(state.results.values(), *state.votes.values())
     payloads = (result.payload for result in results if _is_silent(state, result.replica))
     sketches = (payload.sketches for payload in payloads if isinstance(payload, PassResult))

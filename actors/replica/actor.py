@@ -45,7 +45,7 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.ledger.evaluation import Evaluation
 from zoray.ledger.header import Header, Prepared
 from zoray.run.identity import check_optimizer, identify, ledger_header
-from zoray.run.interim import has_glances
+from zoray.run.interim import has_interim_evaluations
 from zoray.run.retention import kept_by_replica
 from zoray.schema import RunConfig
 from zoray.schema.replica_keys import EngineKeys, LoadCheckKeys
@@ -328,7 +328,7 @@ class ReplicaActor:
             platform=self._platform(),
             runs_jointly=replica.memory.runs_jointly,
             also_trained=also_trained,
-            eval_tokens=self.task.eval_tokens if has_glances(self.config) else 0,
+            eval_tokens=self.task.eval_tokens if has_interim_evaluations(self.config) else 0,
         )
 
     @property

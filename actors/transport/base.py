@@ -28,7 +28,7 @@ from actors.protocol.messages import Failed, Item, Reply
 from actors.protocol.wire import decode_replies, encode_request, items_of
 from actors.transport import records
 from actors.transport.records import Request, Result
-from actors.transport.split_sum import SummerHosts
+from actors.transport.split_sum import ReducerHosts
 from zoray.errors import ResourceError, RunError, ZorayError
 from zoray.ledger.header import Header
 from zoray.ledger.store.lock import Term
@@ -129,8 +129,8 @@ class Transport(ABC):
     def withdraw(self, config: RunConfig) -> None:  # noqa: B027
         """Ask for no more machines."""
 
-    def summer_hosts(self, config: RunConfig) -> SummerHosts | None:
-        """Return what runs summers on the machines, or None if the coordinator sums all passes itself."""
+    def reducer_hosts(self, config: RunConfig) -> ReducerHosts | None:
+        """Return what runs reducers on the machines, or None if the coordinator sums all passes itself."""
         return None
 
     def take_over(self) -> dict[str, str]:
@@ -416,7 +416,7 @@ class Link(ABC):
     async def run_items(
         self, items: Sequence[Item], commits: bytes, extent: Extent | None, cut: Cut | None = None
     ) -> tuple[list[Outcome], int]:
-        """Do `work` for some items, after these commits. With a `cut`, gradients may stay behind for the summers."""
+        """Do `work` for some items, after these commits. With a `cut`, gradients may stay behind for the reducers."""
         requests = [(first, encode_request(first, commits, extent, further)) for first, *further in self.deal(items)]
         return await self.work(self.name, requests)
 

@@ -70,7 +70,7 @@ class HandshakeReply:
         platform: Digest of all that the bits of its passes depend on, or empty if they are not repeatable.
         runs_jointly: Whether all of its processes run each item, as those of a pipeline do.
         also_trained: Number of the evaluated examples that are trained on too, or None if it has not compared them.
-        eval_tokens: Number of tokens in an evaluation, or 0 if the run has no glances.
+        eval_tokens: Number of tokens in an evaluation, or 0 if the run has no interim evaluations.
     """
 
     identity: Identity

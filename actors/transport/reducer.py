@@ -1,4 +1,4 @@
-"""One summer: it fetches its blocks of each pass once, keeps them, and runs the coordinator's jobs on them."""
+"""One reducer: it fetches its blocks of each pass once, keeps them, and runs the coordinator's jobs on them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ Fetch = Callable[[Mapping[int, tuple[object, range]], float], Mapping[int, Seque
 
 
 class SumOrder(NamedTuple):
-    """A job for all summers. The coordinator gives each message a key.
+    """A job for all reducers. The coordinator gives each message a key.
 
     Attributes:
         keys: The job's messages.
-        new: Those that a summer may lack. Only the coordinator's own summer, which has all blocks, gets whole ones.
+        new: Those that a reducer may lack. Only the coordinator's own reducer, which has all blocks, gets whole ones.
         kept: Further messages that later jobs will need.
         seconds: Time after which a message that has not arrived counts as lost.
     """
@@ -40,7 +40,7 @@ class Unusable(NamedTuple):
     malformed: list[int]
 
 
-class Summer:
+class Reducer:
     """Runs orders, one at a time. What it keeps saves work, and changes no value."""
 
     def __init__(self, fetch: Fetch) -> None:

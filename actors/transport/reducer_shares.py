@@ -1,4 +1,4 @@
-"""Which machines have a summer, and which blocks each sums. No commit depends on it, so it is not recorded."""
+"""Which machines have a reducer, and which blocks each sums. No commit depends on it, so it is not recorded."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from zoray.step.codecs import columns
 MESSAGES_IN_SUM = 16
 """Size of a running sum, in messages."""
 
-SUMMER_MESSAGES = 32
-"""Most bytes that a summer holds for each replica's process on its machine, in messages. Pods have room for that."""
+REDUCER_MESSAGES = 32
+"""Most bytes that a reducer holds for each replica's process on its machine, in messages. Pods have room for that."""
 
 _LEAST_PASSES = 4
-"""Passes below which the summers' replies would cost the coordinator nearly as much as the passes."""
+"""Passes below which the reducers' replies would cost the coordinator nearly as much as the passes."""
 
 _LEAST_SHARE = 512 << 10
-"""Bytes of a step that are worth a summer."""
+"""Bytes of a step that are worth a reducer."""
 
 _LEAST_SLICE = 64 << 10
 """Bytes of a message that are worth an object of their own."""
 
-_MOST_SUMMERS = 64
+_MOST_REDUCERS = 64
 
 
-def most_summers(message: int, passes: int) -> int:
-    """Return the number of summers that a step's bytes are worth, or 0 if the coordinator sums them sooner."""
-    count = min(_MOST_SUMMERS, passes * message // _LEAST_SHARE, message // _LEAST_SLICE)
+def most_reducers(message: int, passes: int) -> int:
+    """Return the number of reducers that a step's bytes are worth, or 0 if the coordinator sums them sooner."""
+    count = min(_MOST_REDUCERS, passes * message // _LEAST_SHARE, message // _LEAST_SLICE)
     return count if count > 1 and passes >= _LEAST_PASSES else 0
 
 
@@ -50,18 +50,18 @@ def summing_machines(members: Membership) -> dict[str, int]:
 
 
 def choose(machines: Mapping[str, int], message: int, passes: int) -> dict[str, int]:
-    """Return the machines that get a summer: the largest."""
-    largest = sorted(machines, key=lambda machine: (-machines[machine], machine))[: most_summers(message, passes)]
+    """Return the machines that get a reducer: the largest."""
+    largest = sorted(machines, key=lambda machine: (-machines[machine], machine))[: most_reducers(message, passes)]
     return {machine: machines[machine] for machine in sorted(largest)}
 
 
 def share_blocks(machines: Mapping[str, int], blocks: int, passes: int) -> dict[str, range]:
     """Return the blocks of each machine, in proportion to its processes, or none if their memory is too small.
 
-    Borders lie between chunks, so that the sums over chunks are the same for any number of summers.
+    Borders lie between chunks, so that the sums over chunks are the same for any number of reducers.
     """
     processes = sum(machines.values())
-    if passes + MESSAGES_IN_SUM > SUMMER_MESSAGES * processes:
+    if passes + MESSAGES_IN_SUM > REDUCER_MESSAGES * processes:
         return {}
     chunks = math.ceil(blocks / columns.CHUNK)
     shares = {}

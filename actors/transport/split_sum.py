@@ -1,7 +1,7 @@
-"""The coordinator's side of a sum that is split by blocks: it starts summers, checks their work, and replaces them.
+"""The coordinator's side of a sum that is split by blocks: it starts reducers, checks their work, and replaces them.
 
-Replicas keep the slices of their passes until the commit, so a summer holds nothing that another cannot fetch again.
-No step waits for a summer to start: the others share its blocks meanwhile. Without any, the coordinator has them all.
+Replicas keep the slices of their passes until the commit, so a reducer holds nothing that another cannot fetch again.
+No step waits for a reducer to start: the others share its blocks meanwhile. Without any, the coordinator has them all.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Protocol, cast
 
-from actors.transport.reducer import Summer, SumOrder, Unusable
+from actors.transport.reducer import Reducer, SumOrder, Unusable
 from actors.transport.reducer_shares import choose, share_blocks
 from zoray.step.codecs.columns import Columns
 from zoray.step.codecs.jobs import Add, Compare, Job, Mean, MeanBlocks, Value
@@ -25,7 +25,7 @@ from zoray.step.codecs.sum_check import SumCheck
 from zoray.step.records import EncodedGradient, Held, PassesLost, SplitSketches
 
 _LEAST_TIMEOUT = 10.0
-"""Seconds before which no slice counts as lost. A summer has twice the time of its slices for its reply."""
+"""Seconds before which no slice counts as lost. A reducer has twice the time of its slices for its reply."""
 
 _FIRST_RATE = 5e5
 """Bytes a second that a link is taken to carry until a step has been summed."""
@@ -37,23 +37,23 @@ _SLOWDOWN = 4.0
 """Multiple of the longest recent job's time that a job may take."""
 
 _MAX_FAULTS = 3
-"""Jobs that lose passes or summers, without a sum between them, after which the coordinator sums for a while."""
+"""Jobs that lose passes or reducers, without a sum between them, after which the coordinator sums for a while."""
 
 _FIRST_PAUSE = 60.0
-"""Seconds of that while, and of the rest of a machine whose summer has failed twice. Both double, up to an hour."""
+"""Seconds of that while, and of the rest of a machine whose reducer has failed twice. Both double, up to an hour."""
 
 _LONGEST_PAUSE = 3600.0
 
 
-class SummerHosts(Protocol):
-    """What a transport offers for summers. A machine has one at most. Two threads use it."""
+class ReducerHosts(Protocol):
+    """What a transport offers for reducers. A machine has one at most. Two threads use it."""
 
     @property
     def own(self) -> str:
         """Return the coordinator's machine."""
 
     def start(self, machine: str) -> None:
-        """Ask for a `Summer`'s process, without waiting. It ends with this process."""
+        """Ask for a `Reducer`'s process, without waiting. It ends with this process."""
 
     def has_started(self, machine: str) -> bool:
         """Return whether a call would not have to wait for its start, because that is over or has failed."""
@@ -62,25 +62,25 @@ class SummerHosts(Protocol):
         """Send nothing from one worker to another, not even commits, until they `reach_each_other`."""
 
     def reach_each_other(self, machines: Collection[str]) -> bool:
-        """Return whether a test has shown that these summers can fetch from each other. It never waits for one."""
+        """Return whether a test has shown that these reducers can fetch from each other. It never waits for one."""
 
     def end(self, machine: str) -> None:
-        """Kill a summer."""
+        """Kill a reducer."""
 
     def call(self, order: SumOrder, shares: Mapping[str, range], seconds: float) -> Mapping[str, object]:
-        """Return the reply of each summer for its blocks, or an exception that says why none came in that time."""
+        """Return the reply of each reducer for its blocks, or an exception that says why none came in that time."""
 
     def hold(self, slices: Sequence[bytes]) -> object:
-        """Offer a message's slices to the summers, for as long as the returned place exists."""
+        """Offer a message's slices to the reducers, for as long as the returned place exists."""
 
     def fetch(self, wanted: Mapping[int, tuple[object, range]], seconds: float) -> Mapping[int, Sequence[object]]:
-        """Be the `Fetch` of the coordinator's own summer."""
+        """Be the `Fetch` of the coordinator's own reducer."""
 
     def spread(self, record: bytes) -> None:
-        """Let the summers' machines fetch a commit before their replicas ask for it."""
+        """Let the reducers' machines fetch a commit before their replicas ask for it."""
 
     def interrupt(self) -> None:
-        """Make the `call` or `fetch` that is under way stop waiting for slices, and for summers that were ended."""
+        """Make the `call` or `fetch` that is under way stop waiting for slices, and for reducers that were ended."""
 
     def close(self) -> None:
         """Make `call` and `fetch` return at once, from now on."""
@@ -98,15 +98,15 @@ class _Message:
 
 
 class SplitSum:
-    """The `Summers` of a run on a cluster. One thread calls `run`, and the coordinator's loop all other methods.
+    """The `Reducers` of a run on a cluster. One thread calls `run`, and the coordinator's loop all other methods.
 
     Attributes:
         cut: How replicas cut their messages now, or None if they send them whole.
         warnings: Lines for the log, which the caller takes out.
-        received: Bytes of the summers' replies so far.
+        received: Bytes of the reducers' replies so far.
     """
 
-    def __init__(self, columns: Columns, hosts: SummerHosts, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, columns: Columns, hosts: ReducerHosts, clock: Callable[[], float] = time.monotonic) -> None:
         self.cut: Cut | None = None
         self.warnings = deque[str]()
         self.received = 0
@@ -114,7 +114,7 @@ class SplitSum:
         self._message_bytes = columns.blocks * (1 + Rounding(columns.bits).block_bytes)
         self._hosts = hosts
         self._clock = clock
-        self._own = Summer(hosts.fetch)
+        self._own = Reducer(hosts.fetch)
         self._lock = threading.RLock()  # of the attributes down to `_shares`
         self._machines: Mapping[str, int] = {}
         self._names: Mapping[str, str] = {}
@@ -136,7 +136,7 @@ class SplitSum:
         self._sent_to: Mapping[str, range] = {}
 
     def follow(self, machines: Mapping[str, int], passes: int, names: Mapping[str, str] | None = None) -> None:
-        """Start and end summers for steps of this many passes, on `summing_machines` with these host names."""
+        """Start and end reducers for steps of this many passes, on `summing_machines` with these host names."""
         with self._lock:
             self._machines = machines
             self._names = names or {}
@@ -144,7 +144,7 @@ class SplitSum:
             self._plan()
 
     def spread(self, record: bytes) -> None:
-        """Send a commit to the summers' machines, without waiting."""
+        """Send a commit to the reducers' machines, without waiting."""
         self._hosts.spread(record)
 
     def interrupt(self) -> None:
@@ -153,7 +153,7 @@ class SplitSum:
         self._hosts.interrupt()
 
     def close(self) -> None:
-        """End the summers. A job that waits for them fails."""
+        """End the reducers. A job that waits for them fails."""
         self._hosts.close()
         self.follow({}, 0)
 
@@ -161,7 +161,7 @@ class SplitSum:
         entries = self._entries(messages, keeps_others=isinstance(job, Compare))
         is_split = any(isinstance(message, SplitSketches) for message in messages)
         tries_alone = False
-        while True:  # each round without values ends a summer, and a few of them end all
+        while True:  # each round without values ends a reducer, and a few of them end all
             lost = [entry.sketches for entry in entries if entry.is_lost]
             malformed = [entry.sketches for entry in entries if entry.is_malformed]
             if lost or malformed:
@@ -172,7 +172,7 @@ class SplitSum:
             values = self._ask(job, entries, shares)
             if values is not None:
                 if tries_alone:
-                    self._rest("the gradient reducers (summers) could not fetch passes that the coordinator can")
+                    self._rest("the gradient reducers could not fetch passes that the coordinator can")
                 return cast(list[Value], values)
             tries_alone = bool(shares) and any(entry.is_lost for entry in entries)
             if tries_alone:  # workers may reach the head, and not each other
@@ -181,7 +181,7 @@ class SplitSum:
                     entry.is_lost = False
 
     def _can_wait(self, job: object, entries: list[_Message]) -> bool:
-        """Return whether a job would add fewer passes than are still awaited. It costs a call to each summer."""
+        """Return whether a job would add fewer passes than are still awaited. It costs a call to each reducer."""
         return isinstance(job, Add) and sum(entry.key not in self._sent for entry in entries) < job.awaited
 
     def _entries(self, messages: Sequence[EncodedGradient], keeps_others: bool) -> list[_Message]:
@@ -196,7 +196,7 @@ class SplitSum:
         return entries
 
     def _ask(self, job: Job[Any], entries: list[_Message], shares: Mapping[str, range]) -> list[object] | None:
-        """Return the values of the summers, or of the coordinator's own if there are none. None after a fault."""
+        """Return the values of the reducers, or of the coordinator's own if there are none. None after a fault."""
         interruptions = self._interruptions
         order = self._order(job, entries, shares)
         began = self._clock()
@@ -237,7 +237,7 @@ class SplitSum:
         return values
 
     def _order(self, job: Job[Any], entries: list[_Message], shares: Mapping[str, range]) -> SumOrder:
-        """Return the order for a job, with the places of the messages that these summers have not been told of."""
+        """Return the order for a job, with the places of the messages that these reducers have not been told of."""
         keys = tuple(entry.key for entry in entries)
         timeout = self._timeout(len(entries), max(map(len, shares.values()), default=self._columns.blocks))
         if not shares:
@@ -258,13 +258,13 @@ class SplitSum:
         return SumOrder(job, cut.bits, keys, new, self._sent, timeout)
 
     def _timeout(self, messages: int, blocks: int) -> float:
-        """Return the seconds in which a summer must get its blocks of some messages. Each fault doubles them."""
+        """Return the seconds in which a reducer must get its blocks of some messages. Each fault doubles them."""
         size = messages * self._message_bytes * blocks / self._columns.blocks
         seconds = _LEAST_TIMEOUT + size / (_LATER_RATE if self._has_summed else _FIRST_RATE)
         return (seconds + _SLOWDOWN * max(self._durations, default=0.0)) * 2.0 ** min(self._faults, _MAX_FAULTS)
 
     def _plan(self) -> dict[str, range]:
-        """Start and end summers, and return the blocks of those that get the next job."""
+        """Start and end reducers, and return the blocks of those that get the next job."""
         with self._lock:
             now = self._clock()
             rested = {name: size for name, size in self._machines.items() if self._rests_until.get(name, now) <= now}
@@ -281,7 +281,7 @@ class SplitSum:
             usable = {machine: size for machine, size in wanted.items() if self._hosts.has_started(machine)}
             if self._needs_test and usable and len(usable) == len(wanted) and self._hosts.reach_each_other(usable):
                 self._needs_test = False
-                self.warnings.append("the gradient reducers (summers) have passed their test, and work again")
+                self.warnings.append("the gradient reducers have passed their test, and work again")
             if self._needs_test:
                 usable = {}
             self._shares = share_blocks(usable, self._columns.blocks, self._passes)
@@ -289,7 +289,7 @@ class SplitSum:
             return self._shares
 
     def _replace(self, machine: str, reason: str) -> None:
-        """End a summer that has failed. The next plan starts another, after a rest if the last one failed too."""
+        """End a reducer that has failed. The next plan starts another, after a rest if the last one failed too."""
         with self._lock:
             self._sent_to = {}
             if machine not in self._started:  # it was ended meanwhile
@@ -300,15 +300,15 @@ class SplitSum:
                 self._rests_until[machine] = self._clock() + _pause(self._failures[machine] - 1)
             self._failures[machine] += 1
             host = self._names.get(machine, machine)
-            self.warnings.append(f"the gradient reducer (summer) on {host} is replaced: {reason}")
+            self.warnings.append(f"the gradient reducer on {host} is replaced: {reason}")
 
     def _note_fault(self) -> None:
         self._faults += 1
         if self._faults >= _MAX_FAULTS:
-            self._rest(f"the gradient reducers (summers) failed or lost passes {self._faults} times in a row")
+            self._rest(f"the gradient reducers failed or lost passes {self._faults} times in a row")
 
     def _rest(self, cause: str) -> None:
-        """Sum alone for a while, and after it until new summers have passed a test beside the training."""
+        """Sum alone for a while, and after it until new reducers have passed a test beside the training."""
         with self._lock:
             if self._clock() < self._paused_until or not self._machines:
                 return

@@ -28,6 +28,7 @@ from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray.run_file.load import load
 from zoray.step.recipe import plain_recipe
+from zoray.step.records import Kind
 from zoray.step.step import Committer
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
@@ -98,7 +99,7 @@ def cost_figure() -> Figure:
                 checked, before = checked + (state.counters.checks > before), state.counters.checks
             elif isinstance(action, m.Assign):
                 (item,) = action.items
-                result = m.PassResult((100,), 0.1, 2.0) if item.kind is m.Kind.PASS else m.DigestValue(1)
+                result = m.PassResult((100,), 0.1, 2.0) if item.kind is Kind.PASS else m.DigestValue(1)
                 events.append(m.Reply(action.replica, item, result))
     return Figure("cost", of_time=checked / (steps + checked), of_passes=before / (4 * steps + before))
 

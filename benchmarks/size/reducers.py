@@ -1,8 +1,8 @@
-"""What a step's sum costs each process, with summers and with the coordinator alone, at the size of Llama-8B.
+"""What a step's sum costs each process, with reducers and with the coordinator alone, at the size of Llama-8B.
 
     python -m benchmarks.size.reducers
 
-The coordinator, the transport and the summers are the real ones, on a head and four more raylets. Replicas sleep, and
+The coordinator, the transport and the reducers are the real ones, on a head and four more raylets. Replicas sleep, and
 send messages of real size. Those of a raylet share one process, because a small machine has no room for 64. Slopes are
 not checked. Bytes are those that the kernel has counted on each process's TCP sockets, which needs `ss`.
 
@@ -142,16 +142,16 @@ def used_so_far(machines: list[int]) -> Cost:
                 seconds = sum(process.cpu_times()[:2])
             except psutil.Error:
                 continue
-            kind = "summer" if "::Summer" in title else "replicas" if "::Sleeping" in title else "Ray"
+            kind = "reducer" if "::Reducer" in title else "replicas" if "::Sleeping" in title else "Ray"
             cost.cpu[number, kind] += seconds
             cost.received[number, kind] += received[process.pid]
     return cost
 
 
-def train(address: str, machines: list[int], replicas: int, blocks: int, steps: int, has_summers: bool) -> Cost:
+def train(address: str, machines: list[int], replicas: int, blocks: int, steps: int, has_reducers: bool) -> Cost:
     """Run the coordinator in this process, and return the mean cost of a step after the first few."""
-    if not has_summers:
-        RayTransport.summer_hosts = lambda *_: None
+    if not has_reducers:
+        RayTransport.reducer_hosts = lambda *_: None
     marks: list[Cost] = []
 
     class Measured(Coordinator):
@@ -171,7 +171,7 @@ def train(address: str, machines: list[int], replicas: int, blocks: int, steps: 
         placed = Counter(place.node for place in coordinator.fleet.members.replicas.values())
         assert list(placed.values()) == [replicas // MACHINES] * MACHINES, placed
         fleet = coordinator.fleet
-        while fleet.summers and len(getattr(fleet.summers.cut, "borders", ())) <= MACHINES:  # until all have started
+        while fleet.reducers and len(getattr(fleet.reducers.cut, "borders", ())) <= MACHINES:  # until all have started
             fleet.follow_step(0, replicas)
             await asyncio.sleep(0.1)
         finish = await coordinator.run()
@@ -186,7 +186,7 @@ def train(address: str, machines: list[int], replicas: int, blocks: int, steps: 
         pool = SharedProcesses(replicas, HandshakeReply(identity, header, 1, 1, 0, 1.0, (), "here", ()), blocks)
         asyncio.run(run(Measured(config, str(RunFolder.create(config, Path(folder).name).path), pool=pool)))
     first, last = marks
-    print(f"{replicas} replicas {'with' if has_summers else 'without'} summers are measured", flush=True)
+    print(f"{replicas} replicas {'with' if has_reducers else 'without'} reducers are measured", flush=True)
 
     def per_step(before: Counter[Any], after: Counter[Any]) -> Counter[Any]:
         return Counter({key: (after[key] - before[key]) / steps for key in after})
@@ -216,28 +216,28 @@ def on_head(cost: Cost) -> float:
 
 def for_the_sum(cost: Cost, commit: int) -> float:
     """Return the most bytes that a machine receives beyond the commit, which its replicas need in any case."""
-    kinds = ("Ray", "summer")
+    kinds = ("Ray", "reducer")
     return max(sum(cost.received[machine, kind] for kind in kinds) for machine in range(1, MACHINES + 1)) - commit
 
 
 def cost_figure(key: str, cost: Cost, commit: int) -> Figure:
     """Return the coordinator's costs, and the CPU time of each kind of process on the machine where it is highest."""
     workers = range(1, MACHINES + 1)
-    most = {kind: max(cost.cpu[machine, kind] for machine in workers) for kind in ("summer", "replicas", "Ray")}
+    most = {kind: max(cost.cpu[machine, kind] for machine in workers) for kind in ("reducer", "replicas", "Ray")}
     return Figure(
         key,
         coordinator_cpu=cost.cpu[0, "coordinator"],
         received_commits=on_head(cost) / commit,
         seconds=cost.seconds,
         head_ray_cpu=cost.cpu[0, "Ray"],
-        summer_cpu=most["summer"],
+        reducer_cpu=most["reducer"],
         replicas_cpu=most["replicas"],
         raylet_cpu=most["Ray"],
     )
 
 
 def measure(rank: int, many: int, few: int, steps: int) -> list[Figure]:
-    """Run many and few replicas with summers, and many without."""
+    """Run many and few replicas with reducers, and many without."""
     blocks = rank * BLOCKS_PER_RANK
     commit = blocks * BLOCK_BYTES
     with RoomyRaylets(2 * many * commit, 2 * (1 + many // MACHINES) * commit) as raylets:
@@ -264,6 +264,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    from benchmarks.size import reducers as summers  # workers must find the replicas' class under the module's name
+    from benchmarks.size import reducers as reducers  # workers must find the replicas' class under the module's name
 
-    summers.main()
+    reducers.main()

@@ -2,7 +2,7 @@
 
     OMP_NUM_THREADS=1 python -m benchmarks.size.summing
 
-This is the sum with one summer, in the coordinator. `benchmarks.size.reducers` measures it split among machines.
+This is the sum with one reducer, in the coordinator. `benchmarks.size.reducers` measures it split among machines.
 It runs the wire format, the state machine and its computations without Ray, up to the commit with its pace and hash.
 After the last pass remain its addition, the rotation and rounding of the sum, and SHA-256, on up to 8 threads.
 """

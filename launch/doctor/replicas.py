@@ -25,7 +25,7 @@ from launch.doctor.sample import is_sample, with_local_sample
 from launch.terminal.run_time import RunTime
 from zoray.errors import ResourceError, ZorayError
 from zoray.ledger.header import Header
-from zoray.run.interim import glance_steps
+from zoray.run.interim import interim_steps
 from zoray.schema import RunConfig
 
 _TIMEOUT = 300.0
@@ -267,9 +267,9 @@ class _TrialReplica:
         step = math.ceil(len(run.passes) / lanes) * of_pass + update
         rounds = math.ceil(reply.eval_batches / lanes)
         start = self._start_seconds + rounds * max(0.0, first_batch - batch)
-        glance = glance_steps(run, reply.tokens_per_example, reply.eval_tokens)
+        interim = interim_steps(run, reply.tokens_per_example, reply.eval_tokens)
         machines = sum(held < replicas * shards for held in accumulate([0, *self._first.rooms[:-1]]))
-        whole = RunTime.of(run, start, step, rounds * batch, glance, machines)
+        whole = RunTime.of(run, start, step, rounds * batch, interim, machines)
         assumed = f"{counted(replicas, 'replica')} as fast as this one"
         return f"{whole}, with {assumed}, and {step:.3g} s for a step's passes and update"
 

@@ -102,7 +102,7 @@ def worker_memory(
         return memory
     need = 1.2 * replicas * config.memory.shards * sum(needs(config, shapes).host.values())
     need += _worker_store(config, traffic, pods_per_replica) - LEAST_STORE
-    need += traffic.summer(processes_per_pod(config, pods_per_replica))
+    need += traffic.reducer(processes_per_pod(config, pods_per_replica))
     if config.coordinator_node == "worker":
         need += traffic.coordinator
     return f"{math.ceil(need / _MIB) + 1024}Mi"
@@ -114,7 +114,7 @@ def size_store(workers: Object, config: RunConfig, traffic: Traffic, pods_per_re
 
 
 def _worker_store(config: RunConfig, traffic: Traffic, pods_per_replica: int) -> int:
-    own = traffic.store_with_summer(processes_per_pod(config, pods_per_replica))
+    own = traffic.store_with_reducer(processes_per_pod(config, pods_per_replica))
     return max(own, traffic.store if config.coordinator_node == "worker" else 0)
 
 

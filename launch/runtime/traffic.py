@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from actors.transport.reducer_shares import MESSAGES_IN_SUM, SUMMER_MESSAGES, most_summers
+from actors.transport.reducer_shares import MESSAGES_IN_SUM, REDUCER_MESSAGES, most_reducers
 from launch.policy import policy_of
 from zoray.schema import RunConfig
 from zoray.step.codecs.slopes import SlopeCodec
@@ -24,8 +24,8 @@ START_SWEEPS = 8
 JOIN_SWEEPS = 2
 """Usual sweeps over a sharded model before its first pass: in a run's first replica, and in one that joins."""
 
-_SUMMER_PROCESS = 150 << 20
-"""Bytes of a summer's process before its first job."""
+_REDUCER_PROCESS = 150 << 20
+"""Bytes of a reducer's process before its first job."""
 
 _ROBUST_BYTES = 12 << 20
 """Temporary arrays of a robust mean in eight threads, for each pass."""
@@ -35,13 +35,13 @@ _ROBUST_BYTES = 12 << 20
 class Traffic:
     """Each process is sent the last commit, and each pass replies with about as many bytes.
 
-    The coordinator's machine has room for all passes even if summers share them, since it stands in for those.
+    The coordinator's machine has room for all passes even if reducers share them, since it stands in for those.
 
     Attributes:
         message: Bytes of a commit.
         messages: Passes of the largest step, or the processes of all replicas if those are more.
         has_running_sum: Whether the coordinator adds passes as they arrive.
-        rounds: Passes of a step that each process keeps for the summers, or 0 if the sum is never split.
+        rounds: Passes of a step that each process keeps for the reducers, or 0 if the sum is never split.
         delay: The run's delay, which is the number of later steps whose passes may wait.
     """
 
@@ -62,10 +62,10 @@ class Traffic:
         messages = policy_of(config).replica_groups() * max(most_passes(config) or 0, replicas * config.memory.shards)
         message = commit_bytes(config, shapes)
         codec = make_recipe(config).codec
-        is_split = isinstance(codec, SlopeCodec) and most_summers(message, messages) > 0
+        is_split = isinstance(codec, SlopeCodec) and most_reducers(message, messages) > 0
         rounds = math.ceil(len(config.passes) / (config.replicas * config.memory.lanes))
-        is_split &= not config.sites  # their machines have no summers
-        return cls(message, messages, codec.adds_early, min(rounds, SUMMER_MESSAGES) * is_split, config.delay)
+        is_split &= not config.sites  # their machines have no reducers
+        return cls(message, messages, codec.adds_early, min(rounds, REDUCER_MESSAGES) * is_split, config.delay)
 
     @property
     def step(self) -> int:
@@ -86,16 +86,16 @@ class Traffic:
         """Return the bytes of another node's object store: two commits and two replies for each of its processes."""
         return max(LEAST_STORE, 4 * processes * self.message)
 
-    def store_with_summer(self, processes: int) -> int:
+    def store_with_reducer(self, processes: int) -> int:
         """Return the same on a cluster: the commits, the passes of all open steps, and a step's slices for the sum."""
         return max(self.store_for(processes), (2 + self.delay) * (1 + self.rounds * processes) * self.message)
 
-    def summer(self, processes: int) -> int:
-        """Return the most bytes that the summer of a machine holds for its processes, or 0 if it has no summer."""
+    def reducer(self, processes: int) -> int:
+        """Return the most bytes that the reducer of a machine holds for its processes, or 0 if it has no reducer."""
         if not self.rounds:
             return 0
-        held = min(SUMMER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message
-        return _SUMMER_PROCESS + held + (0 if self.has_running_sum else self.messages * _ROBUST_BYTES)
+        held = min(REDUCER_MESSAGES * processes, self.messages + MESSAGES_IN_SUM) * self.message
+        return _REDUCER_PROCESS + held + (0 if self.has_running_sum else self.messages * _ROBUST_BYTES)
 
 
 def gathered_bytes(config: RunConfig, shapes: Shapes) -> int:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from actors.metrics.status import counted
 from launch.terminal.console import clock
 from zoray.errors import ZorayError
-from zoray.run.interim import glance_steps
+from zoray.run.interim import interim_steps
 from zoray.schema import RunConfig
 from zoray.schema.head_start import PROBE_ROWS, head_start
 from zoray.schema.section import listed
@@ -54,10 +54,10 @@ class RunTime:
 
     @classmethod
     def of(
-        cls, config: RunConfig, start: float, step: float, evaluation: float, glance: int | None, machines: int
+        cls, config: RunConfig, start: float, step: float, evaluation: float, interim: int | None, machines: int
     ) -> RunTime:
-        """Return the time, from that of one step's computing and of one evaluation. `glance` is as `eval_steps`."""
-        count = 1 + math.ceil(config.max_steps / (config.eval_steps or glance or config.max_steps))
+        """Return the time, from that of one step and of one evaluation. `interim` stands in for `eval_steps`."""
+        count = 1 + math.ceil(config.max_steps / (config.eval_steps or interim or config.max_steps))
         return cls(start + _END_SECONDS, config.max_steps * (step + _COMMIT_SECONDS), count * evaluation, machines)
 
     @property
@@ -102,7 +102,7 @@ def estimate(config: RunConfig, shapes: ModelShapes, machines: int) -> tuple[Run
     if config.trainable_rule.is_linear_probe:  # only its first evaluation runs the model
         start += evaluation
         evaluation = 0.0
-    time = RunTime.of(config, start, step, evaluation, glance_steps(config, 1, data.evaluated), machines)
+    time = RunTime.of(config, start, step, evaluation, interim_steps(config, 1, data.evaluated), machines)
     return time, list(_assumptions(config, flops, length, data))
 
 

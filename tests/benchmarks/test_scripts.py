@@ -62,7 +62,7 @@ ARGUMENTS = {
     "size.plan": ["models/llama --experts"],
     "size.predictions": [""],
     "size.real_size": ["FOLDER --layers 1 --narrow 8"],
-    "size.summers": ["--rank 1 --replicas 8 4 --steps 1"],
+    "size.reducers": ["--rank 1 --replicas 8 4 --steps 1"],
     "size.summing": ["--rounds 1"],
     "size.throughput": [""],
     "speed.host_time": [""],

@@ -1,11 +1,11 @@
-"""Faults by (replica, step) in a run of AdamW on several raylets, whose passes are large enough for summers.
+"""Faults by (replica, step) in a run of AdamW on several raylets, whose passes are large enough for reducers.
 
     runs = Runs(cluster, replicas=2, delay=1)
     alone = runs.alone()
-    assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 4, "coordinator")) == alone
+    assert runs.disturbed(Fault("r0", 2, "reducer"), Fault("r1", 4, "coordinator")) == alone
 
 Ray calls `install` in each worker, and a replica then strikes from within a pass. The first pass waits for all
-replicas and summers.
+replicas and reducers.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class Fault(NamedTuple):
 
     A pipeline gets several passes in one request. There the fault strikes before all of them.
 
-    The victim is killed, or stopped if `freezes`. A summer is that of the replica's machine. A machine is its
-    raylet, its summer and its replica.
+    The victim is killed, or stopped if `freezes`. A reducer is that of the replica's machine. A machine is its
+    raylet, its reducer and its replica.
     """
 
     replica: str
     step: int
-    victim: Literal["summer", "replica", "coordinator", "machine"]
+    victim: Literal["reducer", "replica", "coordinator", "machine"]
     freezes: bool = False
 
 
@@ -73,7 +73,7 @@ class Runs:
         return self._train("alone", 1, [])
 
     def disturbed(self, *faults: Fault) -> dict[str, bytes]:
-        """Return the ledger of a run with summers, in which each of these faults has struck."""
+        """Return the ledger of a run with reducers, in which each of these faults has struck."""
         ledger = self._train("disturbed", self._replicas, faults)
         assert len(list(self._folder.glob("struck-*"))) == len(faults), self.log
         return ledger
@@ -84,8 +84,8 @@ class Runs:
         return (self._cluster.folder / "runs" / "disturbed" / "log.txt").read_text()
 
     @property
-    def summers(self) -> list[int]:
-        """The process of each summer that has made a part of a commit."""
+    def reducers(self) -> list[int]:
+        """The process of each reducer that has made a part of a commit."""
         return [int(path.name.rpartition("-")[2]) for path in self._folder.glob("summed-*")]
 
     def _train(self, name: str, replicas: int, faults: Any) -> dict[str, bytes]:
@@ -95,10 +95,10 @@ class Runs:
 
 
 def install() -> None:
-    """Make this worker's replica strike, and its summer leave its process id."""
+    """Make this worker's replica strike, and its reducer leave its process id."""
     import ray
 
-    from actors.cluster.ray_reducers import SummerActor
+    from actors.cluster.ray_reducers import ReducerActor
     from actors.cluster.ray_transport import RayTransport
     from actors.protocol.wire import items_of
     from actors.replica.actor import ReplicaActor
@@ -108,24 +108,24 @@ def install() -> None:
     folder = Path(os.environ[_FOLDER])
     plan = json.loads((folder / "plan.json").read_text()) if (folder / "plan.json").exists() else {"replicas": 1}
     if plan["replicas"] == 1:
-        RayTransport.summer_hosts = lambda *_: None
+        RayTransport.reducer_hosts = lambda *_: None
         return
     work = ReplicaActor.work
-    run = SummerActor.run
-    pull = SummerActor.pull
+    run = ReducerActor.run
+    pull = ReducerActor.pull
     passes = Counter[int]()
 
-    def latest_summer() -> Path:
-        return folder / f"summer-{ray.get_runtime_context().get_node_id()}"
+    def latest_reducer() -> Path:
+        return folder / f"reducer-{ray.get_runtime_context().get_node_id()}"
 
-    def noted_run(self: SummerActor, *arguments: Any) -> object:
+    def noted_run(self: ReducerActor, *arguments: Any) -> object:
         value = run(self, *arguments)
         if isinstance(value, MeanBlocks):
             (folder / f"summed-{os.getpid()}").touch()
-            latest_summer().write_text(str(os.getpid()))
+            latest_reducer().write_text(str(os.getpid()))
         return value
 
-    def noted_pull(self: SummerActor, references: list[Any]) -> None:
+    def noted_pull(self: ReducerActor, references: list[Any]) -> None:
         (folder / f"started-{os.getpid()}").touch()
         pull(self, references)
 
@@ -137,9 +137,9 @@ def install() -> None:
             return json.loads((folder.parent / "runs" / "disturbed" / "state.json").read_text())["pid"]
         if victim == "replica":
             return os.getpid()
-        if not latest_summer().exists() or not (pid := latest_summer().read_text()):
+        if not latest_reducer().exists() or not (pid := latest_reducer().read_text()):
             return None
-        latest_summer().unlink()
+        latest_reducer().unlink()
         return int(pid)
 
     def disturbed_work(self: ReplicaActor, request: bytes) -> bytes:
@@ -162,5 +162,5 @@ def install() -> None:
         return work(self, request)
 
     ReplicaActor.work = disturbed_work
-    SummerActor.run = noted_run
-    SummerActor.pull = noted_pull
+    ReducerActor.run = noted_run
+    ReducerActor.pull = noted_pull

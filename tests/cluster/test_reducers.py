@@ -11,14 +11,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.mark.release
-def test_a_summer_and_a_replica_with_a_pass_that_is_not_summed_yet_are_killed(cluster):
+def test_a_reducer_and_a_replica_with_a_pass_that_is_not_summed_yet_are_killed(cluster):
     runs = Runs(cluster, check_share=1.0)
-    assert runs.disturbed(Fault("r0", 2, "summer"), Fault("r1", 5, "replica")) == runs.alone()
-    assert "summer" in runs.log and len(runs.summers) >= 2
+    assert runs.disturbed(Fault("r0", 2, "reducer"), Fault("r1", 5, "replica")) == runs.alone()
+    assert "reducer" in runs.log and len(runs.reducers) >= 2
 
 
 @pytest.mark.release
-def test_no_sum_waits_for_a_silent_machine_with_a_summer_and_a_pass(cluster):
+def test_no_sum_waits_for_a_silent_machine_with_a_reducer_and_a_pass(cluster):
     cluster.env["RAY_health_check_failure_threshold"] = "10000"
     runs = Runs(cluster, replicas=3)
     alone = runs.alone()
@@ -27,20 +27,20 @@ def test_no_sum_waits_for_a_silent_machine_with_a_summer_and_a_pass(cluster):
 
 
 @pytest.mark.release
-def test_with_a_delay_a_frozen_summer_and_a_killed_coordinator_are_replaced_and_no_summer_stays(cluster):
+def test_with_a_delay_a_frozen_reducer_and_a_killed_coordinator_are_replaced_and_no_reducer_stays(cluster):
     runs = Runs(cluster, max_steps=10, delay=1)
-    faults = [Fault("r0", 3, "summer", freezes=True), Fault("r1", 6, "coordinator"), Fault("r0", 8, "replica")]
+    faults = [Fault("r0", 3, "reducer", freezes=True), Fault("r1", 6, "coordinator"), Fault("r0", 8, "replica")]
     ledger = runs.disturbed(*faults)
     assert "has not replied" in runs.log and cluster.state("disturbed")["epoch"] == 2
-    until(lambda: ended(runs.summers), "the end of the summers")
+    until(lambda: ended(runs.reducers), "the end of the reducers")
     assert ledger == runs.alone()
 
 
 @pytest.mark.release
-def test_pipelines_leave_their_gradients_for_the_summers_also_after_a_takeover(cluster):
+def test_pipelines_leave_their_gradients_for_the_reducers_also_after_a_takeover(cluster):
     cluster.model = make_model("gpt2", cluster.folder, n_layer=2)
     runs = Runs(cluster, memory={"kind": "pipeline", "shards": 2})
     for _ in range(2):
         cluster.add()
     assert runs.disturbed(Fault("r1", 3, "coordinator")) == runs.alone()
-    assert cluster.state("disturbed")["epoch"] == 2 and runs.summers
+    assert cluster.state("disturbed")["epoch"] == 2 and runs.reducers

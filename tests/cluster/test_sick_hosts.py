@@ -129,6 +129,6 @@ def test_workers_that_lose_each_other_cost_no_replica_and_no_pass(hosts):
     run.reach(10)
     with hosts.cut(WORKERS, WORKERS):
         run.reach(15)
-    until(lambda: run.logged("summers", "work again"), "the summers' test of their links")
+    until(lambda: run.logged("reducers", "work again"), "the reducers' test of their links")
     run.finish()
     assert len(run.logged("reach each other")) == 1 and not run.logged("run again") and not run.events("lost")

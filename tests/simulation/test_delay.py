@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.membership.names import replica_guest
 from actors.protocol import assign, state_machine
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
@@ -22,6 +23,7 @@ from tests.support.simulation.replica import Replica
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import schedules, settings, step_time, with_delay
 from tests.support.simulation.simulator import Simulation, with_a_liar, with_guests
+from zoray.step.records import Kind
 
 
 def delayed(simulation, delay=None):
@@ -129,7 +131,7 @@ def test_a_pass_that_always_fails_ends_the_run_at_its_own_step(fatal, monkeypatc
     run = Replica._run
 
     def breaking(replica, item, extent):
-        if item.kind is m.Kind.PASS and item.step == 4 and replica.world.stormy:
+        if item.kind is Kind.PASS and item.step == 4 and replica.world.stormy:
             for _ in range(3):
                 replica.world.fault("items that fail")
             return m.Failed(replica.name, item, "it broke", fatal=fatal)
@@ -189,7 +191,7 @@ def test_digests_that_come_while_the_commit_is_written_are_compared():
     for name in ("r0", "r1", "r2"):
         run.reply(name)
     run.feed(run.all(m.Compute)[-1].run())
-    assert run.all(m.AppendCommit) and {run.item(name).kind for name in run.state.members} == {m.Kind.DIGEST}
+    assert run.all(m.AppendCommit) and {run.item(name).kind for name in run.state.members} == {Kind.DIGEST}
     for name, weight in (("r0", 1.0), ("r1", 1.0), ("r2", -1.0)):
         run.reply(name, weight)
     run.feed(m.CommitDurable(1))
@@ -207,7 +209,7 @@ def test_two_replicas_whose_digests_come_late_do_not_disagree_for_long(own, gues
 
     def watch(process, action):
         if isinstance(action, m.AppendCommit) and action.commit.step == 5 and not simulation.wrong:
-            simulation.corrupt = {max(process.state.members, key=m.replica_guest): 7}
+            simulation.corrupt = {max(process.state.members, key=replica_guest): 7}
         if isinstance(action, m.Release) and action.fault:
             found.append(process.state.step)
 
@@ -230,7 +232,7 @@ def test_a_fast_guest_that_is_honest_only_in_checks_is_found(own, monkeypatch, c
     latest = {}
 
     def sly(replica, item, extent):
-        if replica.guest == "liar" and item.kind is m.Kind.PASS:
+        if replica.guest == "liar" and item.kind is Kind.PASS:
             is_check = item.step < latest.get(replica, 0)
             latest[replica] = max(item.step, latest.get(replica, 0))
             replica.world.liars = {} if is_check else {"guest liar": 4}

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from actors.membership.names import replica_name
 from actors.protocol import messages as m
 from actors.protocol import planner
 from actors.protocol.opening import initial_state
@@ -21,6 +22,7 @@ from tests.support.simulation.model import Problem
 from tests.support.simulation.replica import Replica
 from tests.support.simulation.scenarios import after_step, said, schedules, settings, step_time
 from tests.support.simulation.simulator import Simulation, with_guests
+from zoray.step.records import Kind
 
 
 @schedules(12, 100)
@@ -84,7 +86,7 @@ def start_together(guests, passes, steps):
     state = initial_state(problem.settings, 0, bytes(32))
     rng = random.Random(0)
     order = itertools.count()
-    names = [m.replica_name(number, "", f"g{number // 8}") for number in range(guests)]
+    names = [replica_name(number, "", f"g{number // 8}") for number in range(guests)]
     events = [(0.0, next(order), m.ReplicaReady(name, 0, proven=True)) for name in names]
     events.append((0.25, next(order), m.Tick()))
     commits = []
@@ -97,7 +99,7 @@ def start_together(guests, passes, steps):
         for action in actions:
             if isinstance(action, m.Assign):
                 largest = max(largest, len(action.items))
-                end = now + sum(rng.uniform(4.5, 5.5) if item.kind is m.Kind.PASS else 0.05 for item in action.items)
+                end = now + sum(rng.uniform(4.5, 5.5) if item.kind is Kind.PASS else 0.05 for item in action.items)
                 for item in action.items:
                     heapq.heappush(events, (end, next(order), m.Reply(action.replica, item, problem.run(1.0, item))))
             elif isinstance(action, m.AppendCommit):
@@ -162,8 +164,8 @@ def test_nothing_that_a_guest_replies_ends_the_run(fault, monkeypatch):
         if fault in ("fatal", "failed"):
             return m.Failed(replica.name, item, "no", fatal=fault == "fatal")
         if fault == "digest":
-            return replace(outcome, payload=m.DigestValue(7)) if item.kind is m.Kind.DIGEST else outcome
-        if item.kind is m.Kind.PASS:
+            return replace(outcome, payload=m.DigestValue(7)) if item.kind is Kind.DIGEST else outcome
+        if item.kind is Kind.PASS:
             return replace(outcome, payload=replace(outcome.payload, slopes=(-128,), loss=math.nan))
         return outcome
 

@@ -14,6 +14,7 @@ from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.process import Process
 from tests.support.simulation.scenarios import schedules
 from tests.support.simulation.simulator import Simulation, with_guests
+from zoray.step.records import Kind
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +46,7 @@ def test_a_frozen_replica_is_sent_no_further_commits(seconds: float, is_replaced
     assert len(while_frozen) == 1 and while_frozen[0] <= 2
     assert world.happened["replicas lost"] == is_replaced
     assert all(action.items[0].step - action.commits_from <= 2 for action in afterwards)
-    assert any(action.items[0].kind is m.Kind.PASS for action in afterwards) != is_replaced
+    assert any(action.items[0].kind is Kind.PASS for action in afterwards) != is_replaced
 
 
 @schedules(4, 20)

@@ -1,6 +1,6 @@
-"""AdamW's sum, split among summers that die at any moment, with passes that are lost or malformed.
+"""AdamW's sum, split among reducers that die at any moment, with passes that are lost or malformed.
 
-The state machine, the codec, the plan of the shares and the summers are the real ones. Machines and their objects are
+The state machine, the codec, the plan of the shares and the reducers are the real ones. Machines and their objects are
 simulated. Each schedule must give the commits of one process that has all messages.
 """
 
@@ -16,6 +16,8 @@ from functools import cache, partial
 import numpy as np
 import pytest
 
+from actors.membership.machine_record import Avoid
+from actors.membership.names import replica_guest, replica_name, replica_owner
 from actors.membership.rebalancing import Membership, NodesSeen, NodeView, rebalance
 from actors.protocol import messages as m
 from actors.protocol.attendance import Sites, follow_sites
@@ -23,17 +25,17 @@ from actors.protocol.opening import initial_state
 from actors.protocol.state import Settings
 from actors.protocol.state_machine import transition
 from actors.protocol.tolerance import Tolerance
-from actors.transport import reducer_shares as summer_shares
-from actors.transport.reducer import Summer
-from actors.transport.reducer_shares import most_summers, summing_machines
+from actors.transport import reducer_shares as reducer_shares
+from actors.transport.reducer import Reducer
+from actors.transport.reducer_shares import most_reducers, summing_machines
 from actors.transport.split_sum import SplitSum
 from zoray.step.codecs import columns
-from zoray.step.codecs.jobs import MeanBlocks, OneSummer
+from zoray.step.codecs.jobs import MeanBlocks, OneReducer
 from zoray.step.codecs.slices import Cut
 from zoray.step.optimizers.adamw import AdamW
 from zoray.step.pacing.pace import Pacing
 from zoray.step.recipe import plain_recipe
-from zoray.step.records import NOT_FINITE, EncodedGradient, PassResult, Step
+from zoray.step.records import NOT_FINITE, EncodedGradient, Kind, PassResult, Step
 from zoray.step.step import Committer
 
 BLOCKS = 150
@@ -45,8 +47,8 @@ CALM_AFTER = 300.0
 def small_messages_are_split(monkeypatch):
     monkeypatch.setattr(columns, "CHUNK", 16)
     monkeypatch.setattr(columns, "ThreadPoolExecutor", InThisThread)
-    monkeypatch.setattr(summer_shares, "_LEAST_SHARE", 1)
-    monkeypatch.setattr(summer_shares, "_LEAST_SLICE", 1)
+    monkeypatch.setattr(reducer_shares, "_LEAST_SHARE", 1)
+    monkeypatch.setattr(reducer_shares, "_LEAST_SLICE", 1)
 
 
 class InThisThread:
@@ -88,9 +90,9 @@ class Problem:
     check_share: float = 0.0
     delay: int = 0
 
-    def settings(self, summers=OneSummer):
+    def settings(self, reducers=OneReducer):
         recipe = plain_recipe(AdamW(self.bits), self.passes, 0).for_ledger({"sketches": [[BLOCKS, 128, 1.0]]})
-        codec = replace(recipe.codec, aggregation=self.aggregation).summed_by(summers)
+        codec = replace(recipe.codec, aggregation=self.aggregation).summed_by(reducers)
         committer = Committer(replace(recipe, codec=codec))
         # With a pace, the share of signal is in the commit.
         pacing = Pacing(recipe.plan, 100, later_sizes=((1, 2 * self.passes),))
@@ -100,16 +102,16 @@ class Problem:
             return settings
         sites = Sites(committer, {site: 1.0 + 1.5 * number for number, site in enumerate(self.sites)})
         return replace(
-            settings, committer=sites, sites=self.sites, owners={m.Kind.PASS: sites.owners}, attend=follow_sites
+            settings, committer=sites, sites=self.sites, owners={Kind.PASS: sites.owners}, attend=follow_sites
         )
 
 
 @dataclass(frozen=True)
 class Faults:
-    """Probabilities: of a summer's death and of its hanging in each call, and of the others for each pass."""
+    """Probabilities: of a reducer's death and of its hanging in each call, and of the others for each pass."""
 
-    summer_dies: float = 0.0
-    summer_hangs: float = 0.0
+    reducer_dies: float = 0.0
+    reducer_hangs: float = 0.0
     replica_dies: float = 0.0
     malformed: float = 0.0
 
@@ -121,11 +123,11 @@ class Place:
 
 
 class World:
-    """A coordinator, and machines with one replica each. It is the `SummerHosts`."""
+    """A coordinator, and machines with one replica each. It is the `ReducerHosts`."""
 
     own = "head"
 
-    def __init__(self, problem, machines, seed=0, faults=Faults(), guests=0, summers=True):
+    def __init__(self, problem, machines, seed=0, faults=Faults(), guests=0, reducers=True):
         self.problem = problem
         self.faults = faults
         self.rng = random.Random(seed)
@@ -137,12 +139,12 @@ class World:
         self.warnings = []
         self.liars = set()
         self.cut_off = set()
-        self.summers = {}
+        self.reducers = {}
         self.replicas = {}
         self._events = []
         self._numbers = itertools.count()
         self.sum = None
-        self.state = initial_state(problem.settings(self._make_sum if summers else OneSummer), 0, bytes(32))
+        self.state = initial_state(problem.settings(self._make_sum if reducers else OneReducer), 0, bytes(32))
         for number in range(machines):
             for site in problem.sites or [""]:
                 self.join(f"m{number}", site)
@@ -171,7 +173,7 @@ class World:
         return has_struck
 
     def join(self, machine, site="", guest=""):
-        name = m.replica_name(next(self._numbers), site, guest)
+        name = replica_name(next(self._numbers), site, guest)
         self.replicas[name] = machine
         self.later(self.rng.uniform(0, 0.1), lambda: self.feed(m.ReplicaReady(name, self.state.step, nodes=(machine,))))
 
@@ -180,17 +182,17 @@ class World:
         if (machine := self.replicas.pop(name, None)) is not None:
             self.later(self.rng.uniform(0, 3), lambda: self.feed(m.ReplicaLost(name, "killed")))
             machine = self.rng.choice([machine, f"{machine}+"])
-            self.later(2.0, lambda: self.join(machine, m.replica_owner(name), m.replica_guest(name)))
+            self.later(2.0, lambda: self.join(machine, replica_owner(name), replica_guest(name)))
 
     def feed(self, event):
         self.state, actions = transition(self.state, event, self.now)
         if self.sum is not None:
-            machines = Counter(machine for name, machine in self.replicas.items() if not m.replica_guest(name))
+            machines = Counter(machine for name, machine in self.replicas.items() if not replica_guest(name))
             self.sum.follow(machines, len(self.state.settings.committer.passes))
         for action in actions:
             match action:
                 case m.Assign(name, items, _, extent):
-                    cut = None if m.replica_guest(name) or self.sum is None else self.sum.cut
+                    cut = None if replica_guest(name) or self.sum is None else self.sum.cut
                     for item in items:
                         self.later(self.rng.uniform(1, 3), partial(self._reply, name, item, cut, extent))
                 case m.Compute():
@@ -219,7 +221,7 @@ class World:
     def _reply(self, name, item, cut, extent):
         if name not in self.replicas:
             return
-        if item.kind is not m.Kind.PASS:
+        if item.kind is not Kind.PASS:
             self.feed(m.Reply(name, item, m.DigestValue(item.step)))
             return
         result = message(item.step, item.part, self.problem.bits)
@@ -238,13 +240,13 @@ class World:
     # What `SplitSum` calls.
 
     def start(self, machine):
-        assert machine not in self.summers
-        self.happened["summers"] += 1
-        summer = Summer(lambda wanted, seconds: self.fetch(wanted, seconds, machine))
-        self.summers[machine] = (summer, self.now + self.rng.uniform(0, 4) * bool(self.updates))
+        assert machine not in self.reducers
+        self.happened["reducers"] += 1
+        reducer = Reducer(lambda wanted, seconds: self.fetch(wanted, seconds, machine))
+        self.reducers[machine] = (reducer, self.now + self.rng.uniform(0, 4) * bool(self.updates))
 
     def has_started(self, machine):
-        return self.summers[machine][1] <= self.now
+        return self.reducers[machine][1] <= self.now
 
     def avoid_links(self):
         self.happened["rests"] += 1
@@ -253,16 +255,16 @@ class World:
         return not self.cut_off
 
     def end(self, machine):
-        del self.summers[machine]
+        del self.reducers[machine]
 
     def call(self, order, shares, seconds):
-        self.happened[f"{type(order.job).__name__} by summers"] += 1
-        self.happened["most summers"] = max(self.happened["most summers"], len(shares))
-        replies = {machine: self.summers[machine][0].run(order, blocks) for machine, blocks in shares.items()}
+        self.happened[f"{type(order.job).__name__} by reducers"] += 1
+        self.happened["most reducers"] = max(self.happened["most reducers"], len(shares))
+        replies = {machine: self.reducers[machine][0].run(order, blocks) for machine, blocks in shares.items()}
         for machine in shares:
-            if self.strikes("summer_dies"):
+            if self.strikes("reducer_dies"):
                 replies[machine] = self.rng.choice([RuntimeError("its process has died"), "nonsense"])
-            elif self.strikes("summer_hangs"):
+            elif self.strikes("reducer_hangs"):
                 replies[machine] = TimeoutError("no reply")
         self.now += seconds * any(isinstance(reply, TimeoutError) for reply in replies.values())
         return replies
@@ -284,7 +286,7 @@ class World:
 
 @cache
 def alone(problem, steps=STEPS):
-    return World(replace(problem, check_share=0.0), 1, summers=False).run(steps)
+    return World(replace(problem, check_share=0.0), 1, reducers=False).run(steps)
 
 
 PROBLEMS = [
@@ -299,11 +301,11 @@ PROBLEMS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS)
-def test_the_commit_and_the_share_of_signal_are_the_same_for_any_number_of_summers(problem):
+def test_the_commit_and_the_share_of_signal_are_the_same_for_any_number_of_reducers(problem):
     for machines in (2, 7):
         world = World(problem, machines, machines)
         assert world.run(2) == alone(problem, 2)
-        assert world.happened["most summers"] == machines and world.updates[1].commit.pace.samples
+        assert world.happened["most reducers"] == machines and world.updates[1].commit.pace.samples
         assert not world.fetched["head"] and not world.warnings and not world.sum.warnings
 
 
@@ -321,13 +323,13 @@ def play(seed):
 
 
 @pytest.mark.slow
-def test_summers_and_replicas_die_at_any_moment_and_no_commit_changes():
+def test_reducers_and_replicas_die_at_any_moment_and_no_commit_changes():
     happened = sum(map(play, range(25)), Counter())
-    faults = ["summer_dies", "summer_hangs", "lost", "released", "held by the coordinator", "coordinator"]
-    assert all(happened[what] for what in [*faults, "Add by summers", "Compare by summers"]), happened
+    faults = ["reducer_dies", "reducer_hangs", "lost", "released", "held by the coordinator", "coordinator"]
+    assert all(happened[what] for what in [*faults, "Add by reducers", "Compare by reducers"]), happened
 
 
-def test_each_summer_fetches_its_share_of_each_pass_once():
+def test_each_reducer_fetches_its_share_of_each_pass_once():
     world = World(Problem(), 5)
     world.run(2)
     world.fetched.clear()
@@ -337,13 +339,13 @@ def test_each_summer_fetches_its_share_of_each_pass_once():
     assert max(world.fetched.values()) == with_gradient * 32 * 33
 
 
-def test_summers_compare_two_results_and_find_a_liar():
+def test_reducers_compare_two_results_and_find_a_liar():
     world = World(Problem(check_share=1.0), 4)
     world.liars = {"m2"}
     (liar,) = (name for name, machine in world.replicas.items() if machine == "m2")
     world.kill = world.replicas.pop
     assert world.run(1) == alone(Problem(), 1)
-    assert world.released == [liar] and world.happened["Compare by summers"] and not world.fetched["head"]
+    assert world.released == [liar] and world.happened["Compare by reducers"] and not world.fetched["head"]
 
 
 @pytest.mark.slow
@@ -351,24 +353,24 @@ def test_the_coordinator_sums_for_a_while_if_machines_cannot_reach_each_other():
     world = World(Problem(), 3)
     world.cut_off = {"m0", "m1", "m2"}
     assert world.run(2) == alone(Problem(), 2)
-    assert any("coordinator sums" in text for text in world.sum.warnings) and not world.summers
+    assert any("coordinator sums" in text for text in world.sum.warnings) and not world.reducers
     lost = world.happened["lost"]
     world.now += 3600
     assert world.run(3) == alone(Problem(), 3) and world.happened["lost"] == lost and not world.sum.cut
     world.cut_off = set()
-    assert world.run() == alone(Problem()) and len(world.summers) == 3 and world.happened["rests"] == 1
+    assert world.run() == alone(Problem()) and len(world.reducers) == 3 and world.happened["rests"] == 1
 
 
-def test_a_machine_whose_summers_keep_failing_is_left_out():
+def test_a_machine_whose_reducers_keep_failing_is_left_out():
     world = World(Problem(), 3)
     call = world.call
     world.call = lambda order, shares, seconds: {**call(order, shares, seconds), "m1": RuntimeError("it has died")}
     assert world.run() == alone(Problem())
-    assert len(world.sum.warnings) == 2 and set(world.summers) == {"m0", "m2"}
+    assert len(world.sum.warnings) == 2 and set(world.reducers) == {"m0", "m2"}
 
 
 def with_wrong_sums(problem, machines, field):
-    """Return a world in which the summers of some machines flip the lowest bits of a field of their sums."""
+    """Return a world in which the reducers of some machines flip the lowest bits of a field of their sums."""
     world = World(problem, 3)
     call = world.call
 
@@ -384,18 +386,18 @@ def with_wrong_sums(problem, machines, field):
 
 
 @pytest.mark.parametrize(("problem", "field"), list(zip(PROBLEMS, 2 * ["packed", "scales", "squares"], strict=True)))
-def test_a_wrong_sum_reaches_no_commit_and_only_its_summer_is_blamed(problem, field):
+def test_a_wrong_sum_reaches_no_commit_and_only_its_reducer_is_blamed(problem, field):
     world = with_wrong_sums(problem, {"m1"}, field)
     assert world.run(1) == alone(problem, 1)
     assert world.sum.warnings and all("m1" in text for text in world.sum.warnings) and not world.released
 
 
-def test_the_coordinator_sums_if_all_summers_are_wrong():
+def test_the_coordinator_sums_if_all_reducers_are_wrong():
     world = with_wrong_sums(Problem(), {"m0", "m1", "m2"}, "packed")
     assert world.run(2) == alone(Problem(), 2) and world.fetched["head"]
 
 
-def test_slices_that_were_cut_for_other_summers_give_the_same_commit():
+def test_slices_that_were_cut_for_other_reducers_give_the_same_commit():
     world = World(Problem(), 3)
     world.feed(m.Tick())
     results = [message(0, part) for part in range(8)]
@@ -407,7 +409,7 @@ def test_slices_that_were_cut_for_other_summers_give_the_same_commit():
         results[part] = replace(results[part], sketches=handle)
     update = world.state.settings.committer.commit(Step(0, 0.01), results)
     assert (update.commit, update.signal_share) == (expected.commit, expected.signal_share)
-    assert world.happened["Mean by summers"] == 1
+    assert world.happened["Mean by reducers"] == 1
 
 
 @pytest.mark.parametrize("change", [{"square": -1.0}, {"square": float("nan")}, {"scales": b""}, {"slopes": b"short"}])
@@ -419,13 +421,13 @@ def test_a_malformed_summary_stands_for_no_message(change):
 def test_small_steps_and_a_single_machine_cost_no_process(monkeypatch):
     world = World(Problem(), 1)
     world.own = "m0"
-    assert world.run(1) == alone(Problem(), 1) and not world.happened["summers"]
+    assert world.run(1) == alone(Problem(), 1) and not world.happened["reducers"]
     monkeypatch.undo()
-    assert [most_summers(64_000, 256), most_summers(630_000, 2), most_summers(630_000, 8)] == [0, 0, 9]
-    assert most_summers(10_800_000, 64) == 64
+    assert [most_reducers(64_000, 256), most_reducers(630_000, 2), most_reducers(630_000, 8)] == [0, 0, 9]
+    assert most_reducers(10_800_000, 64) == 64
 
 
-def test_no_machine_of_a_site_and_none_that_is_avoided_has_a_summer():
+def test_no_machine_of_a_site_and_none_that_is_avoided_has_a_reducer():
     views = (
         NodeView("head", 0),
         NodeView("spare", 1),
@@ -436,7 +438,7 @@ def test_no_machine_of_a_site_and_none_that_is_avoided_has_a_summer():
     assert len(with_sites.replicas) == 4 and summing_machines(with_sites) == {"head": 1, "spare": 1}
     plain, _ = rebalance(Membership(5), NodesSeen(views, 0.0), 0.0)
     assert summing_machines(plain) == {"spare": 1, "north": 2, "south": 2}
-    assert "south" not in summing_machines(rebalance(plain, m.Avoid(("south",)), 1.0)[0])
+    assert "south" not in summing_machines(rebalance(plain, Avoid(("south",)), 1.0)[0])
 
 
 class Leaving(World):
@@ -447,7 +449,7 @@ class Leaving(World):
         self.leavers = list(self.replicas)[:leavers]
 
     def _reply(self, name, item, cut, extent):
-        if name in self.leavers and item.kind is m.Kind.PASS and cut is not None:
+        if name in self.leavers and item.kind is Kind.PASS and cut is not None:
             self.feed(m.RemoveReplica(name))
         super()._reply(name, item, cut, extent)
 

@@ -20,6 +20,7 @@ from tests.support.simulation.model import Problem
 from tests.support.simulation.scenarios import SIX_STEPS, schedules
 from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
+from zoray.step.records import Kind
 
 
 def present(machines):
@@ -41,7 +42,7 @@ def test_no_step_waits_for_the_digest_or_the_check_of_a_suspect(doing):
     def strike(process, action):
         if isinstance(action, m.Assign) and not struck:
             is_due = {
-                "digest": action.items[0].kind is m.Kind.DIGEST,
+                "digest": action.items[0].kind is Kind.DIGEST,
                 "check": action.replica in process.state.repeating,
             }
             if is_due[doing]:

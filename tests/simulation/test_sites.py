@@ -8,13 +8,14 @@ import random
 import pytest
 
 from actors.coordinator.settings import protocol_settings
+from actors.membership.names import replica_owner
 from actors.protocol import messages as m
 from actors.protocol.attendance import attendance, awaited_sites
 from actors.protocol.opening import initial_state
 from actors.protocol.state_machine import transition
 from zoray.ledger.evaluation import Evaluation
 from zoray.schema import RunConfig
-from zoray.step.records import PassResult, Step
+from zoray.step.records import Kind, PassResult, Step
 
 SITES = ["a", "b", "c"]
 STEPS = 6
@@ -59,15 +60,15 @@ class World:
                 self.pending.append((self.now + 120, m.ReplicaLost(action.replica, "it was stuck")))
             elif isinstance(action, m.Assign):
                 (item,) = action.items
-                due = self.now + self.rng.uniform(0.4, 1) * self.seconds[m.replica_owner(action.replica)]
+                due = self.now + self.rng.uniform(0.4, 1) * self.seconds[replica_owner(action.replica)]
                 self.pending.append((due, m.Reply(action.replica, item, self.payload(action.replica, item))))
 
     def payload(self, replica: str, item: m.Item) -> m.Payload:
-        if item.kind is m.Kind.PASS:
-            assert m.replica_owner(replica) == SITES[item.part // 2]
+        if item.kind is Kind.PASS:
+            assert replica_owner(replica) == SITES[item.part // 2]
             return result_of(item.step, item.part, -1 if replica in self.liars else 1)
-        if item.kind is m.Kind.EVAL:
-            assert m.replica_owner(replica) == SITES[item.part]
+        if item.kind is Kind.EVAL:
+            assert replica_owner(replica) == SITES[item.part]
             return Evaluation(1.0, 1.0, 10**item.part, 0)
         return m.DigestValue(item.step)
 

@@ -8,6 +8,7 @@ from actors.protocol import messages as m
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder
 from zoray.schema import RunConfig
+from zoray.step.records import Kind
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3}
 KEYS |= {"method": "curvature", "directions": 1}
@@ -18,7 +19,7 @@ def start_with_one_replica(coordinator, ledger):
 
     def assign(replica, items, commits, extent):
         (item,) = items
-        payload = m.PassResult((1,), 1.0, 1.0) if item.kind is m.Kind.PASS else m.DigestValue(7)
+        payload = m.PassResult((1,), 1.0, 1.0) if item.kind is Kind.PASS else m.DigestValue(7)
         coordinator.events.put_nowait(m.Reply(replica, item, payload))
 
     coordinator.term = coordinator.lock.acquire().term

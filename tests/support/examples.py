@@ -29,7 +29,7 @@ def examples() -> dict[str, doctest.DocTest]:
         source = path.read_text("utf-8")
         if ">>> " not in source:
             continue
-        module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+        module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
         for name, node in _definitions(ast.parse(source), ""):
             docstring = ast.get_docstring(node, clean=False) or ""
             if ">>> " in docstring:

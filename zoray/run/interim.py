@@ -1,4 +1,4 @@
-"""The evaluations along the way of a run without `eval_steps`, called *glances*. Any of them may be the best step."""
+"""The *interim evaluations* of a run without `eval_steps`. Any of them may find the best step."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ _MOST = 9
 """With the evaluation at the end, that makes one after each tenth of the run."""
 
 _SHARE = 0.1
-"""Most tokens of all glances, as a share of the tokens that the run trains on."""
+"""Most tokens of all interim evaluations, as a share of the tokens that the run trains on."""
 
 
-def has_glances(config: RunConfig) -> bool:
-    """Return whether a run may glance. The user's code and a judge may cost money, and hidden data tell no lengths."""
+def has_interim_evaluations(config: RunConfig) -> bool:
+    """Return whether a run may have them. Users' code and judges may cost money, and hidden data tell no lengths."""
     calls_code = any(name != config.optimizer for name in config.functions)
     return config.eval_steps is None and not (calls_code or config.hides_data)
 
 
-def glance_steps(config: RunConfig, tokens_per_example: float, eval_tokens: float) -> int | None:
-    """Return the steps between a run's glances, or None if it has none. An evaluation reads `eval_tokens`."""
-    if not (eval_tokens > 0 and has_glances(config)):
+def interim_steps(config: RunConfig, tokens_per_example: float, eval_tokens: float) -> int | None:
+    """Return the steps between interim evaluations, or None if there are none. Each reads `eval_tokens`."""
+    if not (eval_tokens > 0 and has_interim_evaluations(config)):
         return None
     planned = config.max_steps * config.plan.examples * tokens_per_example
     count = math.floor(min(_MOST, _SHARE * planned / eval_tokens))

@@ -123,8 +123,8 @@ class Held(NamedTuple):
 class SplitSketches(EncodedGradient):
     """The coordinator's placeholder for an encoded gradient whose bytes it never fetches (`codecs.slices`).
 
-    Only the *summers* read these bytes: processes that each add one slice of all passes, as in a reduce-scatter. So the
-    attributes `scales` and `slopes` are not set.
+    Only the *reducers* read these bytes: processes that each add one slice of all passes, as in a reduce-scatter. So
+    the attributes `scales` and `slopes` are not set.
 
     Attributes:
         held_sizes: The lengths that `scales` and `slopes` would have.

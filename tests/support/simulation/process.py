@@ -18,6 +18,7 @@ from tests.support.simulation.disk import FOLDER, PowerCutError
 from tests.support.simulation.identity import run_config
 from tests.support.simulation.store import MemoryStore, MemoryTerm
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
+from zoray.step.records import Kind
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation
@@ -230,12 +231,12 @@ class WatchedCoordinator(Coordinator):
         world = self.process.world
         replica = world.named[name]
         width = len(replica.nodes)
-        first = m.Item(m.Kind.PASS, items[0].step)
+        first = m.Item(Kind.PASS, items[0].step)
         alone = world.problem.method.estimator == "two_sided_with_curvature" and first in items
-        together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
+        together = {item.kind for item in items} in ({Kind.PASS}, {Kind.EVAL}) and not alone
         if len({item.step for item in items}) > 1:
             world.fail(f"{name} gets items of several steps: {items}")
-        if items[0].kind is m.Kind.PASS:
+        if items[0].kind is Kind.PASS:
             together &= len({len(self.state.settings_of(item).committer.passes[item.part]) for item in items}) == 1
         if replica.guest:  # it runs them round by round
             together |= width == 1 and len({item.kind for item in items}) == 1

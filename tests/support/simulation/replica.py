@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from actors.cluster.server import _WITHOUT_COLLECTIVES, ReplicaServer
+from actors.membership.names import replica_guest
 from actors.protocol import messages as m
 from actors.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from actors.transport import records
@@ -24,7 +25,7 @@ from tests.support.simulation.model import START, apply, digest
 from zoray.errors import ResourceError
 from zoray.ledger.commits import Commit
 from zoray.step.pacing.pace import Extent
-from zoray.step.records import NO_SLOPE
+from zoray.step.records import NO_SLOPE, Kind
 
 if TYPE_CHECKING:
     from tests.support.simulation.simulator import Simulation
@@ -184,7 +185,7 @@ class Replica:
     def __init__(self, world: Simulation, name: str, machines: Sequence[Machine]) -> None:
         self.world = world
         self.name = name
-        self.guest = m.replica_guest(name)
+        self.guest = replica_guest(name)
         self.nodes = tuple(machine.name for machine in machines)
         self.shards = [Shard(self, machine) for machine in machines]
         for machine in set(machines) if world.faults.gpus and not self.guest else ():
@@ -195,7 +196,7 @@ class Replica:
         self.speed = world.speeds.get(self.guest or name) or world.rng.choice(world.faults.speeds)
         self.stages = len(machines) if world.faults.memory == "pipeline" and not self.guest else 1
         sweeps = (len(machines) == 2 or self.stages > 1) and not world.faults.backprops
-        self.swept = (m.Kind.PASS, m.Kind.EVAL) if sweeps else ()
+        self.swept = (Kind.PASS, Kind.EVAL) if sweeps else ()
         self.dead = False
         self.is_busy = False
         self.is_hung = False
@@ -327,14 +328,14 @@ class Replica:
         world.progress.longest_item = max(world.progress.longest_item, seconds)
         return seconds * self._in_turn(items[0].kind, len(items))
 
-    def _in_turn(self, kind: m.Kind, count: int) -> float:
+    def _in_turn(self, kind: Kind, count: int) -> float:
         """Return how long a process takes for a number of items, in times of one. A pipeline overlaps a sweep's."""
         return (count + self.stages - 1) / self.stages if kind in self.swept else count
 
     def seconds_for(self, passes: int) -> float:
         """Return the mean time that it needs for a number of passes, on healthy machines."""
         rounds = math.ceil(passes * self.stages / len(self.shards))
-        return self.world.item_seconds(m.Item(m.Kind.PASS, 0)) * self.speed * self._in_turn(m.Kind.PASS, rounds)
+        return self.world.item_seconds(m.Item(Kind.PASS, 0)) * self.speed * self._in_turn(Kind.PASS, rounds)
 
     def _end_as_orphan(self) -> None:
         world = self.world
@@ -356,9 +357,9 @@ class Replica:
         if world.strikes(world.faults.item_fails, "items that fail", self.name):
             world.failed_on.add(self.nodes)
             return m.Failed(self.name, item, "RuntimeError: it broke")
-        if item.kind is m.Kind.PASS:
+        if item.kind is Kind.PASS:
             return self._run_pass(self.recent[needed], item, extent)
-        if item.kind is m.Kind.SNAPSHOT:
+        if item.kind is Kind.SNAPSHOT:
             if any(world.now < shard.machine.full_until for shard in self.shards):
                 world.symptom("snapshots without room")
                 return m.Failed(self.name, item, "OSError: [Errno 28] No space left on device")

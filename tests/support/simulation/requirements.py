@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+from actors.membership.names import replica_owner
 from actors.membership.roster import machine_of
 from actors.protocol import messages as m
 from actors.protocol.state import State
@@ -16,6 +17,7 @@ from actors.transport.base import Link
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
 from zoray.step.pacing.pace import Extent
+from zoray.step.records import Kind
 
 if TYPE_CHECKING:
     from tests.support.simulation.replica import Replica
@@ -100,7 +102,7 @@ class RightResult:
         witnesses = [
             other
             for other in self._at_last_commit
-            if m.replica_owner(other.name) == m.replica_owner(replica.name)
+            if replica_owner(other.name) == replica_owner(replica.name)
             and set(other.nodes).isdisjoint(replica.nodes)
             and not other.spoiled
         ]
@@ -199,7 +201,7 @@ class Work:
         self._open: Counter[tuple[Link, m.Item, Extent | None]] = Counter()
 
     def computes(self, items: set[m.Item]) -> None:
-        self.computed += sum(item.kind is m.Kind.PASS for item in items)
+        self.computed += sum(item.kind is Kind.PASS for item in items)
 
     def counting_trials(self, give_trials: Callable[..., None]) -> Callable[..., None]:
         def count(*arguments) -> None:
@@ -213,7 +215,7 @@ class Work:
     @contextmanager
     def request(self, link: Link, items: Sequence[m.Item], extent: Extent | None) -> Iterator[None]:
         """Time a request from the coordinator's side."""
-        passes = [(link, item, extent) for item in items if item.kind is m.Kind.PASS]
+        passes = [(link, item, extent) for item in items if item.kind is Kind.PASS]
         is_resent = any(self._open[key] for key in passes)
         state = link.process.state
         if is_resent and link.name not in state.repeating:

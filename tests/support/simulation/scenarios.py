@@ -15,6 +15,7 @@ from tests.support.simulation.growth import GrowingSimulation, growing, with_any
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.simulator import Simulation, with_guests
 from tests.support.simulation.trace import DEFAULT_CHECK_SHARE
+from zoray.step.records import Kind
 
 UNLIKE_SPEEDS = (1.0, 1.0, 1.4, 2.7, 8.0)
 
@@ -46,7 +47,7 @@ def steady(passes, steps, faults, pass_seconds=lambda step: 1.0, **more):
     world = Simulation(1, Problem(settings(passes, steps, **more)), replace(faults, speeds=(1.0,), longest_start=5.0))
     world.spread = 0.0
     world.tick = 0.5
-    world.item_seconds = lambda item: 0.01 if item.kind is m.Kind.DIGEST else pass_seconds(item.step)
+    world.item_seconds = lambda item: 0.01 if item.kind is Kind.DIGEST else pass_seconds(item.step)
     return world
 
 

@@ -29,6 +29,7 @@ from tests.support.simulation.requirements import InvariantError, Progress, Righ
 from tests.support.simulation.seams import simulated
 from zoray.ledger.commits import Commit
 from zoray.run.folder import table_name
+from zoray.step.records import Kind
 
 PASS_SECONDS = 10.0
 LATEST_END = 300_000.0
@@ -203,7 +204,7 @@ class Simulation(Clock):
         """Do nothing: what is expected does not depend on the commits."""
 
     def item_seconds(self, item: m.Item) -> float:
-        return self.pass_seconds * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
+        return self.pass_seconds * (0.01 if item.kind is Kind.DIGEST else 1.0)
 
     def is_long(self, item: m.Item) -> bool:
         """Return whether a pass fits only on large machines."""

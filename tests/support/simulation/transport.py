@@ -36,7 +36,7 @@ class SimulatedTransport(RayTransport):
             process.held[node] = held
             process.world.happened["GPUs held"] += 1
 
-    def summer_hosts(self, config):
+    def reducer_hosts(self, config):
         return None
 
     def explain(self, error, who, host="its machine"):

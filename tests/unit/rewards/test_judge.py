@@ -1,10 +1,10 @@
 """A judge: advantages from comparisons, with both estimators, and the judge that asks a server."""
 
 import asyncio
+import io
 import itertools
 import math
 import os
-import pickle
 import threading
 import time
 from contextlib import nullcontext
@@ -34,6 +34,7 @@ from zoray.step.engines.vllm_prober import VllmProber
 from zoray.step.loading.load import load_model
 from zoray.step.rollouts.groups import with_samples
 from zoray.user_code.calls import call_all, describe
+from zoray.user_code.moved import Unpickler
 
 LORA = {"lora": {"r": 1, "target_modules": "all-linear"}}
 
@@ -305,7 +306,7 @@ def test_prose_gets_one_more_question(monkeypatch):
 
 
 def test_the_judge_that_a_stored_run_has_pickled_loads():
-    assert pickle.loads(b"czoray._llm_judge\nllm_judge\n.") is llm_judge
+    assert Unpickler(io.BytesIO(b"czoray._llm_judge\nllm_judge\n.")).load() is llm_judge
 
 
 def test_a_busy_server_is_asked_again_and_the_key_stays_secret(monkeypatch):

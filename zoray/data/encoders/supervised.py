@@ -28,7 +28,7 @@ from zoray.system.files import File
 if TYPE_CHECKING:
     from transformers import BatchEncoding, PreTrainedTokenizerBase
 
-_GLANCE = 32
+_FIRST_CHARACTERS = 32
 """Number of characters at a prompt's start that show that a completion does not repeat it."""
 
 
@@ -108,7 +108,11 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Return a prompt and its completion. An encoder-decoder's target may well repeat its source."""
         if self.seq2seq or not (isinstance(cell, str) or is_chat(cell)):
             return Exchange(prompt, [cell])
-        if type(prompt) is str and type(cell) is str and not all(map(cell.__contains__, prompt[:_GLANCE].split())):
+        if (
+            type(prompt) is str
+            and type(cell) is str
+            and not all(map(cell.__contains__, prompt[:_FIRST_CHARACTERS].split()))
+        ):
             return Exchange(prompt, [cell])  # most completions lack one of the prompt's first words
         return with_one_prompt(prompt, [cell], not self.task.chat, place)
 

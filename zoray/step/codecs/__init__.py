@@ -6,7 +6,7 @@
 | `sketches.SketchCodec` | a small sketch of each matrix's gradient, in bytes | Muon |
 | `scalars.ScalarCodec` | one byte for each direction | SPSA |
 
-`rounding` is the format of AdamW's slopes. Summers run `jobs` on their `slices` of the messages: they read them with
+`rounding` is the format of AdamW's slopes. Reducers run `jobs` on their `slices` of the messages: they read them with
 `columns`, and add them up in `running_sum`. `signal` measures the gradient's noise from a step's passes.
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.

@@ -104,11 +104,11 @@ class Codec(ABC, Generic[_Measured, Combined]):
         `combine`. It skips calls while that thread is busy, and a later call may lack messages of an earlier one.
         """
 
-    def summed_by(self, summers: Callable[[Any], Any]) -> Self:
+    def summed_by(self, reducers: Callable[[Any], Any]) -> Self:
         """Return a copy of the codec that sums in several processes, or this codec if its sum cannot be split.
 
         Args:
-            summers: Function from the codec's `Columns` to the `Summers` that each add one slice of all passes.
+            reducers: Function from the codec's `Columns` to the `Reducers` that each add one slice of all passes.
         """
         return self
 

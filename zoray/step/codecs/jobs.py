@@ -1,6 +1,6 @@
-"""The arithmetic on a step's messages of AdamW, as jobs that each summer runs on its own blocks of all messages.
+"""The arithmetic on a step's messages of AdamW, as jobs that each reducer runs on its own blocks of all messages.
 
-Blocks are independent. So the joined values have the same bits for any number of summers, and one is the usual case.
+Blocks are independent. So the joined values have the same bits for any number of reducers, and one is the usual case.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ _CHUNKS_TOGETHER = 7
 
 
 class Job(Protocol[_Value_co]):
-    """What a summer does with its blocks of some messages."""
+    """What a reducer does with its blocks of some messages."""
 
     def run(self, running: RunningSum, messages: Sequence[EncodedGradient]) -> _Value_co:
-        """Return the value for these blocks. `running` is the summer's own, and has their format."""
+        """Return the value for these blocks. `running` is the reducer's own, and has their format."""
 
     def is_value(self, value: object, columns: Columns) -> bool:
         """Return whether a reply has the form of what `run` returns for blocks of this format."""
 
 
-class Summers(Protocol):
+class Reducers(Protocol):
     """Those that share the blocks of a run's messages. One thread at a time may use them."""
 
     def run(self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
-        """Return each summer's value, in the order of their blocks.
+        """Return each reducer's value, in the order of their blocks.
 
         Raises:
             PassesLost: The bytes of some messages cannot be had, or are malformed.
         """
 
 
-class OneSummer:
-    """The `Summers` of a run without a cluster: this process has all blocks."""
+class OneReducer:
+    """The `Reducers` of a run without a cluster: this process has all blocks."""
 
     def __init__(self, columns: Columns) -> None:
         self._running = RunningSum(columns)
@@ -76,7 +76,7 @@ class Add:
 
 
 class MeanBlocks(NamedTuple):
-    """A summer's blocks of a commit.
+    """A reducer's blocks of a commit.
 
     Attributes:
         squares: Squared norm of each block of the plain mean, before the rounding.

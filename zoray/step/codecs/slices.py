@@ -1,4 +1,4 @@
-"""A message of AdamW, cut by blocks into one slice for each summer. A slice has its blocks' scales, then their slopes.
+"""A message of AdamW, cut by blocks into one slice for each reducer. A slice has its blocks' scales, then their slopes.
 
 Two figures of the share of signal need the whole message, so they are taken before it is cut: its `Summary`.
 """
@@ -69,7 +69,7 @@ def sampled(step: int, sketches: EncodedGradient) -> EncodedGradient:
 
 
 def covering(borders: Sequence[int], blocks: range) -> range:
-    """Return the numbers of the slices that have some of these blocks. A message may be cut for other summers."""
+    """Return the numbers of the slices that have some of these blocks. A message may be cut for other reducers."""
     return range(bisect_right(borders, blocks.start) - 1, bisect_left(borders, blocks.stop))
 
 

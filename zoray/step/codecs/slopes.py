@@ -22,7 +22,7 @@ from zoray.spsa.methods.base import mean
 from zoray.step.codecs import base
 from zoray.step.codecs.base import GradientCodec, Shapes, Weighted
 from zoray.step.codecs.columns import Columns, in_threads
-from zoray.step.codecs.jobs import FEW_PASSES, Add, Compare, Mean, OneSummer, Summers
+from zoray.step.codecs.jobs import FEW_PASSES, Add, Compare, Mean, OneReducer, Reducers
 from zoray.step.codecs.rounding import GRIDS, LARGEST, Rounding, rotations
 from zoray.step.codecs.signal import Squares, ordered_sum
 from zoray.step.codecs.slices import sampled
@@ -58,12 +58,12 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
     Attributes:
         bits: Bits of a slope: 1, 2, 4 or 8.
         seed: Seed of the rotations.
-        summers: The processes that each sum and compare one slice of the messages. Default: this process alone.
+        reducers: The processes that each sum and compare one slice of the messages. Default: this process alone.
     """
 
     bits: int
     seed: int
-    summers: Summers | None = None
+    reducers: Reducers | None = None
 
     def plan(self, replica: Replica, unreached: Collection[str]) -> Shapes:
         """Ask for the whole gradient of each parameter."""
@@ -95,8 +95,8 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """Return whether the mean is a plain one. A robust mean needs all passes."""
         return self.aggregation == "mean"
 
-    def summed_by(self, summers: Callable[[Columns], Summers]) -> Self:
-        return replace(self, summers=summers(self._columns))
+    def summed_by(self, reducers: Callable[[Columns], Reducers]) -> Self:
+        return replace(self, reducers=reducers(self._columns))
 
     def add_early(self, results: Sequence[PassResult], shares: Sequence[float] = ()) -> None:
         passes = base.with_gradient(base.usable_passes(results, shares))
@@ -104,7 +104,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         awaited = sum(result is AWAITED for result in results)
         self._squared_norms(messages)
         if len(messages) + awaited > FEW_PASSES:
-            self._summers.run(Add([weighted.targets for weighted in passes], awaited), messages)
+            self._reducers.run(Add([weighted.targets for weighted in passes], awaited), messages)
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[MeanSlopes, int]:
         """Average the passes' slopes, then rotate and quantize the result for the commit.
@@ -113,7 +113,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """
         messages = [weighted.sketches for weighted in passes]
         job = Mean([weighted.targets for weighted in passes], scale, self.aggregation, self.seed, step)
-        scales, packed, squares, distances = zip(*self._summers.run(job, messages), strict=True)
+        scales, packed, squares, distances = zip(*self._reducers.run(job, messages), strict=True)
         outliers = base.count_outliers(np.concatenate(distances).sum(0, dtype=np.float64)) if job.is_robust else 0
         of_mean = ordered_sum(np.concatenate(squares)) / scale / scale if scale else math.nan
         of_passes = self._squared_norms(messages)
@@ -138,7 +138,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         return Columns(self.bits, len(sketches.scales)).slopes(sketches, slice(None)).T.astype(np.float64).reshape(-1)
 
     def distance(self, one: EncodedGradient, other: EncodedGradient) -> float:
-        squares = np.sum(self._summers.run(Compare(), [one, other]), axis=0)
+        squares = np.sum(self._reducers.run(Compare(), [one, other]), axis=0)
         return base.relative_distance(*map(math.sqrt, squares))
 
     def per_target(self, sketches: EncodedGradient) -> npt.NDArray[np.float64]:
@@ -176,8 +176,8 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         return {}
 
     @cached_property
-    def _summers(self) -> Summers:
-        return self.summers or OneSummer(self._columns)
+    def _reducers(self) -> Reducers:
+        return self.reducers or OneReducer(self._columns)
 
     @cached_property
     def _columns(self) -> Columns:

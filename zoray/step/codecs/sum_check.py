@@ -1,4 +1,4 @@
-"""The check of summers: the coordinator has the sampled blocks of every pass, and takes their mean itself.
+"""The check of reducers: the coordinator has the sampled blocks of every pass, and takes their mean itself.
 
 Blocks are independent, and their mean has the same bits on any machine. So the comparison needs no tolerance.
 """
@@ -26,7 +26,7 @@ class SumCheck:
         self._expected = job.run(running, [sampled(job.step, message) for message in messages])
 
     def accepts(self, value: MeanBlocks, blocks: range) -> bool:
-        """Return whether a summer's well-formed value for some blocks is right in those that are sampled."""
+        """Return whether a reducer's well-formed value for some blocks is right in those that are sampled."""
         places = np.flatnonzero((blocks.start <= self._numbers) & (self._numbers < blocks.stop))
         return _bytes_at(value, self._numbers[places] - blocks.start) == _bytes_at(self._expected, places)
 

@@ -56,7 +56,7 @@ def test_a_large_commit_is_stored_once_whatever_each_replica_lacks(stored):
     assert commits.references(record(6, blocks=10), 1) == commits.references(b"", 1) == []
 
 
-def test_the_coordinator_gets_the_figures_of_a_pass_and_a_summer_its_blocks(stored):
+def test_the_coordinator_gets_the_figures_of_a_pass_and_a_reducer_its_blocks(stored):
     (result,) = messages(1)
     result = replace(result, statistics=(1.0, 2.0), spread=0.5)
     data, held = objects.split_reply([ITEM], encode_reply(Reply("", ITEM, result)), CUT)
@@ -88,7 +88,7 @@ def test_each_pass_of_a_pipelines_sweep_leaves_its_gradient_behind(stored):
     assert len(data) < 200 and own.scales == last.sketches.scales[4:9]
 
 
-def test_a_summer_tells_lost_slices_from_malformed_ones(stored):
+def test_a_reducer_tells_lost_slices_from_malformed_ones(stored):
     dead = ray.exceptions.RayError()
     never_arrives = None
     places = [objects.hold([b"a", last]) for last in (b"b", dead, never_arrives)]

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from actors.coordinator.settings import protocol_settings
+from actors.membership.machine_record import Avoid
 from actors.protocol import checks
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
@@ -20,7 +21,7 @@ from zoray.schema import RunConfig
 from zoray.step.codecs.sketches import add_sketches, aggregate
 from zoray.step.optimizers.muon import Muon
 from zoray.step.recipe import plain_recipe
-from zoray.step.records import NO_SLOPE, EncodedGradient
+from zoray.step.records import NO_SLOPE, EncodedGradient, Kind
 
 HONEST = m.PassResult((100,), 0.1, 2.0)
 
@@ -39,7 +40,7 @@ def play(machines, steps, share, liars=(), secret="secret"):
             elif isinstance(action, m.Assign):
                 (item,) = action.items
                 result = replace(HONEST, slopes=(-100,)) if action.replica in liars else HONEST
-                events.append(m.Reply(action.replica, item, result if item.kind is m.Kind.PASS else m.DigestValue(1)))
+                events.append(m.Reply(action.replica, item, result if item.kind is Kind.PASS else m.DigestValue(1)))
     return state, done
 
 
@@ -55,7 +56,7 @@ def play_alike(platforms, result_of):
         events += [m.CommitDurable(action.commit.step) for action in of(m.AppendCommit, actions)]
         for action in of(m.Assign, actions):
             (item,) = action.items
-            result = result_of(int(action.replica)) if item.kind is m.Kind.PASS else m.DigestValue(1)
+            result = result_of(int(action.replica)) if item.kind is Kind.PASS else m.DigestValue(1)
             events.append(decode_reply(action.replica, item, encode_reply(m.Reply(action.replica, item, result))))
     return [int(action.replica) for action in of(m.Release, done) if action.fault], of(m.Warn, done)
 
@@ -98,7 +99,7 @@ def test_a_replica_that_is_right_in_one_vote_and_wrong_in_another_loses_all_its_
     for name in "abc":
         state, _ = transition(state, m.ReplicaReady(name, 5, nodes=(name,), proven=True), 0.0)
     state.unchecked = {name: Unchecked(2, (name,)) for name in "abc"}
-    own, other = m.Item(m.Kind.PASS, 5, 0), m.Item(m.Kind.PASS, 5, 1)
+    own, other = m.Item(Kind.PASS, 5, 0), m.Item(Kind.PASS, 5, 1)
     state.results = {own: Result("a", HONEST), other: Result("b", HONEST)}
     wrong = Result("a", replace(HONEST, slopes=(-100,)))
     state.votes = {
@@ -128,20 +129,20 @@ def test_checks_take_their_share_of_the_time_at_steps_that_only_the_secret_tells
 def test_a_liar_is_outvoted_and_its_machine_and_its_steps_are_given_up():
     state, actions = play("abcd", 100, 0.03, liars={"r2"})
     assert state.step <= 50 and state.counters.wrong_slopes == 1
-    assert m.Avoid(("c",)) in actions and m.Rewind(0) in actions
+    assert Avoid(("c",)) in actions and m.Rewind(0) in actions
     assert [action.replica for action in actions if isinstance(action, m.Release) and action.fault] == ["r2"]
 
 
 def test_replicas_of_one_faulty_machine_do_not_vouch_for_each_other():
     state, actions = play("aaabc", 100, 0.1, liars={"r0", "r1", "r2"})
-    assert [action.nodes for action in actions if isinstance(action, m.Avoid)] == [("a",)]
+    assert [action.nodes for action in actions if isinstance(action, Avoid)] == [("a",)]
     state, actions = play("aaab", 30, 0.1, liars={"r0", "r1", "r2"})
     assert state.counters.undecided and not state.counters.wrong_slopes
 
 
 def test_the_only_machine_is_not_avoided():
     state, actions = play("aaaa", 100, 0.1, liars={"r1"})
-    assert state.counters.wrong_slopes == 1 and not any(isinstance(action, m.Avoid) for action in actions)
+    assert state.counters.wrong_slopes == 1 and not any(isinstance(action, Avoid) for action in actions)
 
 
 def sketches(values, targets=4):

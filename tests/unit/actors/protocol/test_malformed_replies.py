@@ -35,7 +35,7 @@ from zoray.step.gradients.private import PrivateCodec
 from zoray.step.optimizers.adamw import AdamW
 from zoray.step.optimizers.muon import Muon
 from zoray.step.recipe import plain_recipe
-from zoray.step.records import NOT_FINITE, EncodedGradient, PassResult
+from zoray.step.records import NOT_FINITE, EncodedGradient, Kind, PassResult
 from zoray.step.step import Committer
 
 
@@ -81,7 +81,7 @@ def play(name, send, journal=None):
     recipe = (committer.committer if isinstance(committer, Sites) else committer).recipe
     settings = Settings(3, committer, lambda step: 0.01, eval_steps=1, eval_batches=3, check_share=1.0)
     state = initial_state(replace(settings, tolerance=Tolerance(decoder=recipe.codec.decoder)), 0, bytes(32))
-    payloads = {m.Kind.PASS: result, m.Kind.EVAL: Evaluation(4.0, 9.0, 2, 1)}
+    payloads = {Kind.PASS: result, Kind.EVAL: Evaluation(4.0, 9.0, 2, 1)}
     events = [m.ReplicaReady(f"r{number}", 0, nodes=(str(number),)) for number in range(4)]
     done = []
     while events:
@@ -187,7 +187,7 @@ def cut(result, **lengths):
     ],
 )
 def test_the_sender_of_a_malformed_reply_is_released_and_the_ledger_is_the_same(name, result, defect):
-    actions = play(name, lambda r: encode_reply(replace(r, payload=result) if r.item.kind is m.Kind.PASS else r))
+    actions = play(name, lambda r: encode_reply(replace(r, payload=result) if r.item.kind is Kind.PASS else r))
     (release,) = of(m.Release, actions)
     assert (release.replica, release.fault) == ("r0", True) and defect in release.reason
     assert of(m.AppendCommit, actions) == of(m.AppendCommit, play(name, encode_reply))

@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 
 from actors.membership import rebalancing as fleet
+from actors.membership.names import replica_name
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
 from actors.protocol.passes_per_step import GRACE_PERIOD, Workforce
 from actors.protocol.state_machine import transition
 from tests.support.simulation.growth import growing
+from zoray.step.records import Kind
 
 
 class Cluster:
@@ -127,7 +129,7 @@ class Run:
         self.paces = [None]
         self.now = 0.0
         for owner in workers:
-            self.feed(m.ReplicaReady(m.replica_name(0, owner), 0))
+            self.feed(m.ReplicaReady(replica_name(0, owner), 0))
 
     @property
     def size(self) -> int:
@@ -176,7 +178,7 @@ def test_a_pass_of_a_larger_step_may_come_after_a_stop_or_a_step_late():
         run = Run({"": 2})
         run.feed(m.WorkersCounted({"": 6}))
         run.step()
-        item = m.Item(m.Kind.PASS, 1, 5)
+        item = m.Item(Kind.PASS, 1, 5)
         late = m.Reply("r0", item, run.problem.run(1.0, item, run.state.extent))
         run.feed(m.WorkersCounted({"": 2}))
         if stops:

@@ -13,7 +13,7 @@ from tests.support.tiny_models import make_model
 from tests.support.without_ray import without_ray
 from zoray.ledger.evaluation import Evaluation
 from zoray.run.folder import RunFolder
-from zoray.run.interim import glance_steps
+from zoray.run.interim import interim_steps
 from zoray.run.retention import best_of, eval_losses, snapshot_steps
 from zoray.run_file.load import load
 
@@ -27,29 +27,29 @@ def train(zoray, folder, **keys):
     return RunFolder(folder / "runs" / "r")
 
 
-def test_glances_stay_within_a_tenth_of_the_tokens(tmp_path):
+def test_interim_evaluations_stay_within_a_tenth_of_the_tokens(tmp_path):
     config = load(table_run(tmp_path, max_steps=100, **ADAMW))
     for eval_tokens, count in ((1, 9), (44, 9), (100, 4), (400, 1), (401, 0)):
-        interval = glance_steps(config, 10, eval_tokens) or 100
+        interval = interim_steps(config, 10, eval_tokens) or 100
         assert len(range(interval, 100, interval)) == count
     for keys in ({"eval_steps": 50}, {"objective": "scores:mine"}):
-        assert glance_steps(config.model_copy(update=keys), 10, 1) is None
+        assert interim_steps(config.model_copy(update=keys), 10, 1) is None
 
 
 @pytest.mark.slow
 def test_evaluations_along_the_way_compete_and_change_no_commit(zoray, tmp_path):
     keys = ADAMW | {"max_steps": 20, "held_out": 2}
-    glancing = train(zoray, tmp_path / "a", **keys)
+    evaluated = train(zoray, tmp_path / "a", **keys)
     plain = train(zoray, tmp_path / "b", eval_steps=20, **keys)
-    steps = [row["step"] for row in glancing.rows("evaluations")]
+    steps = [row["step"] for row in evaluated.rows("evaluations")]
     assert len(steps) > 3 and steps[0] == 0 and steps[-1] == 20
-    assert (glancing.ledger / "commits.bin").read_bytes() == (plain.ledger / "commits.bin").read_bytes()
-    losses = eval_losses(glancing, 20)
+    assert (evaluated.ledger / "commits.bin").read_bytes() == (plain.ledger / "commits.bin").read_bytes()
+    losses = eval_losses(evaluated, 20)
     assert list(losses) == steps[1:] and losses[20] == eval_losses(plain, 20)[20]
-    assert {best_of(losses), 20} <= set(snapshot_steps(glancing.snapshots_of(glancing.config())))
-    shown = zoray("list", glancing.address, plain.address).out
+    assert {best_of(losses), 20} <= set(snapshot_steps(evaluated.snapshots_of(evaluated.config())))
+    shown = zoray("list", evaluated.address, plain.address).out
     assert re.search(r"eval_steps +- +20", shown) and "held-out accuracy" in shown and "batch_size" not in shown
-    listed = json.loads(zoray("list", glancing.address, plain.address, "--json").out)
+    listed = json.loads(zoray("list", evaluated.address, plain.address, "--json").out)
     assert listed[1]["differences"] == {"eval_steps": "20"}
 
 

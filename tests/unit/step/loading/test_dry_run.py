@@ -160,11 +160,11 @@ def test_vllm_keeps_a_checkpoint_packed(write: Write) -> None:
     assert served == pytest.approx(2 * 2 * 32000 * 4096 + 2 * 218_103_808, rel=0.01)
 
 
-def test_a_pod_has_room_for_a_summer_only_if_the_sum_is_split(write: Write) -> None:
+def test_a_pod_has_room_for_a_reducer_only_if_the_sum_is_split(write: Write) -> None:
     many = Traffic.of(load(write(LLAMA, **RANK, replicas=8, batch_size=32, per_pass_batch_size=1, delay=1)))
-    assert many.summer(1) > 32 * many.message and many.store_with_summer(1) >= 12 * many.message
+    assert many.reducer(1) > 32 * many.message and many.store_with_reducer(1) >= 12 * many.message
     few = Traffic.of(load(write(LLAMA, **RANK, replicas=2, batch_size=2, per_pass_batch_size=1)))
-    assert few.summer(1) == 0 and few.store_with_summer(1) == few.store_for(1)
+    assert few.reducer(1) == 0 and few.store_with_reducer(1) == few.store_for(1)
 
 
 def test_all_object_stores_and_the_head_follow_the_bytes_of_a_step(write: Write, monkeypatch: Any) -> None:
