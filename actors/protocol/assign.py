@@ -323,4 +323,5 @@ def _keeps_batch(state: State, item: Item) -> bool:
 
 def is_joining_pass(state: State, item: Item) -> bool:
     """Return whether an item is a joining pass. A run with a delay has none."""
-    return item.kind is Kind.PASS and not state.settings.delay and not state.settings.committer.passes[item.part]
+    passes = state.settings.committer.passes  # an item that has waited may be of an earlier step, with more of them
+    return item.kind is Kind.PASS and not state.settings.delay and item.part < len(passes) and not passes[item.part]

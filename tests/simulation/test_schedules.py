@@ -69,6 +69,11 @@ def test_the_last_check_finds_a_liar_on_the_machine_of_the_only_author():
 
 
 @pytest.mark.slow
+def test_a_replica_may_still_hold_a_pass_of_a_larger_step():
+    assert any_schedule(250965899).run().ends
+
+
+@pytest.mark.slow
 def test_a_resume_counts_the_skipped_steps_that_are_compacted():
     assert any_schedule(457288904).run().ends[-1].reason == "numerics"
 
