@@ -2,7 +2,7 @@
 
 The figure is a ratio of the times for the rest of the run, without evaluations and starts. It assumes that each replica
 has devices of its own, and that all are alike. Until a run has measured otherwise, its passes are equally long, and a
-commit takes no time.
+commit takes no time. Where the figure hangs on that, it is given as an upper bound.
 """
 
 from __future__ import annotations
@@ -73,6 +73,16 @@ class Outlook:
     def busy(self) -> int:
         """Return the number of replicas that the largest step has work for."""
         return busy_replicas(self.fleet.config, max(map(self._passes, self._stretches)))
+
+    @property
+    def is_upper_bound(self) -> bool:
+        """Return whether the figure rests on what the run has not measured yet.
+
+        Replicas that also need the next step's passes wait for each step's longest pass, and for its commit.
+        """
+        config = self.fleet.config
+        needs_next_step = bool(config.delay) and self.fleet.replicas > self.busy / (1 + config.delay)
+        return self.rests_on_unknown_noise or (needs_next_step and not self._progress.split.total)
 
     @property
     def own_limit(self) -> Limit:
@@ -166,7 +176,7 @@ def _member(config: RunConfig) -> Member:
 
 def _about(outlook: Outlook, times: float) -> str:
     figure = f"{times:.2g}" if times < 0.95 else f"{times:.1f}"
-    return f"{'up to' if outlook.rests_on_unknown_noise else 'about'} {figure} times"
+    return f"{'up to' if outlook.is_upper_bound else 'about'} {figure} times"
 
 
 def _describe_limit(outlook: Outlook) -> str:

@@ -50,6 +50,11 @@ def test_before_the_noise_is_measured_the_figure_of_growth_is_a_bound():
     assert "about 2.0 times as fast as 1" in fixed and "grow=replicas, up to 8.0 times" in grown
 
 
+def test_before_a_step_is_measured_the_gain_of_overlapping_steps_is_a_bound():
+    config = RunConfig.model_validate(KEYS | {"per_pass_batch_size": 2, "delay": 1})
+    assert "about 8.0 times" in gain_notes(config, 8)[0] and "up to 16.0 times" in gain_notes(config, 16)[0]
+
+
 def test_replicas_do_not_shorten_a_commit():
     progress = replace(MEASURED, split=Split(total=5.0, probe=4.0, commit=1.0))
     assert "about 2.5 times" in scaled(8, progress, per_pass_batch_size=2)[0]
