@@ -10,6 +10,9 @@ an epoch of the whole data set. The time of a pass is Zoray's own estimate for a
 - `short`: the same in a run that is too short for a delay.
 - `large`: the same with `per_pass_batch_size: 8` and `delay: 0`.
 
+`more_passes` has what gives 16 GPUs more to do, as multiples of one GPU at the defaults: passes of one example, and a
+delay of two steps.
+
 `said` is what `zoray scale` prints, from the status of two replicas. The hour is that of the README's spot machines.
 """
 
@@ -49,6 +52,7 @@ SCALED_FROM = 2
 SCALED_TO = sized((3, 6, 8, 12, 16), (8, 16))
 STEPS = sized(60, 4)
 COMMIT_SECONDS = SHAPES["8B"].adamw_gap
+MORE_PASSES = ("single", "delay2")
 HOURS = sized(("default", "short", "large"), ("large",))
 
 
@@ -62,6 +66,10 @@ class Case(NamedTuple):
     def on(self, replicas: int, spare: int = 0) -> TimedSimulation:
         """Return its simulation on some machines."""
         return TimedSimulation(self.times, replicas, self.config.delay, self.commit, spare)
+
+    def steps_per_second(self, replicas: int) -> float:
+        """Return the run's speed on some machines."""
+        return self.on(replicas).busy_for(STEPS) / fmean(map(sum, self.times))
 
 
 def cases(data: Path, folder: Path) -> dict[str, Case]:
@@ -93,6 +101,8 @@ def cases(data: Path, folder: Path) -> dict[str, Case]:
         "default": default,
         "short": case("max_steps=200"),
         "large": case(f"max_steps={EPOCH}", "per_pass_batch_size=8", "delay=0"),
+        "single": case(f"max_steps={EPOCH}", "per_pass_batch_size=1"),
+        "delay2": case(f"max_steps={EPOCH}", "delay=2"),
     }
 
 
@@ -125,7 +135,14 @@ def scaling(name: str, case: Case) -> Figure:
 
 def speeds(runs: dict[str, Case]) -> Iterator[Figure]:
     """Yield each case's scaling."""
-    return (scaling(name, case) for name, case in runs.items())
+    return (scaling(name, case) for name, case in runs.items() if name not in MORE_PASSES)
+
+
+def more_passes(runs: dict[str, Case]) -> Iterator[Figure]:
+    """Yield the speeds of one GPU and of 16 with other keys."""
+    one = runs["default"].steps_per_second(1)
+    for name in MORE_PASSES:
+        yield Figure(name, **{f"gpus{count}": runs[name].steps_per_second(count) / one for count in (1, 16)})
 
 
 def hours(runs: dict[str, Case]) -> Iterator[Figure]:
@@ -138,7 +155,7 @@ def hours(runs: dict[str, Case]) -> Iterator[Figure]:
 
 def main() -> None:
     """Measure, and record the figures."""
-    parts = {part.__name__: part for part in (speeds, hours)}
+    parts = {part.__name__: part for part in (speeds, more_passes, hours)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))

@@ -3,7 +3,7 @@
 The baseline is the largest default: 4 examples on CPUs, 8 on GPUs, and 8 directions. Both sides do the work of one such
 pass, in turn, on one thread. The figures are CPU time, and the first round is not counted.
 
-- `adamw`: GSM8K's answers, packed into rows of 448 tokens, where a smaller pass begins. Longer rows lose less.
+- `adamw`: GSM8K's answers, packed into rows of 576 tokens, where a smaller pass begins. Longer rows lose less.
 - `calibrated`: the passes that it has on ZeRO-3 shards, on resident weights, so without the time of a gather.
 - `gpus`: no GPU is used. It is the worst of all lengths of a row, by the estimate of `host_time`. That is finer than
   the one which chooses the size.
@@ -36,7 +36,7 @@ from zoray.step.recipe import make_recipe
 from zoray.step.step import Worker
 
 ROUNDS = sized(5, 1)
-LENGTH = sized(448, 16)
+LENGTH = sized(576, 16)
 ZERO3 = "memory={kind: zero3, shards: 2}"
 
 

@@ -23,8 +23,11 @@ from zoray.step.loading.step_cost import GPUS, Device, gpu_named
 
 _log = logging.getLogger(__name__)
 
-_MOST_COST = 1.05
-"""Limit of a step's time on one replica, over its time with passes of the usual size."""
+_MOST_COST = 1.04
+"""Limit of a step's estimated time on one replica, over its time with passes of the usual size.
+
+The promise is 1.05. The rest is for what the estimate leaves out (benchmarks/speed/pass_size.py).
+"""
 
 _MEASURED_STEPS = 1000
 """Steps whose examples tell the mean length."""
