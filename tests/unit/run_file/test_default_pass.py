@@ -65,7 +65,8 @@ def passes(path, *overrides):
         (20, [L4], 2),
         (500, [L4], 16),
         (20, [CPU], 4),
-        (900, [CPU], 16),
+        (900, [CPU], 8),
+        (1400, [CPU], 16),
         (GSM8K, [L4, "method=mezo", "learning_rate=1e-6"], 16),
     ],
 )
