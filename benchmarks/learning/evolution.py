@@ -1,16 +1,16 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution one-word|people [--lengths]
+    python -m benchmarks.learning.evolution one-word|people [--trials | --lengths]
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
 of that idea is LOO-ROLL (arXiv 2609.10980). Zoray refuses `grouped` with rewards, and this script lifts the refusal.
 
-Both kinds of evolution strategies train `calibrated`. On `one-word`, with a seed of its own, `evolution` tries two
-rates, and `grouped` three shapes of a pass. Each takes its best for three further seeds, and `people` takes the
-settings that `one-word` has recorded. Policy gradients have their defaults. A run stops with the step that uses up its
-CPU time, which includes the calibration, and its learning rate falls linearly with the time that is left. Each core has
-one run. Rewards are those of greedy completions of held-out prompts.
+Evolution strategies train `calibrated`. `--trials` runs each setting once, with a seed of its own. Without it, each
+trainer takes the setting that was best in the trials on `one-word`, for three further seeds. Policy gradients have
+their defaults. A run stops with the step that uses up its CPU time, on one thread. That time includes the calibration,
+which runs once for each seed, and the learning rate falls linearly with the time that is left. Rewards are those of
+greedy completions of held-out prompts.
 
 The rule was fixed beforehand: `grouped` wins a task if the mean of its differences from `evolution` exceeds their
 standard error. It is offered only if it wins one task, and does not lose the other by the same rule.
@@ -22,10 +22,11 @@ import argparse
 import math
 import statistics
 import time
-from collections.abc import Sequence
-from concurrent.futures import Executor, ProcessPoolExecutor
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import NamedTuple
+from functools import cache, partial
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import torch
@@ -35,18 +36,31 @@ from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.results import stored_figures
 from tests.support.local_run import LocalRun, run_steps
+from zoray.spsa.methods.base import Slopes, State, mean_square
+from zoray.spsa.methods.descent import Evolution
 from zoray.step.pacing.pace import Pacing
+from zoray.step.plan import SharedBatchPlan
+from zoray.step.recipe import TwoSidedRecipes
 
-TASKS = {"one-word": ("quickstart", sized(200.0, 1.0)), "people": ("people", sized(450.0, 1.0))}
-"""The example of each task, and the CPU seconds of a run."""
+TASKS = {"one-word": ("quickstart", sized(80.0, 1.0)), "people": ("people", sized(450.0, 1.0))}
+"""The example of each task, and the CPU seconds of a run. The first are for an AMD EPYC, the second for a Xeon."""
 
 
 class Setting(NamedTuple):
-    """Keys of a run, and its multiple of the default learning rate."""
+    """Keys of a run, its multiple of the default learning rate, and what changes Zoray's code while it lasts."""
 
     name: str
     keys: Sequence[str] = ()
     factor: float = 1.0
+    change: Callable[[], AbstractContextManager[Any]] = nullcontext
+
+
+class Outcome(NamedTuple):
+    """The held-out reward of a run, its steps, and the share of its slopes that were 0."""
+
+    reward: float
+    steps: int
+    zero_share: float
 
 
 def grouped(directions_per_pass: int, prompts_per_pass: int) -> Setting:
@@ -56,9 +70,30 @@ def grouped(directions_per_pass: int, prompts_per_pass: int) -> Setting:
     return Setting(f"{directions_per_pass} directions share {prompts_per_pass} prompts", [*CALIBRATED, *keys], 2.0)
 
 
+def by_evidence(_: Evolution, slopes: Slopes, state: State) -> tuple[list[float], State]:
+    """Divide by the RMS of the slopes that are not 0, so that one slope of 16 makes a quarter of a step."""
+    size = math.sqrt(mean_square([slope for slope in slopes.values if slope]))
+    return [slope / size if size else 0.0 for slope in slopes.values], state
+
+
 CALIBRATED = ["optimizer=null", "trainable=calibrated", "max_steps=16"]
+SHARING = partial(patch.object, TwoSidedRecipes, "plan_class", SharedBatchPlan)
 TRAINERS = {
     "evolution": [Setting("defaults", CALIBRATED), Setting("twice the rate", CALIBRATED, 2.0)],
+    "variant": [
+        Setting("twice the epsilon", [*CALIBRATED, "epsilon=0.02"], 2.0),
+        Setting("half the epsilon", [*CALIBRATED, "epsilon=0.005"], 2.0),
+        Setting("all 16 directions share 2 prompts", CALIBRATED, 2.0, SHARING),
+        Setting(
+            "all 8 directions share 4 prompts",
+            [*CALIBRATED, "directions=8", "directions_per_pass=4", "per_direction_batch_size=4"],
+            2.0,
+            SHARING,
+        ),
+        Setting(
+            "steps shrink with zeros", CALIBRATED, 2.0, partial(patch.object, Evolution, "coefficients", by_evidence)
+        ),
+    ],
     "grouped": [grouped(16, 2), grouped(8, 2), grouped(4, 4)],
     "policy-gradient": [Setting("defaults")],
 }
@@ -67,11 +102,19 @@ TRIAL_SEED = 100
 HELD_OUT = 128
 
 
-def prepare(task: str, setting: Setting, seed: int) -> LocalRun:
-    """Load and calibrate a run."""
-    keys = [*setting.keys, f"seed={seed}", f"max_eval_samples={HELD_OUT}", "grow=null"]
+def prepare(task: str, setting: Setting, seed: int, calibration: bytes | None = None) -> LocalRun:
+    """Load a run, and calibrate it unless it is given a calibration."""
+    keys = [*setting.keys, f"seed={seed}", f"max_eval_samples={HELD_OUT}", "grow=null", "max_batch_size=null"]
     with patch("zoray.schema.conflicts._first_conflict", return_value=None):
-        return LocalRun(configure(TASKS[task][0], *keys))
+        return LocalRun(configure(TASKS[task][0], *keys), trainable_file=calibration)
+
+
+@cache
+def start(task: str, seed: int, is_calibrated: bool) -> tuple[bytes | None, float]:
+    """Return the calibration of a seed's runs, if they have one, and the CPU seconds of loading and calibrating."""
+    began = time.process_time()
+    run = prepare(task, Setting("defaults", CALIBRATED if is_calibrated else ()), seed)
+    return run.trainable_file, time.process_time() - began
 
 
 def untrained(task: str) -> float:
@@ -91,57 +134,57 @@ def completion_lengths(task: str) -> Figure:
     return Figure(f"{task}-lengths", at_limit=sum(length >= limit for length in lengths), completions=len(lengths))
 
 
-def train(task: str, setting: Setting, seed: int) -> tuple[float, int]:
-    """Return the held-out reward and the number of steps of a run."""
+def train(task: str, setting: Setting, seed: int) -> Outcome:
+    """Train until the task's CPU time is used up."""
     budget = TASKS[task][1]
-    end = time.process_time() + budget
-    run = prepare(task, setting, seed)
-    step_began = time.process_time()
-
-    def rate(_: float) -> float:
-        return setting.factor * run.config.peak_rate * (end - step_began) / budget
-
-    steps = 0
-    for _ in run_steps([run.worker], run.committer, replace(Pacing.of(run.config), max_steps=10**6), rate):
-        steps += 1
+    calibration, spent = start(task, seed, "trainable=calibrated" in setting.keys)
+    with setting.change():
+        run = prepare(task, setting, seed, calibration)
         step_began = time.process_time()
-        if step_began >= end:
-            break
-    reward, _ = held_out(run)
+        end = step_began + budget - spent
+
+        def rate(_: float) -> float:
+            return setting.factor * run.config.peak_rate * max(0.0, end - step_began) / budget
+
+        zero_shares = []
+        for update in run_steps([run.worker], run.committer, replace(Pacing.of(run.config), max_steps=10**6), rate):
+            zero_shares.append(statistics.fmean(slope == 0 for slope in update.slopes))
+            step_began = time.process_time()
+            if step_began >= end:
+                break
+    outcome = Outcome(held_out(run)[0], len(zero_shares), statistics.fmean(zero_shares))
     print(
-        f"{task}, {run.config.update_rule}, {setting.name}, seed {seed}: {reward:.3f} after {steps} steps", flush=True
+        f"{task}, {run.config.update_rule}, {setting.name}, seed {seed}, {spent:.0f} s to start: {outcome}", flush=True
     )
-    return reward, steps
+    return outcome
 
 
-def tune(pool: Executor) -> dict[str, Setting]:
-    """Return each trainer's best setting on `TUNED_ON`."""
-    tuned = {trainer: settings for trainer, settings in TRAINERS.items() if len(settings) > 1}
-    trials = {name: [pool.submit(train, TUNED_ON, setting, TRIAL_SEED) for setting in tuned[name]] for name in tuned}
-    best = {trainer: settings[0] for trainer, settings in TRAINERS.items()}
-    for trainer, runs_of_settings in trials.items():
-        rewards = [run.result()[0] for run in runs_of_settings]
-        best[trainer] = tuned[trainer][rewards.index(max(rewards))]
-    return best
+def trials(task: str) -> None:
+    """Run and record each setting of the trainers that have a choice."""
+    prepare(task, Setting("defaults"), TRIAL_SEED)  # no run's time includes the imports
+    for settings in TRAINERS.values():
+        for setting in settings if len(settings) > 1 else ():
+            record(__file__, [Figure(f"{task}-trial {setting.name}", **train(task, setting, TRIAL_SEED)._asdict())])
 
 
-def recorded_setting(trainer: str) -> Setting:
-    """Return the setting that `tune` chose for a trainer."""
-    name = stored_figures()[f"evolution/{TUNED_ON}-{trainer}"]["values"]["setting"]
-    return next(setting for setting in TRAINERS[trainer] if setting.name == name)
+def best_of(settings: Sequence[Setting]) -> Setting:
+    """Return the setting with the highest reward in the recorded trials."""
+    figures = stored_figures()
+    return max(settings, key=lambda each: figures[f"evolution/{TUNED_ON}-trial {each.name}"]["values"]["reward"])
 
 
-def measure(task: str, best: dict[str, Setting], pool: Executor) -> list[Figure]:
+def measure(task: str) -> list[Figure]:
     """Run all trainers on a task, in turn for each seed."""
-    runs = [{trainer: pool.submit(train, task, best[trainer], seed) for trainer in TRAINERS} for seed in SEEDS]
-    before = pool.submit(untrained, task).result()
-    results = [{trainer: run.result() for trainer, run in of_seed.items()} for of_seed in runs]
-    gains = [of_seed["grouped"][0] - of_seed["evolution"][0] for of_seed in results]
+    best = {trainer: best_of(settings) if len(settings) > 1 else settings[0] for trainer, settings in TRAINERS.items()}
+    before = untrained(task)
+    results = [{trainer: train(task, setting, seed) for trainer, setting in best.items()} for seed in SEEDS]
+    gains = [of_seed["grouped"].reward - of_seed["evolution"].reward for of_seed in results]
     error = statistics.stdev(gains) / math.sqrt(len(gains))
     figures = [Figure(f"{task}-gain", gain=statistics.fmean(gains), error=error, before=before, seconds=TASKS[task][1])]
-    for trainer in TRAINERS:
-        rewards, steps = zip(*(of_seed[trainer] for of_seed in results), strict=True)
-        figures.append(Figure(f"{task}-{trainer}", rewards=rewards, steps=steps, setting=best[trainer].name))
+    for trainer, setting in best.items():
+        rewards, steps, shares = zip(*(of_seed[trainer] for of_seed in results), strict=True)
+        values = {"rewards": rewards, "mean": statistics.fmean(rewards), "steps": steps, "setting": setting.name}
+        figures.append(Figure(f"{task}-{trainer}", **values, **({"zero_shares": shares} if setting.keys else {})))
     return figures
 
 
@@ -149,15 +192,14 @@ def main() -> None:
     """Measure one task, and record its figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=TASKS)
+    parser.add_argument("--trials", action="store_true", help="only run each setting once")
     parser.add_argument("--lengths", action="store_true", help="only measure the base model's completion lengths")
     arguments = parser.parse_args()
-    task = arguments.task
-    if arguments.lengths:
-        record(__file__, [completion_lengths(task)])
-        return
-    with ProcessPoolExecutor(sized(None, 1), initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        best = tune(pool) if task == TUNED_ON else {trainer: recorded_setting(trainer) for trainer in TRAINERS}
-        record(__file__, measure(task, best, pool))
+    torch.set_num_threads(1)
+    if arguments.trials:
+        trials(arguments.task)
+    else:
+        record(__file__, [completion_lengths(arguments.task)] if arguments.lengths else measure(arguments.task))
 
 
 if __name__ == "__main__":

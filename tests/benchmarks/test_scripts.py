@@ -44,7 +44,7 @@ ARGUMENTS = {
     "elasticity.startup": [""],
     "learning.continued": ["DATA"],
     "learning.episodes": [""],
-    "learning.evolution": ["one-word", "people --lengths"],
+    "learning.evolution": ["one-word --trials", "one-word", "people --lengths"],
     "learning.first_results": ["DATA --cases decoder/banking8-32 encoder/trec-32"],
     "learning.judges": [""],
     "learning.preferences": ["DATA"],
