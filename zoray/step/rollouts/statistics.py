@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -91,14 +92,23 @@ class CompletionSums:
         return cls(**own, rewards=list(rest), episodes=episodes)
 
 
-def step_columns(passes: Sequence[CompletionSums], functions: Sequence[str]) -> dict[str, float]:
-    """Return the means over a step's passes. What was not measured has no column."""
+def step_columns(
+    passes: Sequence[CompletionSums], functions: Sequence[str], slopes: Iterable[float] = ()
+) -> dict[str, float]:
+    """Return the means over a step's passes. What was not measured has no column.
+
+    Args:
+        slopes: The slope of each direction of SPSA. Without groups, those that are 0 are the share without a signal.
+    """
     total = CompletionSums.of([sum(values) for values in zip(*(sums.numbers() for sums in passes), strict=False)])
     ratios = {"completion_length": (total.tokens, total.completions)}
     if total.groups:
         ratios["cut_share"] = (total.cut, total.completions)
         ratios["no_signal_share"] = (total.silent_groups, total.groups)
         ratios["entropy"] = (total.surprise, total.tokens)
+    else:
+        known = [slope for slope in slopes if math.isfinite(slope)]
+        ratios["no_signal_share"] = (known.count(0), len(known))
     if total.episodes.turns:
         ratios |= {name: (summed, total.completions) for name, summed in asdict(total.episodes).items()}
     for name, summed, count in zip(functions, total.rewards[::2], total.rewards[1::2], strict=False):
