@@ -14,9 +14,10 @@ class FirstWeights:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._is_kept = replica.step == 0 and replica.layout.numel * (1 + replica.delay) <= _MOST_WEIGHTS
-        if self._is_kept:
-            self._weights = {shard.spec.name: shard.values.to("cpu", copy=True) for shard in replica.shards()}
-            self._moments = {name: values.to("cpu", copy=True) for name, values in replica.moments.items()}
+        shards = replica.shards() if self._is_kept else []
+        moments = replica.moments if self._is_kept else {}
+        self._weights = {shard.spec.name: shard.values.to("cpu", copy=True) for shard in shards}
+        self._moments = {name: values.to("cpu", copy=True) for name, values in moments.items()}
 
     def restore(self) -> bool:
         """Bring the replica back to step 0. Return whether there was a copy."""

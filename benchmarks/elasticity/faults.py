@@ -222,7 +222,7 @@ def weight_shares(address: str) -> list[float]:
     """For each process of the run's replicas, the bytes that its parameters take between two passes, of the model's."""
 
     def share(actor: Any) -> float:
-        parameters = list(actor.replica.model.parameters())
+        parameters = list(actor.joined.replica.model.parameters())
         held = sum(part.untyped_storage().nbytes() for whole in parameters for part in (whole, whole.ds_tensor))
         return float(held / sum(whole.ds_numel * whole.element_size() for whole in parameters))
 

@@ -105,10 +105,9 @@ def passes(name: str, folder: Path) -> list[Figure]:
     def prepared(kind: str, shards: int) -> Callable[[int], object]:
         memory = {"memory": {"kind": kind, "shards": shards}, "gradient_checkpointing": False}
         actor = ReplicaActor()
-        actor.load("r0", RunConfig.model_validate(keys | sizes | memory), "", rank % shards)
-        header = actor.handshake().header
-        actor.worker.follow(header)
-        replica = actor.worker.replica
+        actor.load("r0", RunConfig.model_validate(keys | sizes | memory), str(folder / "snapshots"), rank % shards)
+        actor.join(actor.handshake().header, bytes(32), {})
+        replica = actor.checked.worker.replica
         for block in transformer_blocks(replica.model) if name == "simulated" else ():
             if replica.memory.owner_of(block) in (None, rank):
                 slow_down(block, block)
@@ -116,7 +115,7 @@ def passes(name: str, folder: Path) -> list[Figure]:
             model: Any = replica.model
             slow_down(model.get_decoder().norm, model.get_output_embeddings())
         parts = range(PASSES) if shards > 1 else range(rank, PASSES, 2)
-        return lambda step: actor._run_items([Item(Kind.PASS, step, part) for part in parts], 0.0, None)
+        return lambda step: actor.joined.run_items([Item(Kind.PASS, step, part) for part in parts], 0.0, None)
 
     with sampled_load() as loads:
         times, _ = in_turn({"pipeline": prepared("pipeline", 2), "resident": prepared("resident", 1)}, STEPS)

@@ -62,14 +62,16 @@ def loaded(kind: str, keys: Mapping[str, Any]) -> ReplicaActor:
     """Return this process's replica or shard."""
     usual = {"model": folder_of(MODEL), "threads_per_replica": 1, "memory": {"kind": kind, "shards": SHARDS[kind]}}
     actor = ReplicaActor()
-    actor.load("r0", RunConfig.model_validate({**usual, **keys}), "", distributed.get_rank() % SHARDS[kind])
+    actor.load("r0", RunConfig.model_validate({**usual, **keys}), "no-snapshots", distributed.get_rank() % SHARDS[kind])
     return actor
 
 
 def run_passes(actor: ReplicaActor, passes: int, step: int) -> None:
     """Run this process's share of a step's first passes."""
     items = [Item(Kind.PASS, step, part) for part in range(passes)]
-    actor._run_items(items if actor.config.memory.kind == "pipeline" else items[distributed.get_rank() :: 2], 0.0, None)
+    actor.joined.run_items(
+        items if actor.joined.config.memory.kind == "pipeline" else items[distributed.get_rank() :: 2], 0.0, None
+    )
 
 
 def in_turn(name: str, link: str, works: Mapping[str, Callable[[int], object]]) -> list[Figure]:
@@ -98,7 +100,7 @@ def steps(data: Path) -> list[Figure]:
     actors = {kind: loaded(kind, sst2(data) | {"directions": 128}) for kind in SHARDS}
     file = actors["pipeline"].make_trainable_file()
     for actor in actors.values():
-        actor.handshake(file, by_row=True)
+        actor.join(actor.handshake(file, by_row=True).header, bytes(32), {})
         run_passes(actor, 2, REPEATS)
     short = {kind: partial(run_passes, actor, 4) for kind, actor in actors.items()}
     long = {kind: partial(run_passes, actors[kind], 16) for kind in ("pipeline", "resident")}
@@ -113,13 +115,13 @@ def tokens(data: Path) -> list[Figure]:
     actors = {kind: loaded(kind, keys) for kind in ("pipeline", "resident")}
     for actor in actors.values():
         actor.handshake(by_row=True)
-    batch = actor.task.batch(list(range(16)))
+    batch = actor.loaded.task.batch(list(range(16)))
 
     @torch.no_grad()
     def run(kind: str, _: int) -> None:
         if distributed.get_rank() < SHARDS[kind]:
             length = {"min_new_tokens": NEW_TOKENS, "max_new_tokens": NEW_TOKENS}
-            model = actors[kind].worker.replica.model
+            model = actors[kind].checked.worker.replica.model
             generate(model, batch["prompt_ids"], batch["prompt_mask"], use_cache=True, do_sample=False, **length)
 
     return in_turn("tokens", "slow", {kind: partial(run, kind) for kind in actors})

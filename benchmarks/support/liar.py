@@ -14,7 +14,7 @@ def _negating() -> Any:
 
     def negate_slopes(actor: Any) -> None:
         """Call it in a replica's process, through the actor's `__ray_call__`."""
-        honest = actor._run_item
+        honest = actor.joined.run_item
 
         def lie(*arguments: Any) -> Any:
             result = honest(*arguments)
@@ -25,7 +25,7 @@ def _negating() -> Any:
                 result = replace(result, slopes=tuple(-slope for slope in result.slopes))
             return result
 
-        actor._run_item = lie
+        actor.joined.run_item = lie
 
     return negate_slopes
 

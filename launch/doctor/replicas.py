@@ -330,30 +330,28 @@ class TrialProcess(ReplicaActor):
     def self_check(self, trainable_file: bytes) -> tuple[HandshakeReply, bool | None]:
         """Return the handshake, and whether directions share a forward, or None if the estimator perturbs nothing."""
         reply = self.handshake(trainable_file)
-        assert self.replica is not None
-        checked = self.replica.self_check
+        checked = self.checked.worker.replica.self_check
         return reply, None if checked is None else checked.by_row
 
     def check_prefetch(self, header: Header) -> str:
         """Compare a sharded pass with one that has no prefetch. `header` is that of the handshake."""
         from launch.doctor.hardware import check_prefetch
 
-        self.worker.follow(header)
-        with self._explained("a pass"):
-            return check_prefetch(self.worker)
+        self.checked.worker.follow(header)
+        with self.loaded.process.explained("a pass"):
+            return check_prefetch(self.checked.worker)
 
     def time_steps(self) -> tuple[float, ...]:
         """Return the `Timing` of a few real steps. Call `time_step` first."""
         from launch.doctor.timing import time_steps
 
-        assert self._batches is not None
-        with self._explained("a step"):
-            return tuple(time_steps(self.worker, self._batches, self.config.peak_rate))
+        with self.loaded.process.explained("a step"):
+            return tuple(time_steps(self.checked.worker, self.checked.batches, self.loaded.process.config.peak_rate))
 
     def time_step(self, header: Header) -> str:
         """Time a step, and describe the result. `header` is that of the handshake."""
         from launch.doctor.hardware import time_worker
 
-        self.worker.follow(header)
-        with self._explained("a step"):
-            return time_worker(self.worker, self.config.peak_rate)
+        self.checked.worker.follow(header)
+        with self.loaded.process.explained("a step"):
+            return time_worker(self.checked.worker, self.loaded.process.config.peak_rate)

@@ -25,7 +25,8 @@ from zoray.ledger.commits import make_commit
 from zoray.ledger.evaluation import Evaluation
 from zoray.ledger.header import Header
 from zoray.ledger.log import Ledger
-from zoray.model.replica import Replica, base_digest
+from zoray.model.replica import Replica
+from zoray.model.weights.digests import base_digest
 from zoray.model.weights.peft import merge_lora
 from zoray.model.weights.quiet import quiet
 from zoray.model.weights.source import find, load_tokenizer

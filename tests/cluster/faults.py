@@ -144,7 +144,7 @@ def install() -> None:
 
     def disturbed_work(self: ReplicaActor, request: bytes) -> bytes:
         item, *further = items_of(request)
-        (folder / f"joined-{self.name}").touch()
+        (folder / f"joined-{self.joined.name}").touch()
         if item.kind is Kind.PASS:
             while any(len(list(folder.glob(marks))) < plan["replicas"] for marks in ("joined-*", "started-*")):
                 time.sleep(0.05)
@@ -153,7 +153,7 @@ def install() -> None:
             passes[item.step] += 1 + len(further)
             for number, fault in enumerate(map(Fault._make, plan["faults"])):
                 struck = folder / f"struck-{number}"
-                is_due = fault.replica == self.name and item.step >= fault.step and has_second
+                is_due = fault.replica == self.joined.name and item.step >= fault.step and has_second
                 if is_due and not struck.exists() and (pid := process_of(fault.victim)):
                     struck.touch()
                     victims = [own_raylet(), pid, os.getpid()] if fault.victim == "machine" else [pid]

@@ -26,9 +26,10 @@ def switch(cluster, name, action):
 def install():
     hold.install()
     from actors.replica.actor import ReplicaActor
+    from actors.replica.joined import JoinedReplica
 
     load = ReplicaActor.load
-    run_item = ReplicaActor._run_item
+    run_item = JoinedReplica.run_item
 
     def sick_load(self, *arguments):
         _obey("load")
@@ -39,7 +40,7 @@ def install():
         return run_item(self, item, *arguments)
 
     ReplicaActor.load = sick_load
-    ReplicaActor._run_item = sick_item
+    JoinedReplica.run_item = sick_item
 
 
 def _obey(what):

@@ -47,7 +47,7 @@ def test_two_ranks_give_the_resident_ledger_in_bfloat16(inputs, launch):
 @pytest.mark.parametrize("fault", ["wrong_slopes", "diverged"])
 def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, launch):
     def damage_moments(actor):
-        actor.replica.moments["first"].neg_()
+        actor.joined.replica.moments["first"].neg_()
 
     async def disturb(coordinator):
         (actor,) = coordinator.fleet._replicas["r1"].actors

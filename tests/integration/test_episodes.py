@@ -67,11 +67,11 @@ def test_vllm_plays_episodes_with_the_current_adapter(inputs, launch, tmp_path):
 
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without, and the turns."""
-        rows = actor.worker.recipe.source.samples(actor.replica, 0, actor.task.batch([0, 1])).rows
-        with actor.replica.prepared_runner.inference() as losses_of:
+        rows = actor.joined.worker.recipe.source.samples(actor.joined.replica, 0, actor.loaded.task.batch([0, 1])).rows
+        with actor.joined.replica.prepared_runner.inference() as losses_of:
             both = losses_of(rows.batch).by_token, rows.reference
         gaps = [float((costs + rows.sampled).abs().max()) for costs in both]
-        return *gaps, max(episode.sums.turns for episode in actor.task.objective.scoring.latest)
+        return *gaps, max(episode.sums.turns for episode in actor.loaded.task.objective.scoring.latest)
 
     async def ask(coordinator):
         (replica,) = coordinator.fleet._replicas.values()

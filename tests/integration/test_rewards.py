@@ -53,7 +53,7 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
 
     async def note(coordinator: Any) -> None:
         (replica,) = coordinator.fleet._replicas.values()
-        paused.append(await replica.actors[0].__ray_call__.remote(lambda actor: actor._yielding._paused))
+        paused.append(await replica.actors[0].__ray_call__.remote(lambda actor: actor.joined._yielding._paused))
 
     with ExitStack() as requests:
         actions = {1: note, 2: lambda run: requests.enter_context(serving_request(run.ledger.genesis)), 4: note}
@@ -146,8 +146,8 @@ def test_vllm_samples_for_a_policy_gradient_with_the_current_adapter(inputs, lau
 
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without."""
-        rows = actor.worker.recipe.source.samples(actor.replica, 0, actor.task.batch([0, 1])).rows
-        with actor.replica.prepared_runner.inference() as losses_of:
+        rows = actor.joined.worker.recipe.source.samples(actor.joined.replica, 0, actor.loaded.task.batch([0, 1])).rows
+        with actor.joined.replica.prepared_runner.inference() as losses_of:
             both = losses_of(rows.batch).by_token, rows.reference
         return [float((costs + rows.sampled).abs().max()) for costs in both]
 

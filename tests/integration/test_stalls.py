@@ -23,7 +23,7 @@ def sleeping_in_blocks(*pauses):
         def sleep_in_block(*_):
             time.sleep(left.pop() if left else 0)
 
-        for block in transformer_blocks(actor._model):
+        for block in transformer_blocks(actor.loaded.model):
             block.register_forward_pre_hook(sleep_in_block)
 
     return slow_down

@@ -133,8 +133,8 @@ def batch_for(model: Any, rows: int = 3, length: int = 10) -> dict[str, torch.Te
 
 def check(model: Any, replica: Replica, batch: dict[str, torch.Tensor], tolerance: float = 5e-6) -> None:
     """The losses of a probe are those of copies whose weights are really perturbed, and of the model itself."""
-    assert replica._prober is not None
-    results = replica._prober.losses(POINTS, [batch] * len(POINTS), EPSILON)
+    assert replica.probers.checked is not None
+    results = replica.probers.checked.losses(POINTS, [batch] * len(POINTS), EPSILON)
     with torch.no_grad():
         expected = [float(really_perturbed(model, replica, *at, s * EPSILON)(**batch).loss) for at, s in POINTS]
     assert [result.loss for result in results] == pytest.approx(expected, abs=tolerance)

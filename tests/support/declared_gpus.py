@@ -24,9 +24,10 @@ def _patch(replica) -> None:
     join = replica.ReplicaActor.join
 
     def join_and_lie(actor, *arguments):
+        reply = join(actor, *arguments)
         if actor.gpus() == [os.environ[_VARIABLE]]:
             negate_slopes(actor)
-        return join(actor, *arguments)
+        return reply
 
     replica.RunConfig.device = "cpu"
     replica.ReplicaActor.join = join_and_lie

@@ -111,4 +111,4 @@ def flip(replica: Any) -> None:
     """Change one bit of one weight, as a cosmic ray would."""
     import torch
 
-    next(replica.replica.memory.shards()).values.view(torch.int32)[0] ^= 1 << 21
+    next(replica.joined.replica.memory.shards()).values.view(torch.int32)[0] ^= 1 << 21

@@ -18,13 +18,13 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     """Start, train, evaluate and save a snapshot. Return what came out. Shards must have joined their process group."""
     actor = ReplicaActor()
     actor.load("r0", config, str(snapshots), rank)
-    on_loaded(actor._model)
+    on_loaded(actor.loaded.model)
     file = actor.make_trainable_file()
-    file = processes_of(actor._model).from_all(file)[0]
+    file = processes_of(actor.loaded.model).from_all(file)[0]
     reply = actor.handshake(file)
     actor.join(reply.header, bytes(32), {})
-    memory = actor.replica.memory
-    before = actor.replica.digest()
+    memory = actor.joined.replica.memory
+    before = actor.joined.replica.digest()
 
     @cache
     def run(kind, step, count):
@@ -32,19 +32,21 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         items = [Item(kind, step, part) for part in range(count)]
         is_divided = kind is Kind.PASS or (kind is Kind.EVAL and not config.trainable_rule.is_linear_probe)
         if not is_divided or config.privacy or memory.runs_jointly or count % memory.size:
-            return memory.from_all(actor._run_items(items, 0.0, None))[0]
-        shares = memory.from_all(actor._run_items(items[rank :: memory.size], 0.0, None))
+            return memory.from_all(actor.joined.run_items(items, 0.0, None))[0]
+        shares = memory.from_all(actor.joined.run_items(items[rank :: memory.size], 0.0, None))
         return list(chain(*zip(*shares, strict=True)))
 
-    recipe = actor.worker.recipe
-    worker = SimpleNamespace(recipe=recipe, replica=actor.replica)
+    recipe = actor.joined.worker.recipe
+    worker = SimpleNamespace(recipe=recipe, replica=actor.joined.replica)
     worker.run_pass = lambda step, part, extent: run(Kind.PASS, step, len(recipe.plan.passes))[part]
     updates = list(run_steps([worker], Committer(recipe), Pacing.of(config), config.rate_at))
     held_out = run(Kind.EVAL, len(updates), reply.eval_batches) if reply.eval_batches else []
     run(Kind.SNAPSHOT, len(updates), 1)
     is_pipeline = config.memory.kind == "pipeline"  # the frozen factors of other shards' blocks may stay on the CPU
     own = [
-        module for module in actor.replica.model.modules() if not is_pipeline or memory.owner_of(module) in (None, rank)
+        module
+        for module in actor.joined.replica.model.modules()
+        if not is_pipeline or memory.owner_of(module) in (None, rank)
     ]
     return {
         "losses": [update.commit.loss for update in updates],
@@ -52,7 +54,7 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         "identity": repr([reply.identity, reply.weights]),
         "file": hashlib.sha256(file).hexdigest(),
         "held_out": [part.loss for part in held_out],
-        "digests": [before, actor.replica.digest()],
+        "digests": [before, actor.joined.replica.digest()],
         "findings": reply.self_check,
         "swept": [Kind(kind).name for kind in reply.swept],
         "waited": memory.waited_seconds,

@@ -49,8 +49,7 @@ class ThreadLink(Link):
 
     def _unload(self):
         """Drop the model, and the task with the processes of its reward functions."""
-        self.server._unload()
-        self.server.task = None
+        self.server._built.clear()
 
 
 class ShardsLink(Link):

@@ -2,44 +2,35 @@
 
 from __future__ import annotations
 
-import logging
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
-from typing import Any
 
 import torch
-import xxhash
 from torch import nn
 
-from zoray.errors import NumericsError, RunError
+from zoray.errors import NumericsError
 from zoray.ledger.commits import Commit, float32
 from zoray.ledger.header import Header
 from zoray.model.backward.runner import BackwardRunner
 from zoray.model.forward.batch import Batch, batch_device
 from zoray.model.forward.loss import LossFunction, RowLosses
 from zoray.model.forward.objective import Objective
-from zoray.model.forward.perturbed_model import PerturbedModel
 from zoray.model.forward.prober import Losses, Prober
-from zoray.model.forward.self_check import SelfCheck, evaluator, follow_findings, run_self_check, run_trials
-from zoray.model.forward.self_check.findings import Findings
+from zoray.model.forward.self_check import SelfCheck
+from zoray.model.forward.self_check.probers import MakeProber as MakeProber
+from zoray.model.forward.self_check.probers import Probers
 from zoray.model.forward.slots import Point
-from zoray.model.weights.bnb import portable_state
-from zoray.shards.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
+from zoray.model.weights.digests import base_digest, digests_by_owner
+from zoray.shards.base import Reader, Resident, WeightStore
 from zoray.shards.history import WeightHistory
 from zoray.shards.optimizer_state import OptimizerState
 from zoray.shards.turns import alone
 from zoray.spsa.directions import Directions, make_layout, trainable_parameters
 from zoray.spsa.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
-from zoray.spsa.update.digest import base_tensor_digest, moments_digest, tensor_digest
+from zoray.spsa.update.digest import moments_digest, tensor_digest
 from zoray.spsa.update.reference import Shard
-from zoray.system.progress import Ticker, share_line
 from zoray.system.transfers import are_equal
-
-MakeProber = Callable[[nn.Module, Directions, Objective], Any]
-"""Factory of a stand-in for `Prober`, with its `losses` and `evaluate`. It runs the model elsewhere, as in vLLM."""
 
 
 class Replica:
@@ -111,21 +102,32 @@ class Replica:
         self._is_predicted = False
         self.step = 0
         self.incomplete_update = False
-        self.objective = objective or Objective()
-        self._loss = loss
-        self._engine = engine
-        self.self_check: SelfCheck | None = None
-        self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
-        self.known_by_row: bool | None = None  # `self_check.by_row` of another replica, which saves a trial
-        self.recorded_findings: Findings | None = None  # the self-check of an earlier replica on the same platform
-        self.new_findings: Findings | None = None  # this replica's own self-check, for later replicas
-        self.follows_trees = False  # whether the self-check has found that rows can run as a tree
-        self.shares_prefixes = False  # whether `losses` and `evaluate` run them so where that pays
-        self._prober: Prober | None = None
-        self._evaluator: Prober | None = None
+        self.probers = Probers(self.model, self.directions, self.memory, objective or Objective(), loss, engine)
+        self.shares_prefixes = False  # whether `losses` and `evaluate` run rows as a tree where that pays
         self._runner: BackwardRunner | None = None
         self._center: tuple[Batch, MeanLoss] | None = None
         self._last_center: dict[int, tuple[Batch, MeanLoss] | None] = {}  # with a delay: `_center` by step
+
+    @property
+    def objective(self) -> Objective:
+        """Return what the replica minimizes and evaluates. Setting another one discards the self-check."""
+        return self.probers.objective
+
+    @objective.setter
+    def objective(self, objective: Objective) -> None:
+        self.probers = replace(self.probers, objective=objective)
+
+    @property
+    def self_check(self) -> SelfCheck | None:
+        """Return the result of `run_self_check`, or None before the first probe."""
+        return self.probers.result
+
+    # The estimators read and write these three of `probers`.
+    follows_trees = property(
+        lambda self: self.probers.follows_trees, lambda self, value: setattr(self.probers, "follows_trees", value)
+    )
+    new_findings = property(None, lambda self, value: setattr(self.probers, "new_findings", value))
+    recorded_findings = property(lambda self: self.probers.recorded_findings)
 
     def run_self_check(
         self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
@@ -139,22 +141,7 @@ class Replica:
             compiled: Whether to compile passes on GPUs. It takes minutes, and pays off over thousands of steps.
             perturbed: Names of the trained parameters that directions perturb. Default: None, for all.
         """
-        specs = tuple(spec for spec in self.layout.specs if perturbed is None or spec.name in perturbed)
-        directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
-        if self._engine is not None:
-            self._prober = self._engine(self.model, directions, self.objective)
-            self.self_check = SelfCheck(by_row=True, chunked=False, shifted=True)
-            return self.self_check
-        subject = (self.model, directions, batch, self._loss, self.objective)
-        findings = self.recorded_findings if perturbed is None else None
-        with self.memory.forwards(first=True):
-            if findings is None or not findings.hold_for_spsa(self.model, directions, batch, self.memory):
-                findings = run_trials(*subject, self.known_by_row, self.memory)
-                self.new_findings = findings if perturbed is None else None
-        self._prober, self.self_check = follow_findings(*subject, compiled, findings)
-        self.follows_trees = findings.follows_trees
-        self._repeat_self_check = partial(run_self_check, *subject, compiled, memory=self.memory)
-        return self.self_check
+        return self.probers.check(batch, compiled, perturbed)
 
     def adopt_self_check(self, header: Header) -> None:
         """Follow the self-check in a ledger's header, even if this replica's own had another result.
@@ -165,18 +152,8 @@ class Replica:
         Raises:
             RunError: The run's directions share a forward, and this replica cannot run the model like that.
         """
-        own = self.self_check
-        recorded = header["identity"]["proof"].get("by_row")
-        if own is None or self._repeat_self_check is None or recorded in (None, own.by_row):
-            return
-        with self.memory.forwards(first=True):
-            self._prober, self.self_check = self._repeat_self_check(by_row=recorded)
-        self._forget_centers()
-        if self.self_check.by_row != recorded:
-            what = f"The run's directions share a forward, but on this replica {self.self_check.reasons[0]}."
-            raise RunError(what, where="self-check", advice="install the versions of the libraries that the run had")
-        how = "directions share a forward" if recorded else "each direction and sign takes a forward"
-        logging.getLogger(__name__).warning("a replica's self-check differs from the run's, which it follows: %s", how)
+        if self.probers.adopt(header["identity"]["proof"].get("by_row")):
+            self._forget_centers()
 
     def probe(
         self,
@@ -214,8 +191,8 @@ class Replica:
     ) -> list[ProbeResult]:
         """Measure the slopes along several directions, in one forward if the model allows it.
 
-        The arguments are those of `probe`, with one batch for each direction. With `one_sided`, all batches must be
-        equal. With `curvature`, the second derivative is measured along the first direction only.
+        Each direction has a batch of its own. `one_sided` compares with the loss at the unperturbed weights, and
+        needs equal batches. `curvature` also measures the second derivative, along the first direction only.
         """
         if one_sided:
             return one_sided_probes(self, step, directions, batches, epsilon)
@@ -226,7 +203,8 @@ class Replica:
 
         A point is ((step, direction), sign), and stands for the weights theta + sign * epsilon * z.
         """
-        prober = self._ready(batches[0])
+        self._require_complete()
+        prober = self.probers.perturbed(batches[0])
         prober.shares_prefixes = self.shares_prefixes
         with self.memory.forwards():
             return prober.losses(points, batches, epsilon)
@@ -246,7 +224,7 @@ class Replica:
             losses: The model's loss function, if it is known already. Default: None.
         """
         if losses is not None:
-            self._make_evaluator(losses)
+            self.probers.use_losses(losses)
         plain = self._unperturbed(batch)
         if self._runner is None:
             self._runner = BackwardRunner(self.model, self.memory, plain.run, self.objective)
@@ -255,7 +233,7 @@ class Replica:
 
     @property
     def prepared_runner(self) -> BackwardRunner:
-        """Return the object that `backward_runner` has made."""
+        """Return the object that runs backward passes, after `backward_runner` has made it."""
         self._require_complete()
         assert self._runner is not None
         return self._runner
@@ -266,13 +244,8 @@ class Replica:
 
     def use_loss_function(self, losses: Losses) -> None:
         """Take the model's `loss_function`, which is known already, and so save the forwards that find it."""
-        if self._engine is None:  # an engine's prober has its own
-            self._make_evaluator(losses)
-
-    def _make_evaluator(self, losses: Losses) -> None:
-        if self._evaluator is None:
-            self._evaluator = Prober(PerturbedModel(self.model, self.directions), losses)
-            self._evaluator.objective = self.objective
+        if self.probers.engine is None:  # an engine's prober has its own
+            self.probers.use_losses(losses)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows at the current weights, without gradients."""
@@ -383,12 +356,7 @@ class Replica:
         memory.free_copies()
         if not memory.runs_jointly:
             return memory.total(base_digest(self.model, by_index))
-        owners = {name: memory.owner_of(module) for name, module in self.model.named_modules(remove_duplicate=False)}
-        by_owner = Counter[int | None]()
-        for name, digest in _base_digests(self.model, by_index):
-            while name not in owners:
-                name = name.rpartition(".")[0]
-            by_owner[owners[name]] += digest
+        by_owner = digests_by_owner(self.model, memory, by_index)
         return self._total(by_owner[memory.rank], by_owner[None])
 
     def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
@@ -420,19 +388,8 @@ class Replica:
         self._last_center = {}
 
     def _unperturbed(self, batch: Batch) -> Prober:
-        """Return a prober for unperturbed forwards. Without SPSA's, make one that needs a shorter self-check."""
         self._require_complete()
-        if self._prober is None and self._evaluator is None and self._engine is None:
-            with self.memory.forwards(first=True):
-                self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective, self.memory)
-        return self._prober or self._evaluator or self._ready(batch)
-
-    def _ready(self, batch: Batch) -> Prober:
-        self._require_complete()
-        if self._prober is None:
-            self.run_self_check(batch)
-        assert self._prober is not None
-        return self._prober
+        return self.probers.unperturbed(batch)
 
     def _require_complete(self) -> None:
         if self.incomplete_update:
@@ -474,43 +431,3 @@ def one_sided_probes(
 
 def _same_batch(one: Batch, other: Batch) -> bool:
     return one.keys() == other.keys() and all(are_equal(one[name], tensor) for name, tensor in other.items())
-
-
-def base_digest(model: nn.Module, by_index: bool = True) -> int:
-    """Return the digest (checksum) of a model's parameters and persistent buffers.
-
-    For a sharded model, return the digest of this process's shards; those of all processes add up modulo 2^64. It reads
-    the weights in memory and not their files, so that it also covers changes after loading.
-    """
-    return sum(digest for _, digest in _base_digests(model, by_index))
-
-
-def _base_digests(model: nn.Module, by_index: bool) -> Iterator[tuple[str, int]]:
-    tensors = list(_base_tensors(model))
-    ticker = Ticker()
-    for number, (name, tensor) in enumerate(tensors, start=1):
-        yield name, base_tensor_digest(name, *own_part(tensor), by_index)
-        ticker.say("{}", share_line("hashing the weights", number / len(tensors)))
-
-
-def base_checksum(model: nn.Module) -> str:
-    """Return a hash (hex) of the tensors that `base_digest` reads. On a CPU it takes a twentieth of the time.
-
-    Return "" for weights on a GPU, where `base_digest` is fast, and for sharded weights, whose hashes cannot be added.
-    """
-    checksum = xxhash.xxh3_128()
-    for name, tensor in _base_tensors(model):
-        values = own_part(tensor).values
-        if is_partitioned(tensor) or values.device.type != "cpu":
-            return ""
-        checksum.update(f"{name} {values.dtype} {values.numel()}\n".encode())
-        checksum.update(values.detach().reshape(-1).contiguous().view(torch.uint8).numpy().data)
-    return checksum.hexdigest()
-
-
-def _base_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    state = portable_state(model)
-    with_buffers = holds_buffers(state.values())
-    for name, tensor in state.items():
-        if (with_buffers or is_partitioned(tensor)) and not tensor.is_meta:
-            yield name, tensor

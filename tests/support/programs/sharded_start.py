@@ -29,8 +29,8 @@ def start(rank, place, config, file=None, self_checks=None):
             first, *further = (Item(Kind.EVAL, 0, part) for part in range(rank, reply.eval_batches, 2))
             actor.work(wire.encode_request(first, further=further))
     result = {
-        "gathers": gather.call_count / actor._model.config.num_hidden_layers,
-        "pass": repr(actor.worker.run_pass(0, 0)),
+        "gathers": gather.call_count / actor.loaded.model.config.num_hidden_layers,
+        "pass": repr(actor.checked.worker.run_pass(0, 0)),
         "identity": repr(reply.identity),
         "swept": reply.swept,
     }

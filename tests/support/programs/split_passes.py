@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import torch
 
-from actors.replica.actor import ReplicaActor
+from actors.replica.joined import JoinedReplica
 from tests.support.programs.unlike_shards import require_the_same_collectives
 from tests.support.replica_life import live
 from zoray.run_file.load import load
@@ -24,18 +24,18 @@ def outcome(config, folder, rank=0):
     """Return what `live` does, the most tokens of a forward in a pass or an evaluation, and the passes' statistics."""
     sizes = []
     statistics = {}
-    run_items = ReplicaActor._run_items
+    run_items = JoinedReplica.run_items
 
-    def watched(actor, items, *arguments):
-        embeddings = actor._model.get_input_embeddings()
+    def watched(joined, items, *arguments):
+        embeddings = joined._model.get_input_embeddings()
         with embeddings.register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0].numel())):
-            results = run_items(actor, items, *arguments)
+            results = run_items(joined, items, *arguments)
         for item, result in zip(items, results, strict=True):
             if getattr(result, "statistics", ()):
                 statistics[item.step, item.part] = repr(result.statistics)
         return results
 
-    with patch.object(ReplicaActor, "_run_items", watched):
+    with patch.object(JoinedReplica, "run_items", watched):
         result = live(config, folder / f"snapshots-{config.memory.kind}-{config.memory.max_tokens}", rank)
     return {**result, "most_tokens": max(sizes, default=0), "forwards": len(sizes), "statistics": statistics}
 

@@ -14,7 +14,8 @@ from tests.support.architectures import batch_for, make
 from tests.support.directions import bits, commit_of
 from zoray.errors import NumericsError
 from zoray.model.forward.loss import RowLosses
-from zoray.model.replica import Replica, base_digest
+from zoray.model.replica import Replica
+from zoray.model.weights.digests import base_digest
 from zoray.spsa.methods.probes import commit
 from zoray.spsa.update.apply import CommitGroup
 

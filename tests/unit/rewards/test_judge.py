@@ -157,7 +157,7 @@ def test_advantages_are_wins_less_losses_and_the_evaluation_is_a_win_rate(tmp_pa
 def test_spsa_orders_the_two_sides_of_a_direction(forwards, tmp_path, monkeypatch):
     def slopes(task, batches):
         run = LocalRun(*opened(tmp_path, ROWS, TASK | task, trainable=LORA, method="evolution"))
-        run.worker.replica._prober.by_row = forwards != "by sign"
+        run.worker.replica.probers.checked.by_row = forwards != "by sign"
         return [probe.slope for probe in run.replica.run_pass(0, range(4), [run.task.batch(batches)] * 4, 0.25)]
 
     by_prompt = [slopes({"reward": f"{JUDGES}:length"}, [prompt]) for prompt in (0, 1)]

@@ -70,7 +70,7 @@ def test_a_measured_error_in_a_reason_is_no_difference() -> None:
     found = []
     for reason in ("rows come out wrong together (error 0.26)", "rows come out wrong together (error 0.21)"):
         replica = new_replica()
-        replica.self_check = SelfCheck(by_row=False, chunked=False, reasons=(reason,))
+        replica.probers.result = SelfCheck(by_row=False, chunked=False, reasons=(reason,))
         found.append(identify(replica, "da7a", config()))
     assert found[0] == found[1]
 

@@ -20,7 +20,7 @@ from tests.support.configs import inheriting, model_config
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
 from zoray.errors import DataError, LedgerError, ModelError, RunError
-from zoray.model.replica import base_digest
+from zoray.model.weights.digests import base_digest
 from zoray.schema.traits import Trait
 from zoray.step.loading.drawn_adapters import UniformKernel
 from zoray.step.loading.load import load_model

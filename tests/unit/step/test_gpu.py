@@ -60,7 +60,7 @@ def test_probe_agrees_with_the_cpus(compiled: bool) -> None:
         theirs = gpu.probe(0, direction, {name: values.cuda() for name, values in batch.items()}, 1e-2)
         assert theirs.loss == pytest.approx(mine.loss, rel=1e-4)
         assert theirs.slope == pytest.approx(mine.slope, rel=0.02, abs=1e-3)
-    code = gpu._prober.model.compiled
+    code = gpu.probers.checked.model.compiled
     assert (code is not None and not code.failed) is compiled
 
 

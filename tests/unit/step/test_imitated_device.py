@@ -11,7 +11,7 @@ from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 from tests.support.programs.imitated_device import NAME, train
 from tests.support.tiny_models import SENTENCES
-from zoray.model.replica import base_digest
+from zoray.model.weights.digests import base_digest
 from zoray.privacy.key import make_key
 from zoray.run_file.load import load
 from zoray.step.loading.load import load_model

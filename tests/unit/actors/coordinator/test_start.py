@@ -49,7 +49,7 @@ def test_each_phase_of_a_start_has_a_share_that_advances_and_a_pass_has_none(tmp
         shares = [share_in(line, phase) for line in caplog.messages if phase_of(line) == phase]
         assert shares == sorted(shares) and shares[0] < 0.2 and shares[-1] > 0.6 and len(set(shares)) > 5, phase
     caplog.clear()
-    actor.worker.run_pass(0, 0)
+    actor.checked.worker.run_pass(0, 0)
     assert not caplog.messages
 
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from actors.replica.actor import HandshakeReply, ReplicaActor
 from tests.support.run_builder import write_config
-from zoray.model.replica import base_checksum
+from zoray.model.weights.digests import base_checksum
 from zoray.run_file.load import load
 
 

@@ -16,9 +16,11 @@ def test_a_replica_names_the_examples_that_a_pass_reads_unless_they_are_hidden(k
     actor.load("r0", config, str(tmp_path / "snapshots"))
     actor.join(actor.handshake(actor.make_trainable_file()).header, bytes(32), {})
     read = set()
-    collate = actor.task.collate
-    monkeypatch.setattr(actor.task, "collate", lambda rows, ids, **how: read.update(ids) or collate(rows, ids, **how))
-    actor.worker.run_pass(0, 1)
+    collate = actor.loaded.task.collate
+    monkeypatch.setattr(
+        actor.loaded.task, "collate", lambda rows, ids, **how: read.update(ids) or collate(rows, ids, **how)
+    )
+    actor.checked.worker.run_pass(0, 1)
     numbers = sorted(index + 1 for index in read)
     assert numbers and actor.examples_of(0, 1, None) == numbers
     monkeypatch.setattr(type(config), "hides_data", True)

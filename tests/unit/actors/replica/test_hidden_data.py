@@ -69,7 +69,7 @@ def test_warnings_and_failed_passes_stay_too(configure, actor, tmp_path):
     actor.load("r0", configure("site=a"), str(tmp_path))
     reply = actor.handshake(actor.make_trainable_file())
     actor.join(reply.header, bytes(32), {})
-    actor._batches.of_pass = fail
+    actor.checked.batches.of_pass = fail
     item = Item(Kind.PASS, 0)
     outcome = decode_reply("r0", item, actor.work(encode_request(item, b"")))
     assert isinstance(outcome, Failed)

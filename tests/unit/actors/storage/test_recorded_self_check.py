@@ -32,13 +32,13 @@ def start(path, *overrides, after=None, spoil=lambda model: None):
     actor = ReplicaActor()
     actor.load("r0", load(path, [f"threads_per_replica={torch.get_num_threads()}", *overrides]), str(path.parent))
     file = actor.make_trainable_file()
-    spoil(actor._model)
+    spoil(actor.loaded.model)
     forwards = []
-    counting = transformer_blocks(actor._model)[-1].register_forward_pre_hook(lambda *_: forwards.append(None))
+    counting = transformer_blocks(actor.loaded.model)[-1].register_forward_pre_hook(lambda *_: forwards.append(None))
     with counting, patch.object(Reference, "check"):
         reply = actor.handshake(file, self_checks=dict([after] if after else []))
         actor.join(reply.header, bytes(32), {})
-    return reply, len(forwards), repr(actor.worker.run_pass(0, 0))
+    return reply, len(forwards), repr(actor.checked.worker.run_pass(0, 0))
 
 
 @pytest.mark.slow

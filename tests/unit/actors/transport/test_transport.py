@@ -15,6 +15,9 @@ from actors.cluster.server import ReplicaServer, Superseded
 from actors.fleet.fleet import Fleet, collect_report
 from actors.protocol.messages import Item, ReplicasStarting, Reply
 from actors.protocol.wire import decode_reply, encode_reply, encode_request
+from actors.replica.joined import JoinedReplica
+from actors.replica.redaction import Redaction
+from actors.replica.transfer_meter import TransferMeter
 from actors.transport import mail
 from actors.transport import records as r
 from actors.transport.base import Stage, explained
@@ -223,9 +226,9 @@ def test_a_malformed_report_ends_its_replica(report, link, tmp_path, monkeypatch
 
 def test_gathered_bytes_count_once_and_not_as_memory(link, tmp_path):
     store = SimpleNamespace(gathered_bytes=0, has_results=True)
-    link.server.config = CONFIG
-    link.server.replica = SimpleNamespace(memory=store)
-    link.server.task = SimpleNamespace(objective=SimpleNamespace(report=lambda: None))
+    joined = link.server._built[JoinedReplica] = JoinedReplica.__new__(JoinedReplica)
+    vars(joined).update(config=CONFIG, replica=SimpleNamespace(memory=store), _redaction=Redaction())
+    vars(joined).update(task=SimpleNamespace(objective=SimpleNamespace(report=lambda: None)), _meter=TransferMeter())
     journal = journal_of(tmp_path)
     for total in (0, 3 << 30, 3 << 30, 5 << 30):
         store.gathered_bytes = total

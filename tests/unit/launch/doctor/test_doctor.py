@@ -104,9 +104,9 @@ def test_a_step_is_timed_with_each_estimator(keys, monkeypatch):
     process = TrialProcess()
     process.load_for_trial(sample_config(["task.max_length=8", *keys]), 0)
     reply, by_row = process.self_check(b"")
-    before = process.replica.digest()
+    before = process.checked.worker.replica.digest()
     step, ratio, plain = map(float, re.findall(r"\d[\d.e-]*", process.time_step(reply.header)))
-    assert ratio == pytest.approx(step / plain, rel=0.02) and process.replica.digest() != before
+    assert ratio == pytest.approx(step / plain, rel=0.02) and process.checked.worker.replica.digest() != before
     assert by_row is (None if "estimator=backprop" in keys else True)
 
 

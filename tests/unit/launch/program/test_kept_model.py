@@ -36,7 +36,9 @@ def test_the_model_is_loaded_again_only_for_other_weights(built, monkeypatch, tm
     (row,) = calls.predict(run, [], ["a good film"], 2, max_new_tokens=4)
     assert row["completion"] == completion.strip()
     assert calls.evaluate(run, [f"task.eval={tmp_path / 'other.jsonl'}"], 2)["count"] == 1
-    with patch("zoray.model.replica.evaluator", side_effect=AssertionError("the model is checked again")):
+    with patch(
+        "zoray.model.forward.self_check.probers.evaluator", side_effect=AssertionError("the model is checked again")
+    ):
         again = calls.evaluate(run, [], 2)
     assert again == first and first["loss"] == pytest.approx(built.evaluations[2].loss)
     assert calls.evaluate(run, [], 0)["loss"] == pytest.approx(built.evaluations[0].loss)

@@ -14,7 +14,7 @@ import pytest
 
 from actors.membership import rebalancing as membership
 from actors.protocol import checks, digests
-from actors.replica.actor import ReplicaActor
+from actors.replica.joined import JoinedReplica
 from launch.results.verify import verify
 from launch.training.train import resume, train
 from tests.support.full_disk import full
@@ -81,14 +81,14 @@ def undisturbed(tmp_path_factory):
 
 
 def faulty(fault, step=FAULTY_STEP):
-    """From a step on, let `fault(actor, item, compute)` stand in for the replicas' work."""
-    run_item = ReplicaActor._run_item
+    """From a step on, let `fault(joined, item, compute)` stand in for the replicas' work."""
+    run_item = JoinedReplica.run_item
 
-    def run(actor, item, *arguments):
-        compute = partial(run_item, actor, item, *arguments)
-        return fault(actor, item, compute) if item.step >= step else compute()
+    def run(joined, item, *arguments):
+        compute = partial(run_item, joined, item, *arguments)
+        return fault(joined, item, compute) if item.step >= step else compute()
 
-    return patch.object(ReplicaActor, "_run_item", run)
+    return patch.object(JoinedReplica, "run_item", run)
 
 
 @contextmanager
@@ -97,42 +97,42 @@ def ends_with(text):
         yield
 
 
-def frozen_nan(actor, item, compute):
+def frozen_nan(joined, item, compute):
     """It begins between two passes, also in a fresh process, so that step is committed without the second."""
     if item.kind is Kind.PASS and (item.step, item.part) > (FAULTY_STEP, 0):
-        actor.replica.model.get_input_embeddings().weight.data.fill_(math.nan)
+        joined.replica.model.get_input_embeddings().weight.data.fill_(math.nan)
     return compute()
 
 
-def trained_nan(actor, item, compute):
+def trained_nan(joined, item, compute):
     """It gets into the snapshots, with a digest that fits."""
-    actor.replica.shards()[0].values.data.fill_(math.nan)
+    joined.replica.shards()[0].values.data.fill_(math.nan)
     return compute()
 
 
-def moment_nan(actor, item, compute):
+def moment_nan(joined, item, compute):
     """It gets into the snapshot of a step whose loss is still finite."""
-    for moment in actor.replica.moments.values():
+    for moment in joined.replica.moments.values():
         moment.fill_(math.nan)
     return compute()
 
 
-def huge_slope(actor, item, compute):
+def huge_slope(joined, item, compute):
     """It gets into a commit, which ruins the weights."""
     return replace(compute(), scale=2.0**100) if item == (Kind.PASS, FAULTY_STEP, 0) else compute()
 
 
-def nan_result(actor, item, compute):
+def nan_result(joined, item, compute):
     is_hit = item.kind is Kind.PASS and (item.step, item.part) > (FAULTY_STEP, 0)
     return replace(compute(), loss=math.nan) if is_hit else compute()
 
 
-def malformed(actor, item, compute):
+def malformed(joined, item, compute):
     return replace(compute(), slopes=()) if item.kind is Kind.PASS else compute()
 
 
 def raising(kind, error):
-    def fail(actor, item, compute):
+    def fail(joined, item, compute):
         if item.kind is kind:
             raise error
         return compute()
@@ -185,9 +185,9 @@ def test_a_run_that_has_reached_its_end_by_skipping_steps(undisturbed, tmp_path)
 
 
 def test_two_replicas_disagree_on_the_weights(undisturbed, tmp_path):
-    def drift(actor, item, compute):
+    def drift(joined, item, compute):
         if item.kind is Kind.PASS:
-            actor.replica.shards()[0].values.data.add_(1 + int(actor.name[1:]))
+            joined.replica.shards()[0].values.data.add_(1 + int(joined.name[1:]))
         return compute()
 
     with patch.object(digests, "_MAX_DISAGREEMENTS", 0), faulty(drift), ends_with("disagreed"):
@@ -197,8 +197,8 @@ def test_two_replicas_disagree_on_the_weights(undisturbed, tmp_path):
 
 @pytest.mark.release
 def test_a_replica_sends_wrong_slopes(undisturbed, tmp_path):
-    def miscompute(actor, item, compute):
-        return replace(compute(), scale=64.0) if item.kind is Kind.PASS and actor.name == "r0" else compute()
+    def miscompute(joined, item, compute):
+        return replace(compute(), scale=64.0) if item.kind is Kind.PASS and joined.name == "r0" else compute()
 
     with (
         patch("tests.support.without_ray.NodeView", lambda node, _: membership.NodeView(node, 3)),
@@ -212,7 +212,7 @@ def test_a_replica_sends_wrong_slopes(undisturbed, tmp_path):
 
 @pytest.mark.release
 def test_a_fresh_process_repeats_the_nan_of_the_only_replica(undisturbed, tmp_path):
-    with faulty(lambda actor, item, compute: frozen_nan(actor, item, compute) if actor.name == "r0" else compute()):
+    with faulty(lambda joined, item, compute: frozen_nan(joined, item, compute) if joined.name == "r0" else compute()):
         assert result_of(start(tmp_path, "spsa")) == result_of(undisturbed("spsa"))
 
 
@@ -229,9 +229,9 @@ def test_a_fresh_process_repeats_the_nan_of_the_only_replica(undisturbed, tmp_pa
     ],
 )
 def test_an_error_of_two_percent_is_undone_and_the_other_replicas_keep_their_base_model(recipe, keys, tmp_path):
-    def miscompute(actor, item, compute):
+    def miscompute(joined, item, compute):
         result = compute()
-        if item.kind is not Kind.PASS or actor.name != "r0":
+        if item.kind is not Kind.PASS or joined.name != "r0":
             return result
         return replace(result, scale=1.02 * result.scale) if result.slopes else replace(result, loss=1.02 * result.loss)
 
@@ -289,7 +289,7 @@ def charges(place):
 
 @pytest.mark.release
 def test_a_private_run_goes_on_after_skipped_steps_whose_budget_stays_spent(tmp_path):
-    def lose(actor, item, compute):
+    def lose(joined, item, compute):
         return replace(NOT_FINITE, epsilon=compute().epsilon) if item.kind is Kind.PASS else compute()
 
     make_key(str(tmp_path / "key"))

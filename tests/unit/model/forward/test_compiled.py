@@ -46,8 +46,10 @@ def test_nothing_is_compiled_again_between_steps(name: str, compiling: None, mon
         for length in (9, 10, 12):
             found = replica.run_pass(step, [0, 1], [batch_for(model, 4, length)] * 2, 1e-3)
         assert len(found) == 2
-    assert replica._prober is not None and replica._prober.model.compiled and not counters["graph_break"]
-    assert not replica._prober.model.compiled.failed and counters["stats"]["unique_graphs"] == known
+    assert (
+        replica.probers.checked is not None and replica.probers.checked.model.compiled and not counters["graph_break"]
+    )
+    assert not replica.probers.checked.model.compiled.failed and counters["stats"]["unique_graphs"] == known
 
 
 @pytest.mark.slow
@@ -77,7 +79,7 @@ def test_in_bfloat16_compiled_code_may_round_differently_but_not_be_wrong(
     def compile_badly(forward: Any, **_: Any) -> Any:
         def run(**inputs: Any) -> Any:
             if fault == "ignores the perturbation":
-                replica._prober.model.slots._steps.zero_()
+                replica.probers.checked.model.slots._steps.zero_()
             output = forward(**inputs)
             noise = torch.randn(output.logits.shape, generator=torch.Generator().manual_seed(0))
             output.logits = output.logits * (1 + 2**-6 * noise).bfloat16()
@@ -89,7 +91,7 @@ def test_in_bfloat16_compiled_code_may_round_differently_but_not_be_wrong(
     monkeypatch.setattr(torch, "compile", compile_badly)
     replica.run_self_check(batch, compiled=True)
     replica.probe(0, 0, batch, 1e-3)
-    assert (replica._prober.model.compiled is not None) is kept
+    assert (replica.probers.checked.model.compiled is not None) is kept
 
 
 def test_widths_are_few() -> None:

@@ -63,8 +63,8 @@ def test_slopes_are_those_of_running_every_row(name: str) -> None:
     shared, plain = Replica(model), Replica(model)
     for replica in (shared, plain):
         replica.run_self_check(batch_for(model))
-    assert shared._prober.shared_blocks or not shared.self_check.by_row
-    plain._prober.shared_blocks = []
+    assert shared.probers.checked.shared_blocks or not shared.self_check.by_row
+    plain.probers.checked.shared_blocks = []
     for shapes in ([(1, 5)], [(2, 4)], [(2, 8), (2, 6)], [(3, 6), (1, 5)]):
         batches = [batch_for(model, *shape) for shape in shapes]
         found, expected = (each.run_pass(0, range(len(shapes)), batches, 1e-2) for each in (shared, plain))

@@ -78,9 +78,9 @@ def test_a_perturbed_head(frozen: str | None, monkeypatch: pytest.MonkeyPatch) -
         model.get_parameter(frozen).requires_grad_(False)
     replica = Replica(model)
     checked = replica.run_self_check(data)
-    assert checked.chunked and checked.by_row and replica._prober is not None
+    assert checked.chunked and checked.by_row and replica.probers.checked is not None
     for loss, sign in zip(
-        replica._prober.losses([((1, 2), 1), ((1, 2), -1)], [data, data], 0.05), (1, -1), strict=True
+        replica.probers.checked.losses([((1, 2), 1), ((1, 2), -1)], [data, data], 0.05), (1, -1), strict=True
     ):
         with torch.no_grad():
             logits = really_perturbed(model, replica, 1, 2, sign * 0.05)(data["input_ids"])

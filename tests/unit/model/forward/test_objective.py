@@ -116,10 +116,10 @@ def test_each_text_is_written_at_a_point_of_its_own() -> None:
     batch = {**data, "prompt_ids": data["input_ids"], "prompt_mask": torch.ones(8, 10).long(), "references": raw}
     objective = Text(write, score_of("tests.support.scores:length"))
     replica = Replica(model, objective=objective)
-    assert replica.run_self_check(batch).by_row and replica._prober is not None
+    assert replica.run_self_check(batch).by_row and replica.probers.checked is not None
     points, pairs = [((0, k), sign) for k in range(2) for sign in (1, -1)], [(0, 2), (2, 4), (4, 6), (6, 8)]
     batches = [{name: values[slice(*rows)] for name, values in batch.items()} for rows in pairs]
-    found = replica._prober.losses(points, batches, 0.3)
+    found = replica.probers.checked.losses(points, batches, 0.3)
     for loss, (at, sign), own in zip(found, points, batches, strict=True):
         with torch.no_grad():
             written = write(really_perturbed(model, replica, *at, sign * 0.3), own)

@@ -61,8 +61,8 @@ def test_lora_in_bfloat16_shares_a_forward_although_rounding_depends_on_the_rows
     replica = Replica(model)
     with OrderByRows():
         assert replica.run_self_check(batch()).reasons == ()
-        together = replica._prober.forward(POINTS, join_batches([batch()] * 4), [3] * 4, EPSILON)
-        alone = [replica._prober.forward([point], batch(), [3], EPSILON)[0] for point in POINTS]
+        together = replica.probers.checked.forward(POINTS, join_batches([batch()] * 4), [3] * 4, EPSILON)
+        alone = [replica.probers.checked.forward([point], batch(), [3], EPSILON)[0] for point in POINTS]
     error = max((one.sums - other.sums).abs().max() for one, other in zip(together, alone, strict=True))
     assert error > 0.05 * (alone[0].sums - alone[1].sums).abs().max(), "the simulation is to upset a plain comparison"
 
@@ -118,7 +118,7 @@ def test_frozen_blocks_are_shared_unless_they_depend_on_the_place_of_a_row(model
     replica = Replica(model)
     with OrderByRows(few=5 * TOKENS):
         assert replica.run_self_check(batch()).by_row
-    assert replica._prober.shared_blocks == ([] if side_channel else frozen)
+    assert replica.probers.checked.shared_blocks == ([] if side_channel else frozen)
 
 
 def header(by_row):

@@ -163,9 +163,9 @@ def own_loss(model: nn.Module, data: Any) -> RowLosses:
 
 
 def agrees(model: nn.Module, replica: Replica, data: dict[str, torch.Tensor]) -> None:
-    assert replica._prober is not None
+    assert replica.probers.checked is not None
     points = [((2, 1), 1), ((2, 1), -1), ((2, 0), 1), ((2, 1), 0)]
-    found = replica._prober.losses(points, [data] * 4, 1e-2)
+    found = replica.probers.checked.losses(points, [data] * 4, 1e-2)
     with torch.no_grad():
         expected = [own_loss(really_perturbed(model, replica, *at, s * 1e-2), data).mean() for at, s in points]
     assert [each.loss for each in found] == pytest.approx(expected, abs=2e-6)

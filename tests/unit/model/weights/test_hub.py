@@ -17,8 +17,8 @@ from tests.support.configs import model_config
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import make_model
 from zoray.errors import LedgerError, ModelError, ResourceError
-from zoray.model.replica import base_digest
 from zoray.model.weights.checkpoint import meta_model
+from zoray.model.weights.digests import base_digest
 from zoray.model.weights.source import Snapshot, find_snapshot, pin_revision
 from zoray.step.engines.vllm_server import VllmServer
 from zoray.step.loading.load import load_model

@@ -14,8 +14,8 @@ from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import QUANTIZABLE_SIZES, make_model
 from zoray.config import load
 from zoray.errors import ConfigError, LedgerError
-from zoray.model.replica import base_digest
 from zoray.model.weights.bnb import quantized_layers
+from zoray.model.weights.digests import base_digest
 from zoray.run_file.load import dump
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model

@@ -20,8 +20,8 @@ from zoray.data.load import load_task
 from zoray.model.forward import experts
 from zoray.model.forward.experts import Format
 from zoray.model.forward.packed_weights import packed_parameters, unpack_parameters
-from zoray.model.replica import base_digest
 from zoray.model.weights.checkpoint import load_checkpoint, meta_model
+from zoray.model.weights.digests import base_digest
 from zoray.model.weights.experts import experts_to_quantize
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load

@@ -110,5 +110,7 @@ def test_at_a_site_no_text_of_an_episode_leaves(tmp_path):
         logging.getLogger("zoray").removeHandler(actor._warnings)
     assert CompletionSums.of(outcome.payload.statistics).episodes.tool_errors
     assert b"a secret" in (tmp_path / "cache/logs/replicas.log").read_bytes()
-    texts = [message["content"] for episode in actor.task.objective.scoring.latest for message in episode.messages]
+    texts = [
+        message["content"] for episode in actor.loaded.task.objective.scoring.latest for message in episode.messages
+    ]
     assert not [text for text in ("a secret", *texts) if len(text) > 7 and text.encode() in sent]

@@ -118,7 +118,7 @@ def test_hidden_data_start_at_zero_and_are_checked_with_the_seeded_head(tmp_path
     path.write_text(path.read_text().replace("  train: null\n", "").replace("  eval: null\n", ""))
     actor = ReplicaActor()
     actor.load("r0", load(path).at_site("a"), "")
-    head = new_head(actor._model)
+    head = new_head(actor.loaded.model)
     checked = []
     head.register_forward_pre_hook(lambda *_: checked.append(bool(head.weight.any())))
     assert not actor.make_trainable_file()
