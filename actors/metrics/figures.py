@@ -206,7 +206,7 @@ class Completions:
             return progress
         self._step = record.step
         self._steps.append([CompletionSums.of(numbers) for numbers in record.statistics])
-        columns = step_columns(self._steps[-1], self._functions)
+        columns = step_columns(self._steps[-1], self._functions, record.update.slopes if record.update else ())
         row |= columns
         return replace(progress, completions=columns)
 

@@ -83,7 +83,7 @@ def lack_of_signal(folder: RunFolder) -> Fault | None:
             if row.get("no_signal_share") != 1 and row.get("gradient_rms") != 0:
                 return None
             silent += 1
-            has_groups = "no_signal_share" in row
+            has_groups = "cut_share" in row  # evolution strategies have no such column
     if not silent:
         return None
     what = "no step had a signal"

@@ -98,8 +98,9 @@ def test_without_held_out_data_the_training_loss_decides():
 
 
 def test_one_step_with_a_signal_is_enough():
-    silent = steps([0.0] * 5, no_signal_share=1.0, completion_length=4)
-    assert "reward" in lack_of_signal(Tables(steps=silent)).advice
+    silent = steps([0.0] * 5, no_signal_share=1.0, cut_share=0.0)
+    assert "temperature" in lack_of_signal(Tables(steps=silent)).advice
+    assert "epsilon" in lack_of_signal(Tables(steps=steps([0.0] * 5, no_signal_share=1.0, gradient_rms=0.0))).advice
     assert lack_of_signal(Tables(steps=steps([1.0] * 3, gradient_rms=0.0)))
     assert not lack_of_signal(Tables(steps=[*silent, silent[0] | {"step": 5, "no_signal_share": 0.9}]))
     assert not lack_of_signal(Tables(steps=silent[1:]))  # a lost row may have had one

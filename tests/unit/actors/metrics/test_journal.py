@@ -180,6 +180,16 @@ def test_goodput_loses_starts_rollbacks_and_takeovers_but_not_a_pause(tmp_path, 
     commit(coordinator(3, after=1000.0), 3, 12 / 34)
 
 
+def test_evolution_strategies_report_their_share_of_zero_slopes(journal):
+    journal.report(record(0, slopes=(0.0, 1.0)))  # a run on a loss
+    assert not journal.progress.completions
+    sums = CompletionSums()
+    sums.count_texts(["yes", "no"])
+    journal.report(record(1, slopes=(0.0, 2.0, math.nan, -0.0, 0.0), statistics=(sums.numbers(),)))
+    assert journal.progress.completions["no_signal_share"] == 0.75
+    assert journal.exporter.registry.get_sample_value("zoray_groups_without_signal_ratio", {"run": "r"}) == 0.75
+
+
 @pytest.mark.parametrize(("answers", "has_collapsed"), [(["yes", "yes"], True), (["yes", "no"], False)])
 def test_one_answer_for_all_prompts_is_a_collapse(answers, has_collapsed, journal):
     for step in range(20, 30):
