@@ -11,7 +11,7 @@ Down, from the command to the model:
 2. `actors.coordinator.coordinator` is the training loop. `actors.protocol` says who runs which pass.
 3. `cluster/fleet.py` sends the request, as bytes, through the replica's `Link` (`actors.transport.base`). On Ray
    that is `cluster/processes.py`, and for a guest (a machine outside the cluster) `guests/link.py`.
-4. `cluster/server.py` receives the request. `actors.replica.actor` applies the commits that came with it, and lets its
+4. `cluster/server.py` receives the request. `actors.replica.joined` applies the commits that came with it, and lets its
    `Worker` (`zoray.step.step`) compute and encode the pass's gradient.
 
 Up, from the gradient to the disk:

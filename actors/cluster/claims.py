@@ -23,6 +23,7 @@ from actors.replica.stand_in import UNFORKED_VARIABLE
 from actors.replica.watchdog import INTERVAL, Watchdog
 from actors.storage.routes import HEAD_PROTOCOL
 from actors.transport.records import Pulse, read_value, write_reply
+from zoray.schema import RunConfig
 from zoray.step.codecs.slices import Cut
 
 if TYPE_CHECKING:
@@ -63,17 +64,16 @@ class ClaimedReplicaActor(ReplicaServer):
     def _redact_output(self) -> None:
         self._redaction.redact_output()
 
-    def _spread(self, run: str) -> Spread:
-        return partial(as_ray_tasks, self.config, run)
+    def _spread(self, run: str, config: RunConfig) -> Spread:
+        return partial(as_ray_tasks, config, run)
 
     def _publish_pulse(self, key: str) -> None:
         """Keep the pulse of a long request in Ray's key-value store. A call would queue behind that request."""
         published = None
         while True:
             time.sleep(INTERVAL)
-            config = getattr(self, "config", None)
             with suppress(RayError, MemoryError):  # the head may be out of reach, or a pass at the limit of memory
-                pulse = self._watchdog.look(shows_stacks=not (config and (config.sites or config.privacy)))
+                pulse = self._watchdog.look(shows_stacks=not self._redaction.hides_data)
                 if pulse == published:
                     continue
                 if pulse is None:

@@ -154,21 +154,15 @@ class ReplicaActor:
 
         self._built.clear()
         gc.collect()  # frees the model of the run before
-        self.config = config
         self._redaction = redaction_for(config)
         self._redact_output()
-
-        def spread(confined: RunConfig) -> Spread:
-            self.config = confined
-            return self._spread(run)
-
         self._built[LoadedModel] = load_model_and_data(
             Process(name, rank, config, snapshots, self._redaction),
             gpu_index=self._gpu_index,
             rendezvous=rendezvous,
             data_digest=data_digest,
             tokens=RunTokens(run, stores_tokens) if run else None,
-            spread=spread,
+            spread=functools.partial(self._spread, run),
         )
 
     def make_trainable_file(self) -> bytes:
@@ -225,7 +219,7 @@ class ReplicaActor:
     def _redact_output(self) -> None:
         """Keep hidden data out of what this process prints. Only the subclass for Ray must, as Ray collects output."""
 
-    def _spread(self, run: str) -> Spread:
+    def _spread(self, run: str, config: RunConfig) -> Spread:
         """Return the function that tokenizes large data in parallel: in forks here, as tasks in the Ray subclass."""
         from zoray.data.parallel import in_processes
 

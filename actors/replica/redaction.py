@@ -72,6 +72,8 @@ class DataFacts(NamedTuple):
 class Redaction:
     """Filters what one replica tells others. This one, of an ordinary run, changes nothing."""
 
+    hides_data = False
+
     def errors(self) -> AbstractContextManager[None]:
         """Return a context that raises what `error` returns in place of any error."""
         return nullcontext()
@@ -128,6 +130,8 @@ class Redaction:
 
 class _HiddenData(Redaction):
     """Lets out no row, token or completion."""
+
+    hides_data = True
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config

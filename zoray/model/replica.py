@@ -122,13 +122,6 @@ class Replica:
         """Return the result of `run_self_check`, or None before the first probe."""
         return self.probers.result
 
-    # The estimators read and write these three of `probers`.
-    follows_trees = property(
-        lambda self: self.probers.follows_trees, lambda self, value: setattr(self.probers, "follows_trees", value)
-    )
-    new_findings = property(None, lambda self, value: setattr(self.probers, "new_findings", value))
-    recorded_findings = property(lambda self: self.probers.recorded_findings)
-
     def run_self_check(
         self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
     ) -> SelfCheck:

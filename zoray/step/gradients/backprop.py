@@ -83,7 +83,7 @@ class Backprop(Estimator[Samples, Gradient]):
         batch = data.first()
         runner = self._confirmed_runner(replica, batch) or self._tried_runner(replica, batch, header)
         prepared: Prepared = {"packed": runner.packed} if self.fused else {}
-        if replica.follows_trees:
+        if replica.probers.follows_trees:
             prepared["prefix_tree"] = "all"
         return prepared
 
@@ -96,16 +96,16 @@ class Backprop(Estimator[Samples, Gradient]):
         if self.fused:
             runner.packed = runner.can_pack(batch, follows_trees)
         runner.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(runner, batch))
-        replica.follows_trees = self.wants_tree and runner.can_follow_trees(batch)
-        answers = {"packed": runner.packed, "follows_trees": replica.follows_trees}
-        replica.new_findings = Findings.of(replica.loss_function(batch), replica.memory, **answers)
+        replica.probers.follows_trees = self.wants_tree and runner.can_follow_trees(batch)
+        answers = {"packed": runner.packed, "follows_trees": replica.probers.follows_trees}
+        replica.probers.new_findings = Findings.of(replica.loss_function(batch), replica.memory, **answers)
         return runner
 
     def _confirmed_runner(self, replica: Replica, batch: Batch) -> BackwardRunner | None:
         """Set up the runner from an earlier replica's self-check. Return None if there is none, or it fails here."""
         from zoray.model.backward.runner import BackwardRunner
 
-        findings = replica.recorded_findings
+        findings = replica.probers.recorded_findings
         if findings is None or findings.packed is None:
             return None
         recorded = replace(self, packed=findings.packed)
@@ -118,7 +118,7 @@ class Backprop(Estimator[Samples, Gradient]):
 
         if not findings.hold_for_backprop(replica.model, of_pass, batch, replica.memory):
             return None
-        replica.follows_trees = findings.follows_trees
+        replica.probers.follows_trees = findings.follows_trees
         return recorded.set_up(replica.backward_runner(batch, losses))
 
     def for_ledger(self, header: Prepared) -> Self:

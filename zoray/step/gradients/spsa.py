@@ -48,7 +48,8 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Run the replica's self-check, which chooses how perturbed forwards run."""
         replica.run_self_check(data.first(), self.compiled)
-        return {"prefix_tree": self.wanted_tree} if self.wanted_tree and replica.follows_trees else {}
+        has_tree = replica.probers.follows_trees
+        return {"prefix_tree": self.wanted_tree} if self.wanted_tree and has_tree else {}
 
     def for_ledger(self, header: Prepared) -> Self:
         return replace(self, prefix_tree=header["prefix_tree"]) if "prefix_tree" in header else self
