@@ -59,7 +59,7 @@ _NAMES = {
     Role.PLACE: "task.train task.prompts task.eval sites.*.train sites.*.eval privacy.key snapshot_dir",
     Role.CODE: (
         "objective optimizer loss trust_remote_code task.kind task.reward task.judge task.tools task.environment "
-        "task.engine_args"
+        "task.engine_args task.metrics"
     ),
     Role.TEMPLATE: "task.chat_template",
     Role.TRACKERS: "report_to",

@@ -111,7 +111,7 @@ def _do_without_data(data: dict[str, Any], where: Where) -> None:
 def _find_functions(data: dict[str, Any], folders: Sequence[Path]) -> None:
     """Record the folder of the user's code, so that the run finds it from any working directory."""
     task = data["task"]
-    values = (*map(task.get, SCORING_KEYS), task.get("kind"), *map(data.get, ("objective", "loss", "optimizer")))
+    values = (*map(task.get, (*SCORING_KEYS, "metrics", "kind")), *map(data.get, ("objective", "loss", "optimizer")))
     lists = (value if isinstance(value, list) else [value] for value in values)
     names = [name for name in chain(*lists) if isinstance(name, str) and ":" in name]
     folder = next((folder for folder in folders for name in names if has_module(folder, name)), None)
