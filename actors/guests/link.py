@@ -21,8 +21,8 @@ from actors.transport.mail import MAX_INLINE, MAX_PARCEL, Answer, AskDtype, Awai
 from actors.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
 from zoray.errors import ResourceError, RunError, ZorayError, reason
 from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, SLOPE_BLOCK, read_header
+from zoray.ledger.framing import encode_header
 from zoray.ledger.header import Header, recorded_ranks
-from zoray.ledger.log import encode_header
 from zoray.ledger.store.lock import Term
 from zoray.run.identity import check_header
 from zoray.schema import RunConfig

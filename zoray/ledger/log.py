@@ -1,57 +1,47 @@
 """The ledger: a hash-chained log of commits, one for each step. With the base weights, it gives any step's weights.
 
-The file `commits.bin` has a header, then the records of steps 0, 1, 2, ... (`zoray.ledger.commits`):
-
-    8-byte magic | u32 length of the JSON | JSON with sorted keys | sha256 of all before | records
-
-Each record's hash covers the previous hash, so a changed, moved or missing record is noticed. One process writes, and
-others may read at the same time.
+The file `commits.bin` has a header (`zoray.ledger.framing`), then the records of steps 0, 1, 2, ...
+(`zoray.ledger.commits`). Each record's hash covers the previous hash, so a changed, moved or missing record is noticed.
+One process writes, and others may read at the same time.
 
 *Compacting* replaces the first records with a snapshot (checkpoint), to save space. The step of that snapshot is the
-*floor*, and replay starts there. A compacted file begins with a `Floor`, framed like the header but with another magic,
-so that earlier releases refuse it. Compacting writes a new file and renames it, so a reader sees the old file until it
+*floor*, and replay starts there. Compacting writes a new file and renames it, so a reader sees the old file until it
 reopens the ledger.
 """
 
 from __future__ import annotations
 
-import errno
-import hashlib
-import json
 import os
 import secrets
 import shutil
-import struct
 import threading
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from zoray.errors import LedgerError
 from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
+from zoray.ledger.disk import Files, ReadError, disk_errors
 from zoray.ledger.floor import SPARE, Floor
+from zoray.ledger.framing import (
+    COMPACTED_MAGIC,
+    FIRST_MAGIC,
+    FRAME_PREFIX,
+    decode_floor,
+    decode_header,
+    decode_start,
+    encode_header,
+    encode_start,
+    frame_at,
+)
 from zoray.ledger.header import Header
 from zoray.system.deleting import Proof, remove_file
 from zoray.system.files import flush_to_disk, new_files
 
-MAGIC = b"ZORAYLG2"
-FIRST_MAGIC = b"ZORAYLG1"
-"""Start of a ledger that only `zoray migrate` reads."""
-
-COMPACTED_MAGIC = b"ZORAYLG3"
-
-FULL_DISK = (
-    "make room on its volume (`zoray delete RUN` removes a run with its inputs; `zoray compact RUN` drops old commits, "
-    "as compact=true does during a run)"
-)
-
 _DRAFT = ".compacting-"
-
-_START = struct.Struct("<8sI")
 
 _CHECKED_TAIL = 64 << 20
 """Bytes at the end of a ledger whose hashes are checked even if it is opened quickly."""
@@ -59,32 +49,10 @@ _CHECKED_TAIL = 64 << 20
 READ_CHUNK = 16 << 20
 """Bytes of commits that a replay holds at a time."""
 
-_MOST_AT_ONCE = 1 << 30
-"""Most bytes in one read or write. From 2 GiB on, Linux transfers only a part, and macOS fails."""
-
 _REPAIR = "restore the file from a copy, or keep the commits before with `zoray resume RUN --repair`"
 
 
-@dataclass(frozen=True)
-class Files:
-    """The system calls of a ledger. Tests replace them by calls that fail."""
-
-    open: Callable[[Path, int], int] = os.open
-    size: Callable[[int], int] = lambda fd: os.fstat(fd).st_size
-    read: Callable[[int, int, int], bytes] = os.pread
-    write: Callable[[int, bytes, int], int] = os.pwrite
-    truncate: Callable[[int, int], None] = os.ftruncate
-    fsync: Callable[[int], None] = flush_to_disk
-    close: Callable[[int], None] = os.close
-    create: Callable[[Path], int] = lambda path: os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
-    rename: Callable[[Path, Path], None] = os.replace
-
-
 _OS = Files()
-
-
-class _ReadError(LedgerError, OSError):
-    """A read of an open ledger has failed. Programs catch it as either kind."""
 
 
 class Ledger(AbstractContextManager["Ledger"]):
@@ -126,7 +94,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         self._writable = writable
         self._guard = threading.RLock()  # other threads read while `drop` replaces the file
         self.warnings: list[str] = []
-        with _disk_errors("cannot open the ledger", self.path):
+        with disk_errors("cannot open the ledger", self.path):
             if writable:
                 # Delete unfinished compactions first: a former writer that was only paused could rename one over the
                 # file that is opened here.
@@ -142,7 +110,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                 if spare:
                     self.warnings.append(f"the start of {self.path} is damaged: its copy in floor/{SPARE} is used")
                 if writable:
-                    self._write_at(self._fd, spare, 0)  # restore the start; the records' hashes match this copy
+                    self._files.write_all(self._fd, spare, 0)  # restore the start; the records' hashes match this copy
                     self._truncate_and_sync()
             except BaseException:
                 self.close()
@@ -154,7 +122,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         path = Path(folder) / "commits.bin"
         if path.exists():
             raise LedgerError("there is a ledger already", where=str(path), advice="resume that run, or name another")
-        with _disk_errors("cannot create the ledger", path), new_files(str(folder)) as staging:
+        with disk_errors("cannot create the ledger", path), new_files(str(folder)) as staging:
             (staging / path.name).write_bytes(encode_header(header))
         return cls(path.parent, writable=True, repair=False, files=files)
 
@@ -204,7 +172,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             raise LedgerError(f"the commit of step {commit.step} does not follow the ledger", where=str(self.path))
         with self._writing(f"step {commit.step} is not committed"):
             try:
-                self._write_at(self._fd, record, end)
+                self._files.write_all(self._fd, record, end)
                 self._files.fsync(self._fd)
             except OSError:
                 # If this fails too, `_writing` refuses the next append, and the next `open` removes the rest.
@@ -309,12 +277,12 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def records(self, start: int, stop: int) -> bytes:
         """Return the encoded records of steps `start` to `stop - 1`, unchecked: the receiver checks them."""
-        with self._guard, _disk_errors("the ledger cannot be read", self.path, _ReadError):
+        with self._guard, disk_errors("the ledger cannot be read", self.path, ReadError):
             return self._read(*self._span(start, stop))
 
     def hash_before(self, step: int) -> bytes:
         """Return the hash of the last commit before `step`, or that of the header for step 0."""
-        with self._guard, _disk_errors("the ledger cannot be read", self.path, _ReadError):
+        with self._guard, disk_errors("the ledger cannot be read", self.path, ReadError):
             if self.floor and step in (0, self.first_step):
                 return self.floor.previous if step else self.genesis
             if self.floor and step == self.floor.step:
@@ -337,16 +305,11 @@ class Ledger(AbstractContextManager["Ledger"]):
         """Refuse to write if the file's size has changed: another process writes, or the last write failed."""
         if not self._writable:
             raise LedgerError("the ledger is open for reading only", where=str(self.path))
-        with _disk_errors(failure, self.path):
+        with disk_errors(failure, self.path):
             if self._files.size(self._fd) != self._offsets[-1]:
                 what = "the file was changed by another process, or by a failed write"
                 raise LedgerError(what, where=str(self.path), advice="open the ledger again")
             yield
-
-    def _write_at(self, fd: int, data: bytes, offset: int) -> None:
-        written = 0
-        while written < len(data):  # on a nearly full disk, a call writes only a part
-            written += self._files.write(fd, data[written : written + _MOST_AT_ONCE], offset + written)
 
     def _rewrite(self, floor: Floor, offsets: Sequence[int], confirm: Callable[[], None]) -> None:
         """Atomically replace the file with one that has this floor, and the records at these byte offsets."""
@@ -356,9 +319,9 @@ class Ledger(AbstractContextManager["Ledger"]):
         with self._writing(f"no commit is dropped, which needs {offsets[-1] + shift:,} free bytes for a moment"):
             fd = self._files.create(draft)
             try:
-                self._write_at(fd, start, 0)
+                self._files.write_all(fd, start, 0)
                 for at in range(offsets[0], offsets[-1], READ_CHUNK):
-                    self._write_at(fd, self._read(at, min(at + READ_CHUNK, offsets[-1])), at + shift)
+                    self._files.write_all(fd, self._read(at, min(at + READ_CHUNK, offsets[-1])), at + shift)
                 self._files.fsync(fd)
                 confirm()
                 self._files.rename(draft, self.path)
@@ -367,7 +330,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                     self._files.close(fd)
                 remove_file(draft, Proof.made(draft))
                 raise
-        with _disk_errors("the compacted ledger may not be on disk", self.path):
+        with disk_errors("the compacted ledger may not be on disk", self.path):
             with self._guard:
                 old = self._fd
                 self._fd = fd
@@ -375,7 +338,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                 self.floor = floor
             self._writable = False  # until the rename is on disk: a power failure would lose later commits too
             self._files.close(old)
-            self._sync_folders()
+            self._files.sync_folders(self.path)
             self._writable = True
 
     def _read_appended(self, step: int) -> None:
@@ -393,9 +356,8 @@ class Ledger(AbstractContextManager["Ledger"]):
         return (self.records(step, step + 1) for step in range(start, stop))
 
     def _damage(self, what: str, step: int) -> LedgerError:
-        return LedgerError(
-            what, where=f"{self.path}, byte {self._span(step, step)[0]}", advice=self._repair_advice(step)
-        )
+        offset, _ = self._span(step, step)
+        return LedgerError(what, where=f"{self.path}, byte {offset}", advice=self._repair_advice(step))
 
     def _repair_advice(self, step: int, advice: str = _REPAIR) -> str:
         if step >= self.floor_step:
@@ -432,13 +394,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             raise LedgerError(f"no commits {start} to {stop}: there are {self.next_step}", where=str(self.path))
 
     def _read(self, start: int, stop: int) -> bytes:
-        parts = []
-        while start < stop:  # a call may return less than there is
-            parts.append(self._files.read(self._fd, min(stop - start, _MOST_AT_ONCE), start))
-            if not parts[-1]:
-                raise OSError(errno.EIO, f"{self.path} ends at byte {start}")
-            start += len(parts[-1])
-        return b"".join(parts)
+        return self._files.read_all(self._fd, start, stop, self.path)
 
     def _has_only_zeros(self, start: int, stop: int) -> bool:
         chunks = (self._read(at, min(at + READ_CHUNK, stop)) for at in range(start, stop, READ_CHUNK))
@@ -465,8 +421,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         if self._read(0, min(len(COMPACTED_MAGIC), self._files.size(self._fd))) != COMPACTED_MAGIC:
             return None, 0
         data = self._read_frame(0)
-        where = f"{self.path}, byte 0"
-        return Floor.from_json(_unframed(COMPACTED_MAGIC, data, where), where), len(data)
+        return decode_floor(data, f"{self.path}, byte 0"), len(data)
 
     def _read_start(self, floor: Floor | None, offset: int) -> None:
         """Read the header at an offset, and forget all records."""
@@ -478,11 +433,11 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def _read_frame(self, start: int) -> bytes:
         size = self._files.size(self._fd)
-        magic, length = _START.unpack(self._read(start, min(start + _START.size, size)).ljust(_START.size))
+        magic, length = frame_at(self._read(start, min(start + FRAME_PREFIX.size, size)))
         if magic == FIRST_MAGIC:
             what = "this ledger has Zoray's first format"
             raise LedgerError(what, where=str(self.path), advice="convert the run with `zoray migrate RUN`")
-        return self._read(start, min(start + _START.size + length + HASH_SIZE, size))
+        return self._read(start, min(start + length, size))
 
     def _skip_old_records(self) -> None:
         """Find the offsets of the records before the last 64 MiB from their headers alone, without checking hashes."""
@@ -541,62 +496,4 @@ class Ledger(AbstractContextManager["Ledger"]):
         if self._files.size(self._fd) > self._offsets[-1]:
             self._files.truncate(self._fd, self._offsets[-1])
         self._files.fsync(self._fd)
-        self._sync_folders()
-
-    def _sync_folders(self) -> None:
-        for directory in (self.path.parent, self.path.parent.parent):
-            fd = self._files.open(directory, os.O_RDONLY)
-            self._files.fsync(fd)
-            self._files.close(fd)
-
-
-def encode_header(header: Mapping[str, Any]) -> bytes:
-    """Return the bytes that a ledger begins with."""
-    return _framed(MAGIC, header)
-
-
-def decode_header(data: bytes, where: str) -> tuple[Header, bytes]:
-    """Return the header that `encode_header` was given, and its hash."""
-    return _unframed(MAGIC, data, where), data[-HASH_SIZE:]
-
-
-def encode_start(floor: Floor, stored_header: bytes) -> bytes:
-    """Return the bytes that a compacted ledger begins with."""
-    return _framed(COMPACTED_MAGIC, floor.as_json()) + stored_header
-
-
-def decode_start(data: bytes, where: str) -> tuple[Floor, bytes]:
-    """Return what `encode_start` was given, or raise a `LedgerError` if either is damaged."""
-    end = _START.size + _START.unpack_from(data.ljust(_START.size))[1] + HASH_SIZE
-    decode_header(data[end:], where)
-    return Floor.from_json(_unframed(COMPACTED_MAGIC, data[:end], where), where), data[end:]
-
-
-def _framed(magic: bytes, value: Mapping[str, Any]) -> bytes:
-    text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
-    data = _START.pack(magic, len(text)) + text
-    return data + hashlib.sha256(data).digest()
-
-
-def _unframed(magic: bytes, data: bytes, where: str) -> Any:
-    if not data.startswith(magic) or hashlib.sha256(data[:-HASH_SIZE]).digest() != data[-HASH_SIZE:]:
-        raise LedgerError("the header is damaged", where=where, advice="restore the file from a copy")
-    return json.loads(data[_START.size : -HASH_SIZE])
-
-
-@contextmanager
-def _disk_errors(failure: str, path: Path, kind: type[LedgerError] = LedgerError) -> Iterator[None]:
-    """Turn an `OSError` of the block into a `LedgerError`."""
-    try:
-        yield
-    except OSError as error:
-        advice = "check the path, its permissions and the free space; earlier commits are intact"
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            advice = f"{FULL_DISK}. Earlier commits are intact, so resume once there is free space"
-        elif error.errno == errno.ESTALE:
-            advice = "another machine has compacted or replaced the run meanwhile: try again"
-        raised = kind(f"{failure}: {error.strerror or error}", where=str(path), advice=advice)
-        if isinstance(raised, OSError):
-            raised.errno = error.errno
-            raised.strerror = error.strerror
-        raise raised from error
+        self._files.sync_folders(self.path)

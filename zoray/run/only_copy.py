@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from zoray.errors import LedgerError
 from zoray.ledger.floor import FOLDER, SPARE
-from zoray.ledger.log import Ledger, encode_start
+from zoray.ledger.framing import encode_start
+from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import SPARE_CONFIG
 from zoray.run.retention import MANIFEST, MOMENTS, Shelf, part_names, snapshot_names, snapshot_place

@@ -10,7 +10,8 @@ import tempfile
 from pathlib import Path
 
 from tests.support.simulation.identity import HEADER
-from zoray.ledger.log import Files, Ledger
+from zoray.ledger.disk import Files
+from zoray.ledger.log import Ledger
 
 FOLDER = Path("simulated-run")
 _FILE = 3

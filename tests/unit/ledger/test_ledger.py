@@ -13,7 +13,8 @@ import pytest
 from tests.support.simulation.disk import FOLDER, Disk, PowerCutError
 from zoray.errors import LedgerError
 from zoray.ledger.commits import Commit, make_commit
-from zoray.ledger.log import Files, Ledger
+from zoray.ledger.disk import Files
+from zoray.ledger.log import Ledger
 
 HEADER = {"model": "tiny", "seed": 0}
 UNSYNCED = Files(fsync=lambda fd: None)  # thousands of files need not wait for the disk
@@ -268,7 +269,7 @@ def test_calls_that_move_only_a_part_are_repeated(tmp_path, monkeypatch):
         assert len(data) <= 50
         return os.pwrite(fd, data[:7], offset)
 
-    monkeypatch.setattr("zoray.ledger.log._MOST_AT_ONCE", 50)
+    monkeypatch.setattr("zoray.ledger.disk._MOST_AT_ONCE", 50)
     files = Files(read=read, write=write)
     records = b""
     with Ledger.create(tmp_path, {}, files=files) as ledger:

@@ -18,7 +18,8 @@ from actors.protocol.state import Settings
 from tests.support.simulation.model import spsa
 from zoray.errors import LedgerError
 from zoray.ledger.commits import HEADER_SIZE, Commit, make_commit
-from zoray.ledger.log import Files, Ledger
+from zoray.ledger.disk import Files
+from zoray.ledger.log import Ledger
 from zoray.step.pacing.history import PaceCheck, recorded_schedule
 from zoray.step.pacing.pace import Pacing
 from zoray.step.plan import DirectionPlan

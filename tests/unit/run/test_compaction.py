@@ -24,8 +24,10 @@ from tests.support.compaction import drop, extend, floor_at, new_run
 from tests.support.run_builder import build_run
 from zoray.errors import LedgerError, RunError, ZorayError
 from zoray.ledger import log as ledger_log
+from zoray.ledger.disk import Files
 from zoray.ledger.floor import CONTEXT
-from zoray.ledger.log import Files, Ledger, decode_header
+from zoray.ledger.framing import decode_header
+from zoray.ledger.log import Ledger
 from zoray.ledger.store import ledger as bucket_ledger
 from zoray.run.folder import RunFolder
 from zoray.run.only_copy import check_floor

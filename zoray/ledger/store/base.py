@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from zoray.errors import LedgerError, RunError
-from zoray.ledger.log import COMPACTED_MAGIC, FIRST_MAGIC, FULL_DISK, MAGIC, Ledger
+from zoray.ledger.disk import FULL_DISK
+from zoray.ledger.framing import COMPACTED_MAGIC, FIRST_MAGIC, MAGIC
+from zoray.ledger.log import Ledger
 from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import GUESTS, ORDERS, Mailboxes
 from zoray.system.deleting import Proof

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from zoray.errors import LedgerError, ZorayError
-from zoray.ledger.log import Ledger, encode_header
+from zoray.ledger.framing import encode_header
+from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import CONFIG, LOG, MARK, NoReply, R, Request, RunStore, is_ledger, new_id
 from zoray.ledger.store.bucket_lock import BucketLock, hold, living_owner
 from zoray.ledger.store.ledger import HEADER, BucketLedger

@@ -20,7 +20,8 @@ from urllib.parse import urlencode, urlsplit
 from zoray.errors import RunError
 from zoray.ledger.floor import FOLDER as FLOOR
 from zoray.ledger.floor import SPARE
-from zoray.ledger.log import FIRST_MAGIC, Ledger
+from zoray.ledger.framing import FIRST_MAGIC
+from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import (
     CONFIG,
     LOG,

@@ -28,7 +28,8 @@ from typing import Any, NamedTuple
 from zoray.errors import LedgerError
 from zoray.ledger.commits import HASH_SIZE, Commit, check_hash
 from zoray.ledger.floor import FOLDER, Floor
-from zoray.ledger.log import COMPACTED_MAGIC, READ_CHUNK, Ledger, decode_header
+from zoray.ledger.framing import COMPACTED_MAGIC, decode_header
+from zoray.ledger.log import READ_CHUNK, Ledger
 from zoray.ledger.store.base import StorageError
 from zoray.ledger.store.lock import taken_over
 from zoray.ledger.store.objects import Objects, in_parallel

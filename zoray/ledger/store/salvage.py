@@ -9,8 +9,10 @@ from pathlib import Path
 
 from zoray.errors import LedgerError
 from zoray.ledger.commits import HEADER_SIZE, read_header
+from zoray.ledger.disk import Files
 from zoray.ledger.floor import FOLDER, SPARE, Floor
-from zoray.ledger.log import COMPACTED_MAGIC, Files, Ledger, decode_start
+from zoray.ledger.framing import COMPACTED_MAGIC, decode_start
+from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import RunStore, StorageError
 from zoray.ledger.store.bucket import BucketStore
 from zoray.ledger.store.ledger import HEADER, BucketLedger
