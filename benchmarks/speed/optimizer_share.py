@@ -35,7 +35,8 @@ from zoray.spsa.directions import Layout, make_layout
 from zoray.spsa.update.reference import Shard
 from zoray.step.codecs.rounding import Rounding
 from zoray.step.codecs.slopes import SlopeCodec
-from zoray.step.optimizers.adamw import AdamW, Moments
+from zoray.step.optimizers.adamw import AdamW
+from zoray.step.optimizers.moments import Moments
 from zoray.step.recipe import plain_recipe
 from zoray.step.records import EncodedGradient, Gradient, PassResult, Step
 from zoray.step.step import Committer
@@ -91,7 +92,7 @@ def gpu_seconds(layout: Layout, commit: Commit) -> float:
     """Estimate the optimizer's kernels and copies in a step on an H100."""
     with FakeGPU() as gpu:
         device = torch.device("cuda", 0)
-        state = Moments(AdamW(), layout, "cuda:0")
+        state = Moments(AdamW(), layout, "cuda:0", in_chunks=True)
         shards = [Shard(spec, torch.empty(spec.numel, dtype=torch.bfloat16, device=device)) for spec in layout.specs]
         gradient = torch.empty(layout.numel, device=device)
         codec = plain_recipe(AdamW(), BACKWARD_PASSES, 0).codec

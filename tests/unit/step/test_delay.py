@@ -39,7 +39,7 @@ from zoray.step.codecs import slopes as slope_codec
 from zoray.step.loading.dry_run import dry_run
 from zoray.step.loading.load import load_model, make_replica
 from zoray.step.loading.memory_plan import needs, snapshot_bytes
-from zoray.step.optimizers import adamw
+from zoray.step.optimizers import moments
 from zoray.step.recipe import make_recipe
 from zoray.step.records import NOT_FINITE, Kind, Step
 from zoray.step.step import Worker
@@ -119,7 +119,7 @@ def test_vllm_samples_with_the_predicted_adapter(keys, tmp_path, monkeypatch):
 def test_without_rounding_it_is_torchs_adamw_with_gradients_at_predicted_weights(delay, tmp_path, monkeypatch):
     monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
     monkeypatch.setattr(slope_codec, "Columns", UnroundedColumns)
-    monkeypatch.setattr(adamw, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
+    monkeypatch.setattr(moments, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
     monkeypatch.setattr("zoray.ledger.commits.RoundedSlopes.check", lambda *_: None)
     keys = {"max_steps": 8, "batch_size": 2, "learning_rate": 3e-3, "adam_beta1": 0.8, "adam_epsilon": 1e-5}
     run = local_run(tmp_path, delay=delay, **keys)
@@ -164,7 +164,7 @@ def test_all_ways_to_a_step_lead_to_the_same_passes_also_over_a_skipped_step(key
         return made
 
     at_once, joiner, streamed = worker(), worker(), worker(memory=Streamed)
-    monkeypatch.setattr(adamw, "_CPU_CHUNK", 3 * 128)
+    monkeypatch.setattr(moments, "_CPU_CHUNK", 3 * 128)
     in_chunks = worker()
     at_once.replica.apply(commits)
     in_chunks.replica.apply(commits)

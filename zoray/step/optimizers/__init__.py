@@ -2,7 +2,7 @@
 
 | optimizer | a commit holds | replicas keep |
 |---|---|---|
-| `adamw.AdamW` | the step's gradient, rounded | two moments |
+| `adamw.AdamW` | the step's gradient, rounded | two moments (`moments.Moments`) |
 | `muon.Muon` | the orthogonalized sum of the sketches | nothing |
 | `base.MethodOptimizer` | a coefficient for each direction, by a method of SPSA (`methods`) | nothing |
 

@@ -31,7 +31,8 @@ from zoray.step.codecs import slopes as slope_codec
 from zoray.step.loading.load import load_model, make_replica
 from zoray.step.loading.memory_plan import ledger_bytes
 from zoray.step.optimizers import adamw
-from zoray.step.optimizers.adamw import AdamW, checked_device, trial_digest
+from zoray.step.optimizers.adamw import AdamW, checked_device
+from zoray.step.optimizers.moments import trial_digest
 from zoray.step.records import NOT_FINITE, Step
 
 TRIAL_DIGEST = 13021753964618473859
@@ -61,7 +62,9 @@ def negated(result):
 def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch):
     monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
     monkeypatch.setattr(slope_codec, "Columns", UnroundedColumns)
-    monkeypatch.setattr(adamw, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
+    monkeypatch.setattr(
+        "zoray.step.optimizers.moments.trial_digest", lambda *_: 0
+    )  # its made-up slopes are rounded ones
     monkeypatch.setattr("zoray.ledger.commits.RoundedSlopes.check", lambda *_: None)
     run = local_run(tmp_path, model, max_steps=20, batch_size=5, learning_rate=1e-3, **keys)
     config = run.config
@@ -257,7 +260,8 @@ def test_a_gpu_gives_the_bits_of_the_cpu():
 @pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
 def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     code = (
-        "import torch; from zoray.step.optimizers.adamw import AdamW, trial_digest;"
+        "import torch; from zoray.step.optimizers.adamw import AdamW;"
+        "from zoray.step.optimizers.moments import trial_digest;"
         "torch.set_flush_denormal(True); torch.set_float32_matmul_precision('medium');"
         "print(trial_digest(AdamW(), 'cpu'))"
     )

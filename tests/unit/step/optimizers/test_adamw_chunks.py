@@ -15,8 +15,8 @@ from zoray.spsa.directions import make_layout
 from zoray.spsa.update import exact
 from zoray.spsa.update.reference import Shard
 from zoray.step.codecs.slopes import SlopeCodec
-from zoray.step.optimizers import adamw
-from zoray.step.optimizers.adamw import AdamW, Moments, check_commit_size
+from zoray.step.optimizers import moments
+from zoray.step.optimizers.adamw import AdamW, check_commit_size
 
 DTYPES = (torch.bfloat16, torch.float32, torch.float16)
 RAGGED = [(7, 301), (5,), (40, 64), (130,), (3, 700)]
@@ -29,7 +29,7 @@ def trained(rule: AdamW, shapes: list[tuple[int, ...]], part: slice = slice(0, N
     weights = {f"w{i}": torch.randn(shape, generator=random).to(DTYPES[i % 3]) for i, shape in enumerate(shapes)}
     layout = make_layout(weights)
     shards = [Shard(spec, weights[spec.name].view(-1)[part], part.start) for spec in layout.specs]
-    state = Moments(rule, layout, "cpu")
+    state = rule.make_state(SimpleNamespace(directions=SimpleNamespace(layout=layout), parameters=weights))
     replica: Any = SimpleNamespace(optimizer=state)
     codec = SlopeCodec(loss=None, bits=rule.bits, seed=rule.seed)
     messages = []
@@ -48,16 +48,16 @@ def trained(rule: AdamW, shapes: list[tuple[int, ...]], part: slice = slice(0, N
 )
 def test_chunks_change_no_bit(bits: int, shapes: Any, part: slice, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = trained(AdamW(bits), shapes, part)
-    monkeypatch.setattr(adamw, "_CPU_CHUNK", 5 * 128)
+    monkeypatch.setattr(moments, "_CPU_CHUNK", 5 * 128)
     for kept in (0, 1 << 20):
-        monkeypatch.setattr(adamw, "_KEPT_SIZES", kept)
+        monkeypatch.setattr(moments, "_KEPT_SIZES", kept)
         messages, tensors = trained(AdamW(bits), shapes, part)
         assert messages == expected[0]
         torch.testing.assert_close(tensors, expected[1], rtol=0, atol=0)
 
 
 def test_a_step_makes_one_tensor_of_all_weights(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adamw, "_CPU_CHUNK", 1 << 15)
+    monkeypatch.setattr(moments, "_CPU_CHUNK", 1 << 15)
     monkeypatch.setattr(exact, "_NORM_BLOCKS", 1 << 8)
     sizes = []
 
@@ -76,7 +76,7 @@ def test_a_step_makes_one_tensor_of_all_weights(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_users_direction_gets_all_weights(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adamw, "_CPU_CHUNK", 128)
+    monkeypatch.setattr(moments, "_CPU_CHUNK", 128)
     seen = set()
 
     class Own(AdamW):
