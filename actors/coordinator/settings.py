@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from actors.protocol.attendance import with_sites
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from actors.protocol.tolerance import Tolerance
 from zoray.ledger.header import Header
 from zoray.run.retention import SLOWEST_RATE

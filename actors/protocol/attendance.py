@@ -17,7 +17,8 @@ from typing import Protocol
 
 from actors.protocol.assign import is_open, release
 from actors.protocol.messages import Action, Warn
-from actors.protocol.state import Commits, Settings, State
+from actors.protocol.settings import Commits, Settings
+from actors.protocol.state import State
 from zoray.ledger.commits import Commit, make_commit
 from zoray.ledger.header import Header
 from zoray.schema import RunConfig

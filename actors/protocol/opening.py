@@ -12,7 +12,8 @@ from actors.protocol.guests import awaited
 from actors.protocol.member import Status
 from actors.protocol.messages import Item
 from actors.protocol.passes_per_step import passes_of
-from actors.protocol.state import Phase, Settings, State
+from actors.protocol.settings import Settings
+from actors.protocol.state import Phase, State
 from actors.protocol.suspects import expected_back
 from zoray.ledger.commits import Pace
 from zoray.step.pacing.pace import completes_interval

@@ -21,7 +21,7 @@ import torch
 from actors.coordinator.settings import protocol_settings
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from actors.protocol.state_machine import transition
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, record

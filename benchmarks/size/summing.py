@@ -18,7 +18,7 @@ import numpy as np
 
 from actors.protocol import messages
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from actors.protocol.state_machine import transition
 from actors.protocol.wire import decode_reply, encode_reply
 from benchmarks.support.common import cpu_seconds, seconds

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.faults import draw
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.requirements import InvariantError

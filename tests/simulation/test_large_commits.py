@@ -8,7 +8,7 @@ import pytest
 
 from actors.protocol import assign
 from actors.protocol import messages as m
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.process import Process

@@ -22,7 +22,7 @@ from actors.membership.rebalancing import Membership, NodesSeen, NodeView, rebal
 from actors.protocol import messages as m
 from actors.protocol.attendance import Sites, follow_sites
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from actors.protocol.state_machine import transition
 from actors.protocol.tolerance import Tolerance
 from actors.transport import reducer_shares as reducer_shares

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+from actors.protocol.member import Member
 from actors.protocol.messages import (
     Action,
     AppendCommit,
@@ -19,7 +20,8 @@ from actors.protocol.messages import (
     Tick,
 )
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Member, Settings, State
+from actors.protocol.settings import Settings
+from actors.protocol.state import State
 from actors.protocol.state_machine import transition
 from tests.support.simulation.model import spsa
 from zoray.ledger.evaluation import Evaluation

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import INBOUND, OUTBOUND, PEERS, Machine
 from tests.support.simulation.model import Problem, spsa

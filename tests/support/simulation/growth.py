@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from actors.protocol.attendance import Sites, follow_sites
 from actors.protocol.messages import Finish, Item, Payload
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.disk import empty_ledger
 from tests.support.simulation.faults import Faults, draw

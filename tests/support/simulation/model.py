@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from actors.protocol.decide import MAX_SKIPPED_STEPS
 from actors.protocol.messages import DigestValue, Item, Payload
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.disk import empty_ledger
 from zoray.ledger.commits import HASH_SIZE, Commit
 from zoray.ledger.evaluation import Evaluation

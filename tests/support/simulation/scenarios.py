@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from actors.protocol import messages as m
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.faults import Faults, draw
 from tests.support.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.support.simulation.model import Problem, spsa

@@ -17,7 +17,8 @@ from dataclasses import replace
 
 from actors.membership.roster import machine_of
 from actors.protocol import messages as m
-from actors.protocol.state import Settings, State
+from actors.protocol.settings import Settings
+from actors.protocol.state import State
 from tests.support.simulation.clock import NEVER, Clock
 from tests.support.simulation.cluster import COMPUTING, INBOUND, OUTBOUND, PEERS, Cluster, Machine
 from tests.support.simulation.disk import Disk

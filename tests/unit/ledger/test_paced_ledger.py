@@ -14,7 +14,7 @@ import pytest
 
 from actors.coordinator.coordinator import read_end
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from tests.support.simulation.model import spsa
 from zoray.errors import LedgerError
 from zoray.ledger.commits import HEADER_SIZE, Commit, make_commit

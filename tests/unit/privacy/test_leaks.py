@@ -22,9 +22,10 @@ from actors.metrics.exporter import Exporter
 from actors.metrics.journal import Journal
 from actors.metrics.status import Progress
 from actors.metrics.trackers import Trackers
+from actors.protocol.member import Member
 from actors.protocol.messages import Item
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Member, Settings
+from actors.protocol.settings import Settings
 from actors.protocol.wire import decode_reply, encode_request
 from actors.replica import redaction
 from actors.replica.actor import ReplicaActor

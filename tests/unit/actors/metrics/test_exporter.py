@@ -11,9 +11,10 @@ import pytest
 from actors.membership.rebalancing import Membership, Placement, ReplicaPhase
 from actors.metrics.exporter import Exporter
 from actors.metrics.status import Split
+from actors.protocol.member import Member
 from actors.protocol.messages import Counters
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Member, Settings
+from actors.protocol.settings import Settings
 from tests.support.journal import record
 from tests.support.paths import ROOT
 from tests.support.simulation.model import spsa

@@ -16,8 +16,9 @@ from actors.metrics.journal import Journal
 from actors.metrics.noise import Sample, describe_noise, estimate
 from actors.metrics.status import Progress
 from actors.metrics.trackers import Trackers
+from actors.protocol.member import Member
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Member, Settings
+from actors.protocol.settings import Settings
 from launch.terminal.view import facts, line
 from tests.support.journal import CONFIG, record
 from tests.support.simulation.model import spsa

@@ -12,9 +12,10 @@ import pytest
 from actors.metrics.describe import first_estimate
 from actors.metrics.journal import Journal
 from actors.metrics.status import Progress
+from actors.protocol.member import Member
 from actors.protocol.messages import Finish
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Member, Settings
+from actors.protocol.settings import Settings
 from tests.support.journal import EVALUATION, journal_of, record
 from tests.support.simulation.model import spsa
 from zoray.ledger.evaluation import Evaluation

@@ -11,7 +11,8 @@ from actors.membership.machine_record import Avoid
 from actors.protocol import checks
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Result, Settings, Unchecked
+from actors.protocol.settings import Settings
+from actors.protocol.state import Result, Unchecked
 from actors.protocol.state_machine import transition
 from actors.protocol.tolerance import Tolerance
 from actors.protocol.wire import decode_reply, encode_reply

@@ -16,7 +16,7 @@ from actors.metrics.trackers import Trackers
 from actors.protocol import messages as m
 from actors.protocol.attendance import Sites
 from actors.protocol.opening import initial_state
-from actors.protocol.state import Settings
+from actors.protocol.settings import Settings
 from actors.protocol.state_machine import transition
 from actors.protocol.tolerance import Tolerance
 from actors.protocol.wire import decode_reply, encode_reply

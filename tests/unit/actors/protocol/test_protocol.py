@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from actors.protocol.assign import deadline
+from actors.protocol.member import Member
 from actors.protocol.messages import (
     AppendCommit,
     Assign,
@@ -27,7 +28,6 @@ from actors.protocol.messages import (
     StopRequested,
     Tick,
 )
-from actors.protocol.state import Member
 from actors.protocol.state_machine import transition
 from tests.support.protocol import Run, of
 from zoray.step.records import NO_SLOPE, Kind, PassResult
