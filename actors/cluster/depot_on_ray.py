@@ -24,7 +24,7 @@ from actors.cluster.remote import remote_class
 from actors.storage.depot import Depot
 from actors.storage.depot_files import DepotFiles
 from actors.storage.routes import HEAD_PROTOCOL, Root, SnapshotRoutes
-from actors.transport.base import ORPHAN_TIMEOUT
+from actors.transport.link import ORPHAN_TIMEOUT
 from zoray.errors import reason
 from zoray.ledger.floor import FOLDER
 from zoray.ledger.store.base import CONFIG

@@ -13,7 +13,7 @@ from ray.exceptions import RayError
 from actors.protocol.messages import Item, Reply
 from actors.protocol.wire import decode_replies, encode_replies
 from actors.transport import records
-from actors.transport.base import Outcome
+from actors.transport.link import Outcome
 from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, read_header
 from zoray.step.codecs.slices import Cut, Summary
 from zoray.step.records import EncodedGradient, PassResult

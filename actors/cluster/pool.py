@@ -13,7 +13,7 @@ from actors.cluster.machines import ACCELERATOR_SHARE
 from actors.cluster.ray_private import only_on
 from actors.cluster.remote import remote_class
 from actors.metrics.device_count import ACCELERATOR
-from actors.transport.base import ORPHAN_TIMEOUT
+from actors.transport.link import ORPHAN_TIMEOUT
 from zoray.schema import RunConfig
 
 NAMESPACE = "zoray"

@@ -24,7 +24,7 @@ from actors.cluster.objects import SharedCommits, with_handle
 from actors.cluster.pool import NAMESPACE, ReplicaPool
 from actors.protocol.messages import Item
 from actors.protocol.wire import encode_request
-from actors.transport.base import Link, Outcome, RoomTaken, read_outcomes
+from actors.transport.link import Link, Outcome, RoomTaken, read_outcomes
 from actors.transport.records import End, Pulse, write_request
 from zoray.ledger.store.lock import Term
 from zoray.schema import RunConfig

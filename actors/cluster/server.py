@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from actors.replica.actor import ReplicaActor
-from actors.transport.base import OutOfOrder
+from actors.transport.link import OutOfOrder
 from actors.transport.records import Claim, is_record, read_request, write_error, write_reply
 from zoray.errors import RunError
 from zoray.model.weights.bucket import listing_once

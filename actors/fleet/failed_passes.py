@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 
 from actors.protocol.messages import Item
-from actors.transport.base import Link
+from actors.transport.link import Link
 from actors.transport.records import ListExamples
 from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind

@@ -26,8 +26,9 @@ from actors.protocol.handover import Handover
 from actors.protocol.messages import Event, Failed, Item, Reply
 from actors.protocol.passes_per_step import Workforce
 from actors.protocol.wire import encode_request
-from actors.transport.base import Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from actors.transport.base import Transport, explained
 from actors.transport.comparison import Comparison
+from actors.transport.link import Link, ProcessFailed, RoomTaken, Stage
 from actors.transport.records import GATHERED, HandshakeReply, MalformedRecord, NameGpus, UnexpectedError
 from actors.transport.reducer_shares import summing_machines
 from actors.transport.split_sum import SplitSum

@@ -16,8 +16,8 @@ from actors.metrics.journal import Journal
 from actors.storage.routes import SnapshotRoutes
 from actors.storage.self_checks import SelfChecks
 from actors.transport import records
-from actors.transport.base import Link, Stage
 from actors.transport.comparison import Comparison, is_here, missing_files_error
+from actors.transport.link import Link, Stage
 from actors.transport.records import HandshakeReply
 from zoray.errors import ResourceError
 from zoray.ledger.header import Header

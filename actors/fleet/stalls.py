@@ -19,7 +19,7 @@ from typing import Protocol
 
 from actors.membership.rebalancing import Membership
 from actors.metrics.status import Log
-from actors.transport.base import Link
+from actors.transport.link import Link
 
 _INTERVAL = 1.0
 """Seconds between two looks at the requests under way."""

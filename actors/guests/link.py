@@ -16,7 +16,7 @@ from actors.protocol.member import THROUGH_STORE
 from actors.protocol.messages import Failed, Item
 from actors.protocol.wire import CLASS_COUNT, decode_reply, encode_request
 from actors.transport import records
-from actors.transport.base import Link, Outcome
+from actors.transport.link import Link, Outcome
 from actors.transport.mail import MAX_INLINE, MAX_PARCEL, Answer, AskDtype, AwaitLoad, Order
 from actors.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
 from zoray.errors import ResourceError, RunError, ZorayError, reason

@@ -21,7 +21,8 @@ from actors.protocol.member import MOST_SWEPT_ROUNDS
 from actors.protocol.messages import Failed, Item
 from actors.protocol.wire import decode_request, encode_reply, extent_of
 from actors.transport import mail, records
-from actors.transport.base import Link, RoomTaken, Stage, Transport
+from actors.transport.base import Transport
+from actors.transport.link import Link, RoomTaken, Stage
 from actors.transport.mail import Answer, Order
 from actors.transport.tasks import Tasks
 from zoray.errors import ConfigError, LedgerError, ResourceError, ZorayError

@@ -17,7 +17,7 @@ from actors.protocol.attendance import awaited_sites
 from actors.protocol.decide import COUNTED_STEPS
 from actors.protocol.messages import Finish
 from actors.protocol.state import Phase, State
-from actors.transport.base import EVALUATING
+from actors.transport.link import EVALUATING
 from actors.transport.records import HandshakeReply
 from zoray.errors import shorten
 from zoray.step.records import Kind

@@ -19,7 +19,7 @@ from actors.protocol.wire import decode_request, encode_replies, encode_reply, e
 from actors.replica.checked import CheckedReplica, may_compile
 from actors.replica.transfer_meter import TransferMeter
 from actors.replica.yielding import Yielding
-from actors.transport.base import EVALUATING
+from actors.transport.link import EVALUATING
 from actors.transport.records import GATHERED, NO_RESULTS, Position, ProcessReport, Transfers
 from zoray.errors import EngineEnded, RunError
 from zoray.ledger.evaluation import Evaluation

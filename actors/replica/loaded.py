@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from actors.replica.process import Process
-from actors.transport.base import Stage
 from actors.transport.comparison import check_training_data
+from actors.transport.link import Stage
 from zoray.schema import RunConfig
 from zoray.schema.replica_keys import EngineKeys, LoadCheckKeys
 from zoray.step.loading.kinds import memory_kind

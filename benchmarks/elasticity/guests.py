@@ -39,7 +39,8 @@ from actors.guests.host import GuestHost
 from actors.membership.rebalancing import NodesSeen, NodeView
 from actors.protocol.wire import decode_request
 from actors.transport import records
-from actors.transport.base import Link, Transport
+from actors.transport.base import Transport
+from actors.transport.link import Link
 from benchmarks.support.common import sized, small_run
 from benchmarks.support.figures import Figure, compared, record
 from launch.control import Run

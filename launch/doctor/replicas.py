@@ -17,7 +17,7 @@ from actors.cluster.machines import no_room
 from actors.cluster.pool import ReplicaPool
 from actors.metrics.status import counted
 from actors.replica.actor import ReplicaActor
-from actors.transport.base import gpus_to_share
+from actors.transport.link import gpus_to_share
 from actors.transport.records import HandshakeReply
 from launch.doctor.machines import Machine, await_reply, check_machines, suitable_machines
 from launch.doctor.report import Report, shareable

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.transport.base import Stage
+from actors.transport.link import Stage
 from tests.support.commands import read_until, start, zoray
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder

@@ -21,7 +21,7 @@ from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator.coordinator import Coordinator
 from actors.membership import rebalancing as membership
 from actors.membership.rebalancing import NodeView
-from actors.transport.base import Stage
+from actors.transport.link import Stage
 from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG
 from tests.support.ray_runs import Inputs, Launch, Ran, after, assert_same_result, flip, kill, until, until_active

@@ -19,7 +19,7 @@ from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator.coordinator import Coordinator
 from actors.coordinator.supervision.in_process import run_here
 from actors.fleet.fleet import Fleet
-from actors.transport.base import Stage
+from actors.transport.link import Stage
 from tests.support.ray_runs import Inputs, Launch, after
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
 from zoray.errors import (

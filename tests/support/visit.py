@@ -16,7 +16,8 @@ from actors.metrics.status import Progress, RunStatus
 from actors.protocol.messages import DigestValue, Item, Reply
 from actors.protocol.wire import decode_request, encode_reply
 from actors.transport import mail, records
-from actors.transport.base import Link, Transport
+from actors.transport.base import Transport
+from actors.transport.link import Link
 from zoray.ledger.commits import SLOPE_BLOCK, RoundedSlopes, make_commit
 from zoray.schema import RunConfig
 from zoray.step.records import EncodedGradient, Kind, PassResult

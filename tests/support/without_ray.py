@@ -17,7 +17,8 @@ from actors.cluster.server import ReplicaServer
 from actors.coordinator.coordinator import Coordinator
 from actors.coordinator.supervision.in_process import run_here
 from actors.membership.rebalancing import NodesSeen, NodeView
-from actors.transport.base import Link, Transport
+from actors.transport.base import Transport
+from actors.transport.link import Link
 from zoray.errors import NumericsError
 
 

@@ -12,7 +12,7 @@ from actors.coordinator.coordinator import Coordinator
 from actors.membership.rebalancing import Membership
 from actors.protocol import messages as m
 from actors.protocol.state import State
-from actors.transport.base import ProcessFailed
+from actors.transport.link import ProcessFailed
 from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.disk import FOLDER, PowerCutError
 from tests.support.simulation.identity import run_config

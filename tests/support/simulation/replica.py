@@ -17,7 +17,7 @@ from actors.membership.names import replica_guest
 from actors.protocol import messages as m
 from actors.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
 from actors.transport import records
-from actors.transport.base import ORPHAN_TIMEOUT, OutOfOrder
+from actors.transport.link import ORPHAN_TIMEOUT, OutOfOrder
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import COMPUTING, OUTBOUND, PEERS, Machine
 from tests.support.simulation.identity import handshake_reply

@@ -13,7 +13,7 @@ from actors.membership.names import replica_owner
 from actors.membership.roster import machine_of
 from actors.protocol import messages as m
 from actors.protocol.state import State
-from actors.transport.base import Link
+from actors.transport.link import Link
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
 from zoray.step.pacing.pace import Extent

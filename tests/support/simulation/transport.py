@@ -11,7 +11,7 @@ from ray.exceptions import ActorUnavailableError, RayError
 
 from actors.cluster.processes import _RESERVE_TIMEOUT, ReplicaProcesses
 from actors.cluster.ray_transport import RayTransport
-from actors.transport.base import Link, OutOfOrder, RoomTaken
+from actors.transport.link import Link, OutOfOrder, RoomTaken
 from actors.transport.records import is_record
 from tests.support.simulation.cluster import INBOUND, OUTBOUND
 from tests.support.simulation.replica import Call, Replica, Shard

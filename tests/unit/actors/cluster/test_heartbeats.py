@@ -9,7 +9,7 @@ import pytest
 from actors.cluster import heartbeats
 from actors.membership.rebalancing import SILENCE_TIMEOUT
 from actors.protocol.messages import Item
-from actors.transport.base import Link
+from actors.transport.link import Link
 from zoray.errors import ResourceError
 from zoray.step.records import Kind
 

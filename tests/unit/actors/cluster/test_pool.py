@@ -15,7 +15,7 @@ from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.cluster.server import ReplicaServer
 from actors.metrics.device_count import _room
-from actors.transport.base import Stage
+from actors.transport.link import Stage
 from tests.support.journal import CONFIG
 
 

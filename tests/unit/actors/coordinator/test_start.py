@@ -9,7 +9,7 @@ import pytest
 from actors.protocol import wire
 from actors.protocol.messages import Item
 from actors.replica.actor import ReplicaActor
-from actors.transport.base import EVALUATING, Stage
+from actors.transport.link import EVALUATING, Stage
 from launch.runtime.traffic import gathered_bytes
 from tests.support.run_builder import write_config
 from zoray.run_file.load import load

@@ -5,7 +5,7 @@ import pytest
 from actors.cluster.server import ReplicaServer
 from actors.replica import watchdog
 from actors.transport import records
-from actors.transport.base import OutOfOrder
+from actors.transport.link import OutOfOrder
 from zoray.system import pulse
 
 

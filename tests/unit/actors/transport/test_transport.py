@@ -20,7 +20,8 @@ from actors.replica.redaction import Redaction
 from actors.replica.transfer_meter import TransferMeter
 from actors.transport import mail
 from actors.transport import records as r
-from actors.transport.base import Stage, explained
+from actors.transport.base import explained
+from actors.transport.link import Stage
 from launch.terminal.console import size
 from launch.terminal.view import exchanged
 from tests.support.journal import CONFIG, journal_of
@@ -178,7 +179,7 @@ def link():
 
 
 def test_progress_renews_the_timeout_and_shows_in_the_activity(link, monkeypatch):
-    monkeypatch.setattr("actors.transport.base._PROGRESS_INTERVAL", 0)
+    monkeypatch.setattr("actors.transport.link._PROGRESS_INTERVAL", 0)
     clock = [0.0]
     said = []
 
