@@ -19,9 +19,11 @@ from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.cluster.ray_reducers import RayReducers
 from actors.membership import zones
+from actors.membership.messages import NodesSeen
 from actors.membership.names import replica_owner
-from actors.membership.rebalancing import Membership, NodesSeen, ReplicaPhase, rebalance
+from actors.membership.rebalancing import rebalance
 from actors.membership.room import missing_processes
+from actors.membership.roster import Membership, ReplicaPhase
 from actors.metrics.status import Log, describe_replicas
 from actors.metrics.zone_notes import describe_free_places, describe_spanning
 from actors.transport.base import Transport

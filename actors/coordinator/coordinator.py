@@ -34,7 +34,8 @@ from actors.coordinator.settings import protocol_settings
 from actors.fleet.fleet import Events, Fleet
 from actors.guests.reception import Reception
 from actors.membership.machine_record import Avoid
-from actors.membership.rebalancing import MachinesChosen, check_target
+from actors.membership.messages import MachinesChosen
+from actors.membership.rebalancing import check_target
 from actors.membership.roster import gpu_of
 from actors.metrics.describe import describe, describe_progress
 from actors.metrics.exporter import Exporter

@@ -15,10 +15,32 @@ from typing import Any
 from actors.fleet.failed_passes import FailedPasses
 from actors.fleet.handshake import Handshake
 from actors.fleet.stalls import Stalls
-from actors.membership import rebalancing as membership
 from actors.membership.machine_record import Avoid
+from actors.membership.messages import (
+    Abandon,
+    Cancel,
+    GiveUp,
+    GpusHeld,
+    GpusTold,
+    GuestArrived,
+    Hold,
+    Launch,
+    Leave,
+    MachinesChecked,
+    MachinesChosen,
+    MembershipEvent,
+    NodesSeen,
+    Note,
+    ReplicaGone,
+    ReplicaJoined,
+    Returning,
+    ScaleRequested,
+    Stalled,
+    StepCommitted,
+)
 from actors.membership.names import replica_owner
-from actors.membership.roster import gpu_of
+from actors.membership.rebalancing import check_target, has_room, rebalance
+from actors.membership.roster import Membership, ReplicaPhase, gpu_of
 from actors.metrics.journal import Journal
 from actors.protocol import messages
 from actors.protocol.guests import left_to_guests
@@ -86,7 +108,7 @@ class Fleet:
         self, config: RunConfig, snapshots: str, journal: Journal, events: Events, transport: Transport
     ) -> None:
         sites = tuple(config.sites or ())
-        self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
+        self.members = Membership(config.replicas, shards=config.memory.shards, sites=sites)
         self.members.left_to_guests = guest_sites(config.sites)
         self.workforce = Workforce()
         self.stalls = Stalls(self, journal, config.stall_timeout)
@@ -181,7 +203,7 @@ class Fleet:
     def receive(self, replica: Link) -> None:
         """Bring a guest's replica into the run. Its name is the `next_name` of `members`."""
         self._replicas[replica.name] = replica
-        self._rebalance(membership.GuestArrived(replica.name, len(replica.nodes)))
+        self._rebalance(GuestArrived(replica.name, len(replica.nodes)))
         replica.joining = self._run(self._join(replica))
         self._journal.replica_changed(replica.name, "started", hosts=self._hosts(replica.name))
 
@@ -191,13 +213,13 @@ class Fleet:
         Raises:
             ConfigError: The run cannot have this number of replicas.
         """
-        membership.check_target(target)
+        check_target(target)
         self._journal.events.add("scaled", replicas=target)
         if config is not None:
             # How many of these fit on a machine is not known before the next look at the machines.
             self._config = config
-            self._rebalance(membership.NodesSeen((), time.monotonic()))
-        self._rebalance(membership.ScaleRequested(target, self._config.memory.shards))
+            self._rebalance(NodesSeen((), time.monotonic()))
+        self._rebalance(ScaleRequested(target, self._config.memory.shards))
 
     def scale_up(self, target: int) -> None:
         """Raise the number of replicas. A run on one machine gets only those that have GPUs of their own there."""
@@ -206,7 +228,7 @@ class Fleet:
         if not self._transport.is_local:
             self.scale(max(target, self.members.target))
         elif self._config.gpus_per_replica:
-            while self.members.target < target and membership.has_room(self.members, time.monotonic()):
+            while self.members.target < target and has_room(self.members, time.monotonic()):
                 self.scale(self.members.target + 1)
 
     def assign(self, name: str, items: tuple[Item, ...], commits: bytes, extent: Extent | None = None) -> None:
@@ -237,13 +259,13 @@ class Fleet:
     def step_committed(self) -> None:
         """Note that the run makes progress: its replicas can work."""
         self.failed_passes.clear()
-        self._rebalance(membership.StepCommitted())
+        self._rebalance(StepCommitted())
 
     def avoid(self, machines: Avoid) -> None:
         """Start no more replicas on some devices."""
         self._rebalance(machines)
 
-    def choose_machines(self, choice: membership.MachinesChosen) -> None:
+    def choose_machines(self, choice: MachinesChosen) -> None:
         """Exclude machines, and admit others again."""
         self._rebalance(choice)
 
@@ -254,16 +276,16 @@ class Fleet:
             if not phase:
                 self._journal.say(f"replica {name} makes progress again")
             self._events.put_nowait(messages.ReplicaStuck(name, bool(phase)))
-            self._rebalance(membership.Stalled(name, phase))
+            self._rebalance(Stalled(name, phase))
 
     def release(self, release: messages.Release) -> None:
         """End a replica that the run no longer uses, or after a rewind let it join again."""
         name = release.replica
         place = self.members.replicas.get(name)
-        if release.may_return and place is not None and place.phase is membership.ReplicaPhase.ACTIVE:
+        if release.may_return and place is not None and place.phase is ReplicaPhase.ACTIVE:
             replica = self._replicas[name]
             replica.joining = self._run(self._return(replica, release.reason))
-            self._rebalance(membership.Returning(name))
+            self._rebalance(Returning(name))
         else:
             self.end(name, release.reason, fault=release.fault, is_proven=release.is_proven)
 
@@ -285,7 +307,7 @@ class Fleet:
             self._journal.replica_changed(name, "lost" if fault else "left", reason=reason)
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
-            self._rebalance(membership.ReplicaGone(name, reason, fault, tuple(nodes), is_proven, replica.failed_ranks))
+            self._rebalance(ReplicaGone(name, reason, fault, tuple(nodes), is_proven, replica.failed_ranks))
             if fault:
                 self._run(self._look_for_room())
 
@@ -338,7 +360,7 @@ class Fleet:
         while True:
             began = time.monotonic()
             config = self._config
-            no_machines = membership.NodesSeen((), time.monotonic())  # with guests alone, it is only the clock
+            no_machines = NodesSeen((), time.monotonic())  # with guests alone, it is only the clock
             seen = await self._transport.look(config) if self.members.owners else no_machines
             self._term.check()
             if seen is not None and config is self._config:
@@ -358,7 +380,7 @@ class Fleet:
     def _note_answers(self, answering: Mapping[str, bool]) -> None:
         silent = self.members.silent
         if changes := {node: answers for node, answers in answering.items() if answers == (node in silent)}:
-            self._rebalance(membership.MachinesChecked(changes))
+            self._rebalance(MachinesChecked(changes))
 
     async def _look_for_room(self) -> None:
         """Look at the machines a few times before the next regular look, to find the room of a lost replica."""
@@ -386,7 +408,7 @@ class Fleet:
                     await replica.reach(Stage.LOADING, replica.claim())
             if replica.config.gpus_per_replica and name in self.members.replicas:
                 gpus = await replica.reach(Stage.STARTING, replica.ask(NameGpus()))
-                self._rebalance(membership.GpusTold(name, tuple(map(tuple, gpus))))
+                self._rebalance(GpusTold(name, tuple(map(tuple, gpus))))
                 if replica.has_ended:
                     return
             step = await self.handshake.bring_in(replica)
@@ -396,7 +418,7 @@ class Fleet:
         except RoomTaken:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
-            self._rebalance(membership.NodesSeen(full, self.members.seen))
+            self._rebalance(NodesSeen(full, self.members.seen))
             self._lost_races += 1
             self.end(name, "other work on the cluster took its CPUs or GPUs first", fault=False)
             return
@@ -449,7 +471,7 @@ class Fleet:
             self._events.put_nowait(ready)
         if events:
             first, *others = (ready.replica for ready in events)
-            self._rebalance(membership.ReplicaJoined(first, tuple(others)))
+            self._rebalance(ReplicaJoined(first, tuple(others)))
 
     def _hosts(self, name: str) -> list[str]:
         """Return the host of each process of a replica."""
@@ -561,47 +583,47 @@ class Fleet:
     def _note_starting(self) -> None:
         """Tell the state machine whose replicas are starting. A check may need one of them."""
         places = self.members.everyone.items()
-        starting = (name for name, one in places if one.phase is membership.ReplicaPhase.STARTING and one.can_work)
+        starting = (name for name, one in places if one.phase is ReplicaPhase.STARTING and one.can_work)
         if (owners := frozenset(map(replica_owner, starting))) != self._starting_owners:
             self._starting_owners = owners
             self._events.put_nowait(messages.ReplicasStarting(owners))
 
-    def _rebalance(self, event: membership.MembershipEvent) -> None:
+    def _rebalance(self, event: MembershipEvent) -> None:
         silent = self.members.silent
-        self.members, actions = membership.rebalance(self.members, event, time.monotonic())
+        self.members, actions = rebalance(self.members, event, time.monotonic())
         self._count_processes()
-        if isinstance(event, membership.Stalled | membership.ReplicaGone | membership.NodesSeen):
+        if isinstance(event, Stalled | ReplicaGone | NodesSeen):
             self._journal.exporter.count_sick(self.members)
         self.on_change()
         self._note_starting()
         for action in actions:
             match action:
-                case membership.Launch(name, node, others):
+                case Launch(name, node, others):
                     self._launch(name, (node, *others))
-                case membership.Leave(name):
+                case Leave(name):
                     self._events.put_nowait(messages.RemoveReplica(name))
-                case membership.Cancel(name, reason):
+                case Cancel(name, reason):
                     self.end(name, reason, fault=False)
-                case membership.Hold():
+                case Hold():
                     self._run(self._hold(action))
-                case membership.Abandon(name, reason):
+                case Abandon(name, reason):
                     if name in self._replicas and self._replicas[name].joining is not None:
                         self._journal.warn(f"replica {name} cannot join: {reason}")
                     self.end(name, reason, fault=True)
-                case membership.Note(text, is_warning=True):
+                case Note(text, is_warning=True):
                     self._journal.warn(text)
-                case membership.Note(text):
+                case Note(text):
                     self._journal.say(text)
-                case membership.GiveUp(text):
+                case GiveUp(text):
                     self._give_up(text)
         if self.members.silent != silent:  # after the end of a dead machine's replicas, or they would seem to be back
             self._events.put_nowait(messages.MachinesSilent(self.members.silent))
 
-    async def _hold(self, hold: membership.Hold) -> None:
+    async def _hold(self, hold: Hold) -> None:
         """Let placeholders take the bad GPUs of a machine, and look at the room that they leave."""
         await self._transport.hold(hold.node, [gpu_of(device) for device in hold.gpus])
         await self._look_again()
-        self._rebalance(membership.GpusHeld(hold.node))
+        self._rebalance(GpusHeld(hold.node))
 
     def _count_processes(self) -> None:
         replaced = self.members.replaced()

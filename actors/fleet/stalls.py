@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Protocol
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.metrics.status import Log
 from actors.transport.link import Link
 

@@ -21,7 +21,7 @@ from actors.fleet.fleet import Fleet
 from actors.guests.link import GuestLink
 from actors.guests.parcels import Parcels
 from actors.membership.names import replica_owner
-from actors.membership.rebalancing import guest_machine
+from actors.membership.roster import guest_machine
 from actors.metrics.journal import Journal
 from actors.metrics.status import RunStatus
 from actors.transport import mail, records

@@ -15,8 +15,20 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.guests.uploads import Replies
-from actors.membership import rebalancing as membership
-from actors.membership.rebalancing import NodesSeen
+from actors.membership.messages import (
+    Cancel,
+    GiveUp,
+    Launch,
+    Leave,
+    MembershipEvent,
+    NodesSeen,
+    Note,
+    ReplicaGone,
+    ReplicaJoined,
+    StepCommitted,
+)
+from actors.membership.rebalancing import rebalance
+from actors.membership.roster import Membership
 from actors.protocol.member import MOST_SWEPT_ROUNDS
 from actors.protocol.messages import Failed, Item
 from actors.protocol.wire import decode_request, encode_reply, extent_of
@@ -119,7 +131,7 @@ class OwnReplicas:
         sites = tuple(config.sites or ())
         others = frozenset(sites or ("",)).difference(terms.owners)
         shards = config.memory.shards
-        self.members = membership.Membership(config.replicas, shards=shards, sites=sites, left_to_guests=others)
+        self.members = Membership(config.replicas, shards=shards, sites=sites, left_to_guests=others)
         self.error: ZorayError | None = None
         self.is_leaving = False
         self.store_is_up = asyncio.Event()
@@ -194,7 +206,7 @@ class OwnReplicas:
         if replica := self._replicas.pop(name, None):
             replica.link.end(healthy=False)
             self._say(f"replica {name} ends: {reason}")
-            self._rebalance(membership.ReplicaGone(name, reason, fault))
+            self._rebalance(ReplicaGone(name, reason, fault))
             self._on_change()
 
     async def carry_out(self, order: Order, replies: Replies, is_asked: Callable[[], bool]) -> Answer | None:
@@ -255,7 +267,7 @@ class OwnReplicas:
         if isinstance(results[0], records.Position):
             self._has_joined = True
             replica.step = results[0].step
-            self._rebalance(membership.ReplicaJoined(replica.link.name))
+            self._rebalance(ReplicaJoined(replica.link.name))
         return tuple(map(records.write_reply, results))
 
     async def _work(
@@ -291,7 +303,7 @@ class OwnReplicas:
                 return None
             if self.is_leaving or len(outcomes) < len(in_round):
                 break
-        self._rebalance(membership.StepCommitted())
+        self._rebalance(StepCommitted())
         ends_run = any(item.kind is Kind.DIGEST for item in items)
         reports: tuple[bytes, ...] = ()
         if items and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
@@ -351,17 +363,17 @@ class OwnReplicas:
         replica.progress = None
         return result
 
-    def _rebalance(self, event: membership.MembershipEvent) -> None:
-        self.members, actions = membership.rebalance(self.members, event, time.monotonic())
+    def _rebalance(self, event: MembershipEvent) -> None:
+        self.members, actions = rebalance(self.members, event, time.monotonic())
         for action in actions:
             match action:
-                case membership.Launch(name, node, others) if not self.is_leaving:
+                case Launch(name, node, others) if not self.is_leaving:
                     self._launch(name, (node, *others))
-                case membership.Leave(name) | membership.Cancel(name):
+                case Leave(name) | Cancel(name):
                     self._run(name, self._drain(name))
-                case membership.Note(text):
+                case Note(text):
                     self._say(text)
-                case membership.GiveUp(text):
+                case GiveUp(text):
                     self._fail(ResourceError(text, advice="fix the cause, and join again; --memory may help"))
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:

@@ -18,28 +18,44 @@ Guests start their replicas themselves. These are only listed here, and do not c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain, product
 
 from actors.membership import zones
-from actors.membership.machine_record import Avoid
-from actors.membership.machine_record import FailingMachine as FailingMachine
+from actors.membership.machine_record import Avoid, FailingMachine
+from actors.membership.messages import (
+    Abandon,
+    Cancel,
+    GiveUp,
+    GpusHeld,
+    GpusTold,
+    GuestArrived,
+    Hold,
+    Launch,
+    Leave,
+    MachinesChecked,
+    MachinesChosen,
+    MembershipAction,
+    MembershipEvent,
+    NodesSeen,
+    Note,
+    ReplicaGone,
+    ReplicaJoined,
+    Returning,
+    ScaleRequested,
+    Stalled,
+    StepCommitted,
+)
 from actors.membership.names import replica_guest, replica_owner
 from actors.membership.room import Room
-from actors.membership.roster import Membership as Membership
-from actors.membership.roster import NodeView as NodeView
-from actors.membership.roster import Placement as Placement
-from actors.membership.roster import ReplicaPhase as ReplicaPhase
-from actors.membership.roster import gpu_of, machine_of
-from actors.membership.roster import guest_machine as guest_machine
+from actors.membership.roster import Membership, NodeView, Placement, ReplicaPhase, gpu_of, guest_machine, machine_of
 from zoray.errors import ConfigError
 
 _MAX_FAILURES = 10
 """Failures of the oldest replica, without a step in between, that end the run."""
 
 _MAX_TRYING = 180.0
-"""Minimum seconds from the first of those failures to the end of the run."""
+"""Seconds for which replicas must have failed without a step before the run ends."""
 
 _KEPT_RECORDS = 256
 """Most records of devices that Ray no longer has."""
@@ -49,187 +65,6 @@ SILENCE_TIMEOUT = 1.5
 
 LONG_SILENCE = 10.0
 """Seconds of being silent, beyond `SILENCE_TIMEOUT`, after which a machine is no longer expected back."""
-
-
-# Events
-
-
-@dataclass(frozen=True, slots=True)
-class NodesSeen:
-    """All live machines, as they were at time `at`. This event comes about once a second, and so serves as a tick too.
-
-    The machines' `room` does not yet account for replicas that were started after `at`.
-    """
-
-    nodes: tuple[NodeView, ...]
-    at: float
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaJoined:
-    """A replica is ready to work, and so are the `others`."""
-
-    name: str
-    others: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaGone:
-    """A replica has ended.
-
-    Attributes:
-        fault: Whether it failed, and did not just leave as it was asked to.
-        nodes: The machines at fault, if not all of its machines are.
-        is_proven: Whether other replicas have shown its numbers to be wrong.
-        ranks: The processes at fault, if that is known. They count in place of `nodes`.
-    """
-
-    name: str
-    reason: str
-    fault: bool
-    nodes: tuple[str, ...] = ()
-    is_proven: bool = False
-    ranks: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class GpusTold:
-    """Each process of a new or adopted replica has told the names that its GPUs have on its machine."""
-
-    name: str
-    gpus: tuple[tuple[str, ...], ...]
-
-
-@dataclass(frozen=True, slots=True)
-class GpusHeld:
-    """A `Hold` is done, as far as its GPUs were free."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True)
-class Stalled:
-    """A replica makes no progress in a phase. With an empty `phase`, it makes some again."""
-
-    name: str
-    phase: str
-
-
-@dataclass(frozen=True, slots=True)
-class Returning:
-    """An active replica goes back to an earlier step, and joins again."""
-
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class MachinesChosen:
-    """The user wants no replicas on some machines or GPUs, and admits others again, by host name or device."""
-
-    excluded: frozenset[str] = frozenset()
-    admitted: frozenset[str] = frozenset()
-
-
-@dataclass(frozen=True, slots=True)
-class StepCommitted:
-    """The run makes progress."""
-
-
-@dataclass(frozen=True, slots=True)
-class ScaleRequested:
-    """The user wants `target` replicas, which `check_target` accepts. New ones get `shards` processes."""
-
-    target: int
-    shards: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Contact:
-    """A replica cannot be reached, or has replied again."""
-
-    name: str
-    is_reachable: bool
-
-
-@dataclass(frozen=True, slots=True)
-class MachinesChecked:
-    """Some machines have fallen silent, or answer again. `answering` says for each of them whether it answers."""
-
-    answering: Mapping[str, bool]
-
-
-@dataclass(frozen=True, slots=True)
-class GuestArrived:
-    """A guest has a replica of `width` processes, whose name is from `Membership.next_name`."""
-
-    name: str
-    width: int
-
-
-ReplicaChange = ReplicaJoined | ReplicaGone | GuestArrived | Contact | Stalled | Returning | GpusTold
-MachineChange = NodesSeen | MachinesChecked | Avoid | MachinesChosen | GpusHeld
-MembershipEvent = MachineChange | ReplicaChange | StepCommitted | ScaleRequested
-
-
-# Actions
-
-
-@dataclass(frozen=True, slots=True)
-class Launch:
-    """Start a replica of this new name: its first process on the machine `node`, any others on `others`."""
-
-    name: str
-    node: str
-    others: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class Leave:
-    """Let an active replica finish what it runs, then end it."""
-
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class Cancel:
-    """End a replica that is still starting."""
-
-    name: str
-    reason: str = "it is not needed any more"
-
-
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """Keep new processes off these GPUs of a node, and off no others. Then report `GpusHeld`."""
-
-    node: str
-    gpus: frozenset[str]
-
-
-@dataclass(frozen=True, slots=True)
-class Abandon:
-    """End a replica on a silent machine at once, as lost."""
-
-    name: str
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Note:
-    """A line for the run's log."""
-
-    text: str
-    is_warning: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class GiveUp:
-    """Replicas cannot be kept alive: end the run with this text. Later events have no effect."""
-
-    text: str
-
-
-MembershipAction = Launch | Leave | Cancel | Abandon | Hold | Note | GiveUp
 
 
 def check_target(target: int) -> None:
@@ -284,9 +119,6 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
                 _record_failure(state, place, event, now, actions)
             state.guests.pop(name, None)
-        case Contact(name, is_reachable) if name in state.replicas and not state.silent_nodes_of(name):
-            state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
-            actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
         case Stalled(name, phase):
             for places in (state.replicas, state.guests):
                 if name in places:

@@ -8,8 +8,7 @@ from dataclasses import asdict, replace
 from statistics import median_low
 
 from actors.membership.names import replica_guest
-from actors.membership.rebalancing import Membership
-from actors.membership.roster import gpu_of
+from actors.membership.roster import Membership, gpu_of
 from actors.metrics.batch_report import Stretch, steps_ahead
 from actors.metrics.device_count import capacity_of
 from actors.metrics.status import Progress, ReplicaStatus, RunStatus

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.metrics.status import counted
 from zoray.schema import RunConfig
 

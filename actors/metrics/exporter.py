@@ -15,8 +15,7 @@ import psutil
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
 from actors.membership.names import replica_guest
-from actors.membership.rebalancing import Membership, ReplicaPhase
-from actors.membership.roster import gpu_of, machine_of
+from actors.membership.roster import Membership, ReplicaPhase, gpu_of, machine_of
 from actors.metrics.metrics import exported
 from actors.metrics.status import Progress, Split
 from actors.protocol.messages import Counters, StepRecord

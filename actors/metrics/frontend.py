@@ -37,7 +37,7 @@ import ray
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.metrics.class_tables import describe_new_head
 from actors.metrics.exporter import Exporter
 from actors.metrics.gpu_metrics import read_gpus

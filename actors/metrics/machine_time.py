@@ -11,7 +11,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from actors.membership.rebalancing import SILENCE_TIMEOUT, Membership, ReplicaPhase
+from actors.membership.rebalancing import SILENCE_TIMEOUT
+from actors.membership.roster import Membership, ReplicaPhase
 from actors.metrics.status import Progress
 from actors.protocol.messages import Item, StepRecord
 from zoray.step.records import Kind

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from actors.membership.rebalancing import FailingMachine, Membership, Placement, ReplicaPhase
+from actors.membership.machine_record import FailingMachine
+from actors.membership.roster import Membership, Placement, ReplicaPhase
 from actors.protocol.messages import Counters
 from actors.protocol.state import Dispute, State, Unchecked
 

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from actors.membership.names import replica_owner
-from actors.membership.rebalancing import Membership, Placement, ReplicaPhase
+from actors.membership.roster import Membership, Placement, ReplicaPhase
 from actors.protocol.assign import timeout
 from actors.protocol.member import Member
 from actors.protocol.speeds import SETTLED, noise, round_times

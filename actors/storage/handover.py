@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from pydantic import TypeAdapter
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.protocol.handover import Handover
 from actors.protocol.state import State
 from zoray.ledger.store.lock import Term

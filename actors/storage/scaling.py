@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from actors.membership.machine_record import FailingMachine
-from actors.membership.rebalancing import Membership, guest_machine
+from actors.membership.roster import Membership, guest_machine
 from zoray.errors import ConfigError, shorten
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import validate_keys, with_memory

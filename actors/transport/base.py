@@ -10,7 +10,8 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 
-from actors.membership.rebalancing import Membership, NodesSeen
+from actors.membership.messages import NodesSeen
+from actors.membership.roster import Membership
 from actors.transport.link import Link
 from actors.transport.split_sum import ReducerHosts
 from zoray.errors import RunError, ZorayError

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from zoray.step.codecs import columns
 
 MESSAGES_IN_SUM = 16

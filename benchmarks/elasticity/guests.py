@@ -36,7 +36,8 @@ from typing import Any
 
 from actors.cluster.server import ReplicaServer
 from actors.guests.host import GuestHost
-from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.membership.messages import NodesSeen
+from actors.membership.roster import NodeView
 from actors.protocol.wire import decode_request
 from actors.transport import records
 from actors.transport.base import Transport

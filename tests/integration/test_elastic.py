@@ -20,7 +20,7 @@ from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator.coordinator import Coordinator
 from actors.membership import rebalancing as membership
-from actors.membership.rebalancing import NodeView
+from actors.membership.roster import NodeView
 from actors.transport.link import Stage
 from benchmarks.support.liar import negate_slopes
 from tests.support.ray_recipes import LONG

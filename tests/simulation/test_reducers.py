@@ -17,8 +17,10 @@ import numpy as np
 import pytest
 
 from actors.membership.machine_record import Avoid
+from actors.membership.messages import NodesSeen
 from actors.membership.names import replica_guest, replica_name, replica_owner
-from actors.membership.rebalancing import Membership, NodesSeen, NodeView, rebalance
+from actors.membership.rebalancing import rebalance
+from actors.membership.roster import Membership, NodeView
 from actors.protocol import messages as m
 from actors.protocol.attendance import Sites, follow_sites
 from actors.protocol.opening import initial_state

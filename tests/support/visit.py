@@ -11,7 +11,8 @@ from unittest.mock import Mock
 from actors.guests.host import GuestHost, TurnedAway
 from actors.guests.reception import Reception
 from actors.guests.replicas import GuestTerms
-from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.membership.messages import NodesSeen
+from actors.membership.roster import NodeView
 from actors.metrics.status import Progress, RunStatus
 from actors.protocol.messages import DigestValue, Item, Reply
 from actors.protocol.wire import decode_request, encode_reply

@@ -16,7 +16,8 @@ from unittest.mock import Mock, patch
 from actors.cluster.server import ReplicaServer
 from actors.coordinator.coordinator import Coordinator
 from actors.coordinator.supervision.in_process import run_here
-from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.membership.messages import NodesSeen
+from actors.membership.roster import NodeView
 from actors.transport.base import Transport
 from actors.transport.link import Link
 from zoray.errors import NumericsError

@@ -9,7 +9,7 @@ from functools import partial
 
 from actors.guests.link import GuestLink
 from actors.guests.reception import _STRIKES
-from actors.membership.rebalancing import guest_machine
+from actors.membership.roster import guest_machine
 from actors.transport import records
 from actors.transport.mail import Answer, Order
 from tests.support.simulation.cluster import Machine

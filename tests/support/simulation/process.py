@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ray.exceptions import RayError
 
 from actors.coordinator.coordinator import Coordinator
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.protocol import messages as m
 from actors.protocol.state import State
 from actors.transport.link import ProcessFailed

@@ -16,7 +16,7 @@ import torch
 import yaml
 from prometheus_client import generate_latest
 
-from actors.membership.rebalancing import Membership
+from actors.membership.roster import Membership
 from actors.metrics.describe import describe_progress
 from actors.metrics.exporter import Exporter
 from actors.metrics.journal import Journal

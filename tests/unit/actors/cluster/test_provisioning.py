@@ -10,7 +10,7 @@ import pytest
 from actors.cluster.autoscaler import seconds_to_wait
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.ray_transport import RayTransport
-from actors.membership.rebalancing import Membership, Placement, ReplicaPhase
+from actors.membership.roster import Membership, Placement, ReplicaPhase
 from tests.support.journal import CONFIG, journal_of
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.membership.rebalancing import Membership, Placement, ReplicaPhase
+from actors.membership.roster import Membership, Placement, ReplicaPhase
 from actors.metrics.describe import describe
 from actors.metrics.exporter import Exporter
 from actors.metrics.status import Progress

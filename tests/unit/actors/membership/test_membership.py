@@ -9,26 +9,23 @@ from dataclasses import dataclass, field
 import pytest
 
 from actors.membership.machine_record import Avoid
-from actors.membership.rebalancing import (
+from actors.membership.messages import (
     Cancel,
-    Contact,
     GiveUp,
     Launch,
     Leave,
-    Membership,
+    MachinesChecked,
     MembershipAction,
     MembershipEvent,
     NodesSeen,
-    NodeView,
     Note,
     ReplicaGone,
     ReplicaJoined,
-    ReplicaPhase,
     ScaleRequested,
     StepCommitted,
-    check_target,
-    rebalance,
 )
+from actors.membership.rebalancing import check_target, rebalance
+from actors.membership.roster import Membership, NodeView, ReplicaPhase
 from actors.protocol.handover import Handover
 from zoray.errors import ConfigError
 
@@ -74,29 +71,29 @@ def cut_off():
     run = Run(Membership(1))
     run.see(0, a=4)
     run.join("r0")
-    assert run.feed(Contact("r0", False)) == [] and run.state.replaced() == []
+    assert run.feed(MachinesChecked({"a": False})) == [] and run.state.replaced() == []
     assert run.see(1, a=3, b=1) == [Launch("r1", "b")] and run.state.replaced() == ["r0"]
     return run
 
 
 def test_a_replica_that_cannot_be_reached_gets_one_successor_on_another_machine():
     run = cut_off()
-    assert run.join("r1") == run.fail("r0") == run.see(2, b=1) == run.feed(Contact("r0", True)) == []
+    assert run.join("r1") == run.fail("r0") == run.see(2, b=1) == run.feed(MachinesChecked({"a": True})) == []
     assert list(run.state.replicas) == ["r1"]
 
 
 def test_the_successor_ends_if_the_replica_replies_again():
-    assert cut_off().feed(Contact("r0", True)) == [Cancel("r1")]
+    assert cut_off().feed(MachinesChecked({"a": True})) == [Cancel("r1")]
     run = cut_off()
     run.join("r1")
-    assert run.feed(Contact("r0", True)) == [Leave("r1")]
+    assert run.feed(MachinesChecked({"a": True})) == [Leave("r1")]
 
 
 def test_a_takeover_keeps_the_successor_unless_the_replica_has_replied():
     run = cut_off()
     handover = Handover(1).with_members(run.state)
     assert list(handover.members(1, run.now).replicas) == ["r1"]
-    run.feed(Contact("r0", True))
+    run.feed(MachinesChecked({"a": True}))
     assert list(handover.with_members(run.state).members(1, run.now).replicas) == ["r0"]
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.membership.rebalancing import Membership, Placement, ReplicaPhase
+from actors.membership.roster import Membership, Placement, ReplicaPhase
 from actors.metrics.exporter import Exporter
 from actors.metrics.status import Split
 from actors.protocol.member import Member

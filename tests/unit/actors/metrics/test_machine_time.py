@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.membership.rebalancing import SILENCE_TIMEOUT, Membership, NodeView, Placement, ReplicaPhase
+from actors.membership.rebalancing import SILENCE_TIMEOUT
+from actors.membership.roster import Membership, NodeView, Placement, ReplicaPhase
 from actors.metrics.machine_time import MachineTime, latest_totals, machine_time_facts, seconds_in
 from actors.protocol.member import Member
 from actors.protocol.messages import Finish, Item

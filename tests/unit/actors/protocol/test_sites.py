@@ -9,18 +9,9 @@ import torch
 import yaml
 
 from actors.cluster.autoscaler import request_machines
-from actors.membership.rebalancing import (
-    GiveUp,
-    Launch,
-    Leave,
-    Membership,
-    NodesSeen,
-    NodeView,
-    ReplicaGone,
-    ReplicaJoined,
-    ScaleRequested,
-    rebalance,
-)
+from actors.membership.messages import GiveUp, Launch, Leave, NodesSeen, ReplicaGone, ReplicaJoined, ScaleRequested
+from actors.membership.rebalancing import rebalance
+from actors.membership.roster import Membership, NodeView
 from actors.protocol.attendance import attendance, with_attendance
 from tests.support.configs import inheriting
 from tests.support.directions import commit_of

@@ -6,8 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from actors.membership import rebalancing as fleet
+from actors.membership.messages import (
+    MachinesChecked,
+    MembershipEvent,
+    NodesSeen,
+    ReplicaGone,
+    ReplicaJoined,
+    ScaleRequested,
+)
 from actors.membership.names import replica_name
+from actors.membership.rebalancing import has_room, rebalance
+from actors.membership.roster import Membership, NodeView
 from actors.protocol import messages as m
 from actors.protocol.opening import initial_state
 from actors.protocol.passes_per_step import GRACE_PERIOD, Workforce
@@ -20,7 +29,7 @@ class Cluster:
     """Machines with room for one process each, and a run that has begun with `target` replicas on them."""
 
     def __init__(self, target: int, machines: int = 16, shards: int = 1, sites: tuple[str, ...] = ()) -> None:
-        self.members = fleet.Membership(target, shards=shards, sites=sites)
+        self.members = Membership(target, shards=shards, sites=sites)
         self.machines = [f"m{number}" for number in range(machines)]
         self.workforce = Workforce()
         self.now = 0.0
@@ -32,25 +41,25 @@ class Cluster:
     def workers(self) -> int:
         return self.workforce.workers[""]
 
-    def feed(self, event: fleet.MembershipEvent) -> None:
-        self.members, _ = fleet.rebalance(self.members, event, self.now)
+    def feed(self, event: MembershipEvent) -> None:
+        self.members, _ = rebalance(self.members, event, self.now)
         self.workforce = self.workforce.following(self.members, self.now)
 
     def wait(self, seconds: float) -> None:
         self.now += seconds
         used = {node for place in self.members.replicas.values() for node in place.nodes}
-        views = (fleet.NodeView(node, node not in used, sites=self.members.sites) for node in self.machines)
-        self.feed(fleet.NodesSeen(tuple(views), self.now))
+        views = (NodeView(node, node not in used, sites=self.members.sites) for node in self.machines)
+        self.feed(NodesSeen(tuple(views), self.now))
 
     def join(self, *names: str) -> Cluster:
         for name in names or tuple(self.members.replicas):
-            self.feed(fleet.ReplicaJoined(name))
+            self.feed(ReplicaJoined(name))
         return self
 
     def kill(self, name: str, with_machine: bool = False) -> None:
         if with_machine:
             self.machines.remove(self.members.replicas[name].node)
-        self.feed(fleet.ReplicaGone(name, "killed", fault=True))
+        self.feed(ReplicaGone(name, "killed", fault=True))
         self.wait(1.0)
 
 
@@ -63,11 +72,11 @@ def test_a_new_run_counts_the_replicas_that_have_a_machine():
 
 def test_a_replica_counts_once_it_works_and_no_longer_once_it_is_asked_to_leave():
     cluster = Cluster(2).join()
-    cluster.feed(fleet.ScaleRequested(5))
+    cluster.feed(ScaleRequested(5))
     assert cluster.workers == 2
     assert cluster.join("r2").workers == 3
     assert cluster.join().workers == 5
-    cluster.feed(fleet.ScaleRequested(1))
+    cluster.feed(ScaleRequested(1))
     assert cluster.workers == 1 and len(cluster.members.replicas) == 5
 
 
@@ -84,7 +93,7 @@ def test_a_lost_or_silent_machine_stops_counting_at_once():
     cluster.kill("r0", with_machine=True)
     assert cluster.workers == 4
     for answers, workers in [(False, 3), (True, 4)]:
-        cluster.feed(fleet.MachinesChecked({cluster.members.replicas["r1"].node: answers}))
+        cluster.feed(MachinesChecked({cluster.members.replicas["r1"].node: answers}))
         assert cluster.workers == workers
 
 
@@ -105,17 +114,17 @@ def test_replicas_that_never_get_to_work_stop_counting():
 
 def test_a_straggler_and_its_successor_count_once():
     cluster = Cluster(3).join()
-    cluster.feed(fleet.Contact("r0", is_reachable=False))
+    cluster.feed(MachinesChecked({cluster.members.replicas["r0"].node: False}))
     assert cluster.join().workers == 3 and len(cluster.members.staying()) == 4
-    cluster.feed(fleet.Contact("r0", is_reachable=True))
+    cluster.feed(MachinesChecked({cluster.members.replicas["r0"].node: True}))
     assert cluster.workers == 3
 
 
 def test_there_is_room_only_while_one_more_replica_would_have_a_machine():
     cluster = Cluster(2, machines=3)
-    assert fleet.has_room(cluster.members, cluster.now)
-    cluster.feed(fleet.ScaleRequested(3))
-    assert not fleet.has_room(cluster.members, cluster.now)
+    assert has_room(cluster.members, cluster.now)
+    cluster.feed(ScaleRequested(3))
+    assert not has_room(cluster.members, cluster.now)
 
 
 class Run:

@@ -5,7 +5,9 @@ from urllib.parse import urlsplit
 import pytest
 from typer.testing import CliRunner
 
-from actors.membership.rebalancing import Membership, NodesSeen, NodeView, rebalance
+from actors.membership.messages import NodesSeen
+from actors.membership.rebalancing import rebalance
+from actors.membership.roster import Membership, NodeView
 from actors.metrics.device_count import capacity_of, describe_devices, room_for
 from launch.cli import app
 from launch.jobs.room import room_notes

@@ -7,7 +7,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from actors.membership.rebalancing import NodesSeen, NodeView
+from actors.membership.messages import NodesSeen
+from actors.membership.roster import NodeView
 from tests.support.visit import Visit
 from zoray.ledger.store import open_store
 

@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from actors.membership import rebalancing as membership
+from actors.membership.roster import NodeView
 from actors.protocol import checks, digests
 from actors.replica.joined import JoinedReplica
 from launch.results.verify import verify
@@ -201,7 +202,7 @@ def test_a_replica_sends_wrong_slopes(undisturbed, tmp_path):
         return replace(compute(), scale=64.0) if item.kind is Kind.PASS and joined.name == "r0" else compute()
 
     with (
-        patch("tests.support.without_ray.NodeView", lambda node, _: membership.NodeView(node, 3)),
+        patch("tests.support.without_ray.NodeView", lambda node, _: NodeView(node, 3)),
         patch.object(checks, "_MAX_CONVICTIONS", 0),
         faulty(miscompute),
         ends_with("wrong slopes"),
@@ -238,7 +239,7 @@ def test_an_error_of_two_percent_is_undone_and_the_other_replicas_keep_their_bas
     expected = result_of(start(tmp_path, recipe, *keys))
     shutil.rmtree(tmp_path / "run")
     with (
-        patch("tests.support.without_ray.NodeView", lambda node, _: membership.NodeView(node, 3)),
+        patch("tests.support.without_ray.NodeView", lambda node, _: NodeView(node, 3)),
         patch.object(checks, "_is_due", lambda state: state.step in (4, STEPS - 1)),
         faulty(miscompute),
     ):
