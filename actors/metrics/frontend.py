@@ -84,13 +84,19 @@ class _Fleet(Protocol):
 class Controlled(Protocol):
     """The part of `actors.coordinator.coordinator.Coordinator` that this module uses."""
 
-    config: RunConfig
-    grow: Grow | None
     folder: RunFolder
     term: Term
     exporter: Exporter
     journal: Journal
-    state: State | None
+
+    @property
+    def config(self) -> RunConfig: ...
+
+    @property
+    def grow(self) -> Grow | None: ...
+
+    @property
+    def state(self) -> State | None: ...
 
     @property
     def fleet(self) -> _Fleet: ...
