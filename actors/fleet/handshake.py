@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Mapping
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from weakref import WeakKeyDictionary
@@ -48,17 +47,18 @@ class Handshake:
         routes: What gives each replica its addresses of the snapshots.
     """
 
-    def __init__(self, snapshots: str, journal: Journal, stalls: Stalls | None = None) -> None:
+    def __init__(self, config: RunConfig, routes: SnapshotRoutes, journal: Journal, stalls: Stalls) -> None:
         self.replies: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
-        self.dtype = "auto"
-        self.comparison = Comparison()
+        self.dtype: str = config.dtype
+        self.comparison = Comparison(config.sites or ())
         self.recorded: Header | None = None
         self.replaying = 0
-        self.routes = SnapshotRoutes()
+        self.routes = routes
         self._missing_probes = WeakKeyDictionary[Link, list[str]]()  # of `routes`
         self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
-        self._snapshots = snapshots
+        self._sites = config.sites or ()
+        self._snapshots = journal.folder.snapshots_of(config)
         self._journal = journal
         self._stalls = stalls
         self._makers: dict[str, asyncio.Future[None]] = {}  # the replicas that make the file, and the end of that
@@ -75,6 +75,13 @@ class Handshake:
     def ledger(self) -> asyncio.Future[Ledger]:
         """Return the run's ledger, for which replicas wait before they replay. A new run makes it from `first`."""
         return asyncio.get_running_loop().create_future()
+
+    def expect(self, header: Header, trainable_file: bytes) -> None:
+        """Let only replicas join that have the data and the dtype with which the run began."""
+        self.trainable_file = trainable_file
+        self.dtype = header["mathematics"]["dtype"]  # a takeover may be given `auto`
+        self.comparison = Comparison(self._sites, header)
+        self.recorded = header
 
     async def bring_in(self, replica: Link) -> int:
         """Load the model, the newest snapshot and the commits after it. Return the step of the weights.
@@ -96,7 +103,7 @@ class Handshake:
             self.replaying -= 1
 
     async def bring_back(self, replica: Link) -> int | None:
-        """Do the same after a rewind, for a replica that has joined before. Return None if it must be loaded anew."""
+        """Restore a joined replica after a rewind. Return the step of its weights, or None if it must load anew."""
         ledger = self.ledger.result()
         self.replaying += 1
         try:
@@ -168,7 +175,7 @@ class Handshake:
     async def _await_trainable_file(self, replica: Link, config: RunConfig) -> None:
         """Let one replica make the run's file while the others wait. If it dies or is stuck, the next one tries."""
         while not (self.trainable_file or self._has_asked_for_file):
-            if not all(self._stalls and self._stalls.is_stuck(name) for name in self._makers):
+            if not all(self._stalls.is_stuck(name) for name in self._makers):
                 await asyncio.wait(self._makers.values(), timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
                 continue
             has_file = config.trainable_rule.has_file or head_start(config) == "probe"
@@ -235,7 +242,7 @@ class Handshake:
 
     async def _reach(self, replica: Link, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
         """Wait for the call that does a stage, and log the replica's progress meanwhile."""
-        with self._stalls.awaiting(replica, stage.name, stage.value) if self._stalls else nullcontext():
+        with self._stalls.awaiting(replica, stage.name, stage.value):
             result = await replica.reach(stage, call, on_progress=partial(self._say_progress, replica))
         if replica.has_ended:  # it was stuck until this reply, and its successor has joined meanwhile
             raise asyncio.CancelledError

@@ -15,18 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.guests.uploads import Replies
-from actors.membership.messages import (
-    Cancel,
-    GiveUp,
-    Launch,
-    Leave,
-    MembershipEvent,
-    NodesSeen,
-    Note,
-    ReplicaGone,
-    ReplicaJoined,
-    StepCommitted,
-)
+from actors.membership import messages as membership
 from actors.membership.rebalancing import rebalance
 from actors.membership.roster import Membership
 from actors.protocol.member import MOST_SWEPT_ROUNDS
@@ -136,7 +125,7 @@ class OwnReplicas:
         self.is_leaving = False
         self.store_is_up = asyncio.Event()
         self._has_joined = False
-        self._unused: NodesSeen | None = None
+        self._unused: membership.NodesSeen | None = None
         self._terms = terms
         self._transport = transport
         self._say = say
@@ -187,7 +176,7 @@ class OwnReplicas:
             self._reader.shutdown(wait=False, cancel_futures=True)
             self._commits.close()
 
-    async def _look(self, config: RunConfig) -> NodesSeen | None:
+    async def _look(self, config: RunConfig) -> membership.NodesSeen | None:
         """Return the machines with their room. A Ray of this guest's own is asked only once, before any replica starts.
 
         Slurm and systemd signal that Ray too, and Ray aborts a process whose question it cancels as it ends.
@@ -199,14 +188,14 @@ class OwnReplicas:
             return None
         taken = Counter(node for replica in self._replicas.values() for node in replica.link.nodes)
         views = (replace(view, room=max(0, view.room - taken[view.node])) for view in self._unused.nodes)
-        return NodesSeen(tuple(views), time.monotonic())
+        return membership.NodesSeen(tuple(views), time.monotonic())
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
         """End a replica, if it has not ended. Another one takes its place."""
         if replica := self._replicas.pop(name, None):
             replica.link.end(healthy=False)
             self._say(f"replica {name} ends: {reason}")
-            self._rebalance(ReplicaGone(name, reason, fault))
+            self._rebalance(membership.ReplicaGone(name, reason, fault))
             self._on_change()
 
     async def carry_out(self, order: Order, replies: Replies, is_asked: Callable[[], bool]) -> Answer | None:
@@ -267,7 +256,7 @@ class OwnReplicas:
         if isinstance(results[0], records.Position):
             self._has_joined = True
             replica.step = results[0].step
-            self._rebalance(ReplicaJoined(replica.link.name))
+            self._rebalance(membership.ReplicaJoined(replica.link.name))
         return tuple(map(records.write_reply, results))
 
     async def _work(
@@ -303,7 +292,7 @@ class OwnReplicas:
                 return None
             if self.is_leaving or len(outcomes) < len(in_round):
                 break
-        self._rebalance(StepCommitted())
+        self._rebalance(membership.StepCommitted())
         ends_run = any(item.kind is Kind.DIGEST for item in items)
         reports: tuple[bytes, ...] = ()
         if items and (ends_run or time.monotonic() - replica.reported >= _REPORT_INTERVAL):
@@ -363,17 +352,17 @@ class OwnReplicas:
         replica.progress = None
         return result
 
-    def _rebalance(self, event: MembershipEvent) -> None:
+    def _rebalance(self, event: membership.MembershipEvent) -> None:
         self.members, actions = rebalance(self.members, event, time.monotonic())
         for action in actions:
             match action:
-                case Launch(name, node, others) if not self.is_leaving:
+                case membership.Launch(name, node, others) if not self.is_leaving:
                     self._launch(name, (node, *others))
-                case Leave(name) | Cancel(name):
+                case membership.Leave(name) | membership.Cancel(name):
                     self._run(name, self._drain(name))
-                case Note(text):
+                case membership.Note(text):
                     self._say(text)
-                case GiveUp(text):
+                case membership.GiveUp(text):
                     self._fail(ResourceError(text, advice="fix the cause, and join again; --memory may help"))
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:

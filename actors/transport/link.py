@@ -103,6 +103,8 @@ class Link(ABC):
         nodes: Machine of each process, by rank.
         config: Configuration that the processes were started for, with the files of their site.
         joining: Task that loads the model and replays commits, or None once the replica has joined.
+        last_work: Task of the latest request with items, if there has been one.
+        under_way: The items and the extent of each request whose results are not events yet, the oldest first.
         stage: How far the replica has got with joining.
         runs_jointly: Whether all processes run each pass together. The handshake decides, since an adopted replica may
             be older than `config.memory`.
@@ -135,12 +137,14 @@ class Link(ABC):
         self.nodes = nodes
         self.config = config.at_site(replica_owner(name))
         self.joining: asyncio.Task[None] | None = None
+        self.last_work: asyncio.Task[None] | None = None
+        self.under_way: list[tuple[tuple[Item, ...], Extent | None]] = []
         self.stage = Stage.STARTING
         self.runs_jointly = config.memory.rules.runs_jointly
         self._ranks = range(len(nodes))
         self._term = term
         self._call_numbers = count(1)
-        self._last_work: dict[int, int] = {}  # by rank, the number of its last call with work, while that is under way
+        self._work_calls: dict[int, int] = {}  # by rank, the number of its last call with work, until that returns
         self._beats: dict[int, int] = {}
         self._tenant = f"zoray-{term.job}-{name}"
 
@@ -219,8 +223,8 @@ class Link(ABC):
         """
         order = {"number": next(self._call_numbers)}
         if not records.is_record(request):
-            order |= {"after": self._last_work[rank]} if rank in self._last_work else {}
-            self._last_work[rank] = order["number"]
+            order |= {"after": self._work_calls[rank]} if rank in self._work_calls else {}
+            self._work_calls[rank] = order["number"]
         try:
             while True:
                 try:
@@ -230,8 +234,8 @@ class Link(ABC):
                     if self.has_ended:
                         raise
         finally:
-            if self._last_work.get(rank) == order["number"]:
-                del self._last_work[rank]
+            if self._work_calls.get(rank) == order["number"]:
+                del self._work_calls[rank]
 
     async def ask(self, request: Request[Result]) -> list[Result]:
         """Return the reply of each process.

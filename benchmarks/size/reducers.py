@@ -171,8 +171,9 @@ def train(address: str, machines: list[int], replicas: int, blocks: int, steps: 
         placed = Counter(place.node for place in coordinator.fleet.members.replicas.values())
         assert list(placed.values()) == [replicas // MACHINES] * MACHINES, placed
         fleet = coordinator.fleet
-        while fleet.reducers and len(getattr(fleet.reducers.cut, "borders", ())) <= MACHINES:  # until all have started
-            fleet.follow_step(0, replicas)
+        reducers = fleet.reducers
+        while reducers.split_sum and len(getattr(reducers.cut, "borders", ())) <= MACHINES:  # until all have started
+            reducers.follow_step(fleet.members, 0, replicas)
             await asyncio.sleep(0.1)
         finish = await coordinator.run()
         assert finish.reason == "done", finish

@@ -79,7 +79,7 @@ def test_an_outage_a_snapshot_and_a_rewind_never_block_the_event_loop(runs, prox
                 proxy.rule = lambda request: error(503, "SlowDown") if "/ledger/" in request.path else request.forward()
                 self.outage = asyncio.create_task(self.end_outage())
             if record.step == 8:
-                await self.fleet._replicas["r1"].actors[0].__ray_call__.remote(flip)
+                await self.fleet.links["r1"].actors[0].__ray_call__.remote(flip)
 
         async def end_outage(self):
             await until(lambda: "SlowDown" in self.progress().activity)

@@ -50,7 +50,7 @@ def test_the_steps_of_a_faulty_replica_are_computed_again(fault, alone, inputs, 
         actor.joined.replica.moments["first"].neg_()
 
     async def disturb(coordinator):
-        (actor,) = coordinator.fleet._replicas["r1"].actors
+        (actor,) = coordinator.fleet.links["r1"].actors
         await actor.__ray_call__.remote(negate_slopes if fault == "wrong_slopes" else damage_moments)
 
     config = inputs.config(replicas=3, check_share=0.5 if fault == "wrong_slopes" else 0.0, **ADAMW)

@@ -34,17 +34,17 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
     config = inputs.config(**keys, save_steps=4, save_total_limit=1, compact=True, snapshot_dir=str(tmp_path))
 
     async def wait_for_the_round(coordinator):
-        await until(lambda: not coordinator._keeper._is_busy)
+        await until(lambda: not coordinator.training.parts.keeper._is_busy)
 
     def stop_once_compacted(coordinator, record):
-        if coordinator.ledger.first_step:
+        if coordinator.training.ledger.first_step:
             coordinator.stop()
         return wait_for_the_round(coordinator)
 
     first = launch(config, at=stop_once_compacted)
     assert first.finish.reason == "stopped"
     shutil.rmtree(first.folder.snapshots_of(config))
-    floor = first.coordinator.ledger.floor_step
+    floor = first.coordinator.training.ledger.floor_step
     with ExitStack() as guests:
 
         async def guest_comes(coordinator):
@@ -53,7 +53,10 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
 
         ran = launch(config, first.folder, at=after({first.finish.step + 1: guest_comes}))
     assert ran.snapshots_loaded[:2] == [floor] * 2
-    assert (ran.finish.digest, ran.coordinator.ledger.head) == (whole.finish.digest, whole.coordinator.ledger.head)
+    assert (ran.finish.digest, ran.coordinator.training.ledger.head) == (
+        whole.finish.digest,
+        whole.coordinator.training.ledger.head,
+    )
     assert snapshot_steps(str(ran.folder.ledger / "floor")) == [ran.finish.step]
     assert len(ran.ledger) < len(whole.ledger) / 2
     verify(ran.folder.address, "runs")
@@ -67,15 +70,18 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
 @pytest.mark.release
 def test_a_run_whose_disk_was_full_is_compacted_and_resumed(inputs, launch, undisturbed):
     def fill(coordinator):
-        coordinator.ledger._files = replace(coordinator.ledger._files, write=full)
+        coordinator.training.ledger._files = replace(coordinator.training.ledger._files, write=full)
 
     config = inputs.config(replicas=1, save_steps=8, **LONG)
     first = launch(config, at=after({10: fill}))
     assert (first.finish.reason, first.finish.step) == ("storage", 10)
     compact(first.folder.address, None, True, "runs")
     ran = launch(config, first.folder)
-    assert (ran.coordinator.ledger.floor_step, ran.snapshots_loaded) == (8, [8])
-    assert (ran.finish, ran.coordinator.ledger.head) == (undisturbed.finish, undisturbed.coordinator.ledger.head)
+    assert (ran.coordinator.training.ledger.floor_step, ran.snapshots_loaded) == (8, [8])
+    assert (ran.finish, ran.coordinator.training.ledger.head) == (
+        undisturbed.finish,
+        undisturbed.coordinator.training.ledger.head,
+    )
 
 
 @pytest.mark.release
@@ -83,8 +89,8 @@ def test_it_is_compacted_and_resumed_in_a_bucket(inputs, pool, undisturbed, s3, 
     class Stopping(in_process.Coordinator):
         async def report(self, record):
             await super().report(record)
-            await until(lambda: not self._keeper._is_busy)
-            if self.ledger.first_step and not self.state.started:
+            await until(lambda: not self.training.parts.keeper._is_busy)
+            if self.training.ledger.first_step and not self.state.started:
                 self.stop()
 
     monkeypatch.setattr(in_process, "Coordinator", Stopping)
@@ -95,7 +101,7 @@ def test_it_is_compacted_and_resumed_in_a_bucket(inputs, pool, undisturbed, s3, 
     delete(folder.snapshots_of(config), Proof(folder.snapshots_of(config)))
     assert in_process.run_here(config, folder, pool, resume=True).state == "done"
     with RunFolder(folder.address).store.open_ledger() as ledger:
-        assert (ledger.floor_step, ledger.head) == (24, undisturbed.coordinator.ledger.head)
+        assert (ledger.floor_step, ledger.head) == (24, undisturbed.coordinator.training.ledger.head)
     assert len(s3.names("runs/a/ledger/slots")) <= 10
     assert snapshot_steps(ledger.floor_folder) == snapshot_steps(folder.snapshots_of(config)) == [24]
     verify(folder.address, "runs")

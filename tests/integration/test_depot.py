@@ -48,7 +48,7 @@ def test_steps_go_on_beside_a_silent_depot_and_its_successor_serves_a_joiner(inp
 
     faults = after({1: find_depot, 2: lambda _: depots[0].suspend(), 12: kill_and_join})
     ran = launch(inputs.config(replicas=1, save_steps=8, compact=True, **LONG), at=faults)
-    assert ran.snapshots_loaded == [8] and ran.coordinator.ledger.floor_step == 24
+    assert ran.snapshots_loaded == [8] and ran.coordinator.training.ledger.floor_step == 24
     assert ran.finish.digest == undisturbed.finish.digest and not ran.logged("left out")
     verify(ran.folder.address, "runs")
     assert not psutil.wait_procs(depots, timeout=60)[1]
@@ -70,7 +70,7 @@ def test_a_sender_that_is_lost_halfway_costs_only_its_snapshot(inputs, launch, u
     async def arm(coordinator):
         # The fault may come before the replica's reply, and a run waits 30 minutes for that of its first snapshot.
         await arrival(coordinator, 8)
-        await coordinator.fleet._replicas["r0"].actors[0].__ray_call__.remote(fail_at_second_piece)
+        await coordinator.fleet.links["r0"].actors[0].__ray_call__.remote(fail_at_second_piece)
 
     faults = after({10: arm, 15: lambda coordinator: coordinator.scale(2)})
     ran = launch(inputs.config(replicas=1, save_steps=8, **LONG), at=faults)

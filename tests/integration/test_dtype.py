@@ -14,5 +14,5 @@ def test_the_first_replica_chooses_the_dtype_and_the_run_records_it(inputs, laun
     config = inputs.config(replicas=1, max_steps=4).model_copy(update={"dtype": "auto"})
     stopped = launch(config, at=after({1: grow, 2: lambda run: run.stop()}))
     assert "dtype: float32" in stopped.folder.config_path.read_text().replace('"', "")
-    assert stopped.coordinator.ledger.header["mathematics"]["dtype"] == "float32"
+    assert stopped.coordinator.training.ledger.header["mathematics"]["dtype"] == "float32"
     assert launch(config, stopped.folder).finish.reason == "done"  # as a coordinator that takes over gets it

@@ -112,7 +112,7 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
 
     async def disturb(coordinator: Any) -> None:
         assert coordinator.state.members["r1"].proven
-        (actor,) = coordinator.fleet._replicas["r1"].actors
+        (actor,) = coordinator.fleet.links["r1"].actors
         await actor.__ray_call__.remote(flip)
 
     async def wait(coordinator: Any) -> None:
@@ -136,7 +136,7 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 
     async def disturb(coordinator):
         await until_active(coordinator, 3)
-        (actor,) = coordinator.fleet._replicas["r1"].actors
+        (actor,) = coordinator.fleet.links["r1"].actors
         await actor.__ray_call__.remote(negate_slopes)
 
     alone = launch(inputs.config(replicas=1, **keys))
@@ -152,7 +152,7 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 def test_the_steps_of_two_replicas_that_disagree_are_computed_again(stops, undisturbed, inputs, launch):
     async def disturb(coordinator):
         await until_active(coordinator, 2)
-        (actor,) = coordinator.fleet._replicas["r1"].actors
+        (actor,) = coordinator.fleet.links["r1"].actors
         await actor.__ray_call__.remote(negate_slopes)
 
     stop = {16: lambda run: run.stop()} if stops else {}
@@ -230,7 +230,7 @@ def test_a_machine_that_other_work_takes_first_is_not_waited_for(
         with ReplicaPool(keep=False) as pool:
             coordinator = Coordinator(config, str(RunFolder.create(config, "test").path), pool=pool)
             preparing = asyncio.create_task(coordinator.prepare())
-            await until(lambda: others and "r0" not in coordinator.fleet._replicas)
+            await until(lambda: others and "r0" not in coordinator.fleet.links)
             ray.kill(others[0])
             await preparing
             assert (await coordinator.run()).reason == "done"
@@ -321,7 +321,7 @@ def test_a_full_disk_ends_the_run_and_loses_nothing(undisturbed: Ran, inputs: In
         def full(fd: int, data: bytes, offset: int) -> int:
             raise OSError(28, "No space left on device")
 
-        coordinator.ledger._files = replace(coordinator.ledger._files, write=full)
+        coordinator.training.ledger._files = replace(coordinator.training.ledger._files, write=full)
 
     ran = launch(inputs.config(replicas=2, **LONG), at=after({7: fill}))
     assert ran.finish.reason == "storage" and "No space left" in str(ran.finish.text)

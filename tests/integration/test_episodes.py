@@ -74,7 +74,7 @@ def test_vllm_plays_episodes_with_the_current_adapter(inputs, launch, tmp_path):
         return *gaps, max(episode.sums.turns for episode in actor.loaded.task.objective.scoring.latest)
 
     async def ask(coordinator):
-        (replica,) = coordinator.fleet._replicas.values()
+        (replica,) = coordinator.fleet.links.values()
         results.append(await replica.actors[0].__ray_call__.remote(compare))
 
     keys = {"model": model, "max_steps": 8, "learning_rate": 0.02, "beta": 0.001}

@@ -18,7 +18,7 @@ def test_the_only_replica_goes_on_to_the_end(inputs: Inputs, launch: Launch, tmp
         shutil.disk_usage = lambda path: threading.Event().wait() if str(tmp_path) in str(path) else disk_usage(path)
 
     async def lose_the_mount(coordinator) -> None:
-        (replica,) = coordinator.fleet._replicas.values()
+        (replica,) = coordinator.fleet.links.values()
         await replica.actors[0].__ray_call__.remote(hang)
 
     config = inputs.config(replicas=1, max_steps=8, save_steps=2, snapshot_dir=str(tmp_path))

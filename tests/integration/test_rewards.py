@@ -52,7 +52,7 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
     alone = launch(config)
 
     async def note(coordinator: Any) -> None:
-        (replica,) = coordinator.fleet._replicas.values()
+        (replica,) = coordinator.fleet.links.values()
         paused.append(await replica.actors[0].__ray_call__.remote(lambda actor: actor.joined._yielding._paused))
 
     with ExitStack() as requests:
@@ -152,7 +152,7 @@ def test_vllm_samples_for_a_policy_gradient_with_the_current_adapter(inputs, lau
         return [float((costs + rows.sampled).abs().max()) for costs in both]
 
     async def ask(coordinator):
-        (replica,) = coordinator.fleet._replicas.values()
+        (replica,) = coordinator.fleet.links.values()
         gaps.append(await replica.actors[0].__ray_call__.remote(compare))
 
     config = inputs.config(model=str(make_model("llama", tmp_path, **sizes)), task=rewarded, replicas=1, **keys)

@@ -18,7 +18,7 @@ import pytest
 from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator.coordinator import Coordinator
 from actors.coordinator.supervision.in_process import run_here
-from actors.fleet.fleet import Fleet
+from actors.fleet.dispatch import Dispatch
 from actors.transport.link import Stage
 from tests.support.ray_runs import Inputs, Launch, after
 from tests.support.tiny_models import SENTENCES, make_model, make_tokenizer
@@ -114,13 +114,13 @@ def test_only_scalars_cross_the_network(inputs: Inputs, launch: Launch, monkeypa
     passes = 4
     replicas = 2
     assigned: Counter[Kind] = Counter()  # timing decides how many items an idle replica repeats
-    assign = Fleet.assign
+    assign = Dispatch.assign
 
-    def counted(fleet: Fleet, name: str, items: Any, *others: Any) -> None:
+    def counted(dispatch: Dispatch, name: str, items: Any, *others: Any) -> None:
         assigned.update(item.kind for item in items)
-        assign(fleet, name, items, *others)
+        assign(dispatch, name, items, *others)
 
-    monkeypatch.setattr(Fleet, "assign", counted)
+    monkeypatch.setattr(Dispatch, "assign", counted)
     keys = {"directions": directions, "directions_per_pass": 8, "check_share": 0, "eval_steps": steps}
     run = launch(inputs.config(replicas=replicas, max_steps=steps, **keys))
     sizes = [len(commit.encode()) for commit in Ledger.open(run.folder.ledger).commits()]
@@ -163,7 +163,7 @@ def test_a_run_can_be_stopped_while_it_starts(inputs: Inputs, pool: Any) -> None
     async def follow() -> None:
         coordinator = Coordinator(config, str(RunFolder.create(config, "test").path), pool=pool)
         preparing = asyncio.create_task(coordinator.prepare())
-        while coordinator.fleet.activity != Stage.LOADING.value:
+        while coordinator.fleet.joining.activity != Stage.LOADING.value:
             await asyncio.sleep(0)
         coordinator.stop()
         with pytest.raises(StoppedAtStart):

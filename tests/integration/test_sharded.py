@@ -141,7 +141,7 @@ def test_a_forward_without_memory_is_split_and_the_run_goes_on(inputs: Inputs, l
     """Activations are tens of megabytes, for which the allocator has to ask the kernel."""
 
     async def act(coordinator: Any) -> None:
-        (actor,) = coordinator.fleet._replicas["r0"].actors
+        (actor,) = coordinator.fleet.links["r0"].actors
         await actor.__ray_call__.remote(starve)
 
     wide = {"per_direction_batch_size": 2048, "directions": 2, "max_steps": 4}
@@ -165,7 +165,7 @@ def test_shards_keep_their_base_model_in_a_rewind(undisturbed, inputs, launch):
         await until_active(coordinator, 3)
 
     async def lie(coordinator):
-        (actor,) = coordinator.fleet._replicas["r1"].actors
+        (actor,) = coordinator.fleet.links["r1"].actors
         await actor.__ray_call__.remote(negate_slopes)
 
     config = inputs.config(replicas=2, check_share=1e-6, **LONG)

@@ -32,7 +32,7 @@ def sleeping_in_blocks(*pauses):
 @pytest.mark.release
 def test_generation_may_take_longer_than_the_limit_while_it_advances(inputs, launch):
     async def slow_down(coordinator):
-        (actor,) = coordinator.fleet._replicas["r0"].actors
+        (actor,) = coordinator.fleet.links["r0"].actors
         await actor.__ray_call__.remote(sleeping_in_blocks(*[1] * 13))
 
     prompts = {**task(inputs, "variety"), "max_new_tokens": 16}

@@ -40,9 +40,7 @@ def test_the_steps_of_a_liar_are_not_dropped_before_it_is_found(count):
 
 
 def test_they_would_be_if_compaction_did_not_wait_for_the_checks(monkeypatch):
-    monkeypatch.setattr(
-        "actors.coordinator.coordinator.settled_step", lambda state, _: state.step * state.takes_results
-    )
+    monkeypatch.setattr("actors.coordinator.loop.settled_step", lambda state, _: state.step * state.takes_results)
     with pytest.raises(InvariantError):
         for seed in range(20):
             compacting(with_a_liar(seed))

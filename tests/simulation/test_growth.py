@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from actors.coordinator import coordinator
-from actors.coordinator.coordinator import read_end
+from actors.coordinator import opening
+from actors.coordinator.ledger_end import read_end
 from actors.membership.names import replica_name
 from actors.protocol import state_machine
 from actors.protocol.passes_per_step import Workforce
@@ -97,7 +97,7 @@ def test_a_batch_that_limits_itself_stays_at_its_limit_through_takeovers():
 @pytest.mark.parametrize(
     ("place", "name", "bug"),
     [
-        (coordinator, "read_end", lambda ledger: read_end(ledger)._replace(pace=None)),
+        (opening, "read_end", lambda ledger: read_end(ledger)._replace(pace=None)),
         (replica, "extent_of", lambda request: None),
         (state_machine, "_rewound", lambda state, event, now: rewound(state, replace(event, pace=state.pace), now)),
     ],

@@ -11,8 +11,10 @@ import pytest
 
 from actors.cluster.heartbeats import Heartbeats
 from actors.cluster.ray_transport import RayTransport
-from actors.coordinator import coordinator
-from actors.coordinator.coordinator import Coordinator, read_end
+from actors.coordinator import opening
+from actors.coordinator.ledger_end import read_end
+from actors.coordinator.loop import TrainingLoop
+from actors.fleet.dispatch import Dispatch
 from actors.fleet.fleet import Fleet
 from actors.fleet.handshake import Handshake
 from actors.fleet.stalls import Stalls
@@ -35,9 +37,9 @@ accept = state_machine._accept
 apply_commits = Replica._apply
 members_of = Handover.members
 continued = Handover.continued
-carry_out = Coordinator._carry_out
+carry_out = TrainingLoop._carry_out
 convict = checks._convict
-assign_once = Fleet.assign
+assign_once = Dispatch.assign
 
 
 def accept_results_of_other_steps(state: Any, event: Any, now: float) -> None:
@@ -54,12 +56,12 @@ def forget_the_method_on_resume(ledger):
     return read_end(ledger)._replace(method_state=())
 
 
-async def append_without_checking_the_term(coordinator, action):
+async def append_without_checking_the_term(loop, action):
     if isinstance(action, AppendCommit):
-        coordinator.ledger.append(action.commit)
-        coordinator.events.put_nowait(CommitDurable(action.commit.step))
+        loop.ledger.append(action.commit)
+        loop.parts.fleet.events.put_nowait(CommitDurable(action.commit.step))
     else:
-        await carry_out(coordinator, action)
+        await carry_out(loop, action)
 
 
 def apply_twice(replica: Replica, commits: Any) -> None:
@@ -89,8 +91,8 @@ def blame_the_majority(state, item, wrong, right, actions):
         (state_machine, "_defect", lambda state, reply: None),
         (Stalls, "_judge", lambda *_: None),
         (assign, "remove", lambda state, name: state.members.pop(name, None)),
-        (coordinator, "read_end", forget_the_method_on_resume),
-        (Coordinator, "_carry_out", append_without_checking_the_term),
+        (opening, "read_end", forget_the_method_on_resume),
+        (TrainingLoop, "_carry_out", append_without_checking_the_term),
         (Replica, "_apply", apply_twice),
         (Simulation, "fsync_works", False),
         (FolderTerm, "holds", lambda term: True),
@@ -119,16 +121,16 @@ def test_bug_that_only_a_liar_shows_is_found(place, name, bug, monkeypatch):
     check_found(with_a_liar, monkeypatch)
 
 
-def assign_twice(fleet, *arguments):
-    assign_once(fleet, *arguments)
-    assign_once(fleet, *arguments)
+def assign_twice(dispatch, *arguments):
+    assign_once(dispatch, *arguments)
+    assign_once(dispatch, *arguments)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "name", "bug", "symptom"),
     [
-        (Fleet, "assign", assign_twice, "are repeated"),
+        (Dispatch, "assign", assign_twice, "are repeated"),
         (Fleet, "_adopt", lambda *_: None, "no progress"),
         (RayTransport, "request", lambda *_: None, "no progress"),
         (Heartbeats, "check", lambda self, *_: dict.fromkeys(self.addresses, False), "no progress"),

@@ -1,9 +1,11 @@
 """The coordinator's loop on asyncio, with a stand-in for its replica."""
 
 import asyncio
-import time
+from types import SimpleNamespace
 
 from actors.coordinator.coordinator import Coordinator
+from actors.coordinator.loop import TrainingLoop
+from actors.coordinator.opening import _first_state
 from actors.protocol import messages as m
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder
@@ -23,9 +25,11 @@ def start_with_one_replica(coordinator, ledger):
         coordinator.events.put_nowait(m.Reply(replica, item, payload))
 
     coordinator.term = coordinator.lock.acquire().term
-    coordinator.fleet.assign = assign
-    coordinator.ledger = ledger
-    coordinator.state = coordinator._first_state(ledger, 0, None)
+    coordinator._make_fleet(coordinator.config, None, None)
+    parts = coordinator._parts()
+    first = SimpleNamespace(eval_batches=0, eval_tokens=0, tokens_per_example=1.0, is_quantized=False, trainable=0)
+    coordinator._training = TrainingLoop(parts, ledger, _first_state(parts, ledger, first, None), coordinator.report)
+    coordinator.training._dispatch.assign = assign
     coordinator.events.put_nowait(m.ReplicaReady("r0", 0))
 
 
@@ -39,7 +43,7 @@ def train(tmp_path, disturb):
         start_with_one_replica(coordinator, ledger)
         disturb(coordinator)
         try:
-            return await coordinator._loop(time.monotonic)
+            return await coordinator.training._loop()
         finally:
             coordinator.lock.release()
             coordinator.journal.close()

@@ -69,11 +69,11 @@ class Visit(Transport):
         self.lead_boxes = self._counted(self._store.mailboxes(), "lead")
         self.guest_boxes = self._counted(self._guest_store.mailboxes(), "guest")
         status = RunStatus("run", "running", 1, (), Progress(0, 0), {})
-        self.reception = Reception(self.lead_boxes, self.fleet, Mock(progress=Progress(0, 0)), lambda: status)
         store = Mock(wraps=self._guest_store, address=self._store.address, mailboxes=lambda: self.guest_boxes)
         self.host = GuestHost(store, GuestTerms(self.config, ("",), "", False), "desk", self, self.said.append)
         self.running = asyncio.create_task(self.host.run())
-        self.reception.open(self.config, Mock(guest=""))
+        journal = Mock(progress=Progress(0, 0))
+        self.reception = Reception(self.lead_boxes, self.config, Mock(guest=""), self.fleet, journal, lambda: status)
         try:
             await until(lambda: self.fleet.receive.called)
             (link,) = self.fleet.receive.call_args.args

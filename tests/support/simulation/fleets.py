@@ -18,7 +18,7 @@ from functools import partial
 from itertools import pairwise
 from unittest.mock import patch
 
-from actors.coordinator import coordinator
+from actors.coordinator import loop
 from actors.protocol.messages import Item
 from tests.support.simulation.clock import NEVER, VirtualLoop
 from tests.support.simulation.cluster import Machine
@@ -192,7 +192,7 @@ def cost_of_a_join(replicas: int = 256, clock=time.process_time) -> tuple[float,
     world = FleetSimulation([1.0] * replicas, replicas, start=12.0, spare=1, tick=0.05)
     world.add_at(36.0, "late")
     spent = Counter()
-    transition = coordinator.transition
+    transition = loop.transition
 
     def timed(state, event, now):
         began = clock()
@@ -200,7 +200,7 @@ def cost_of_a_join(replicas: int = 256, clock=time.process_time) -> tuple[float,
         spent[state.step] += clock() - began
         return outcome
 
-    with patch.object(coordinator, "transition", timed):
+    with patch.object(loop, "transition", timed):
         world.run(until=70)
     return max(spent[step] for step in spent if step > 1), spent[1]
 

@@ -7,8 +7,8 @@ from collections import Counter, deque
 from dataclasses import replace
 from functools import partial
 
+from actors.guests.guest import _STRIKES
 from actors.guests.link import GuestLink
-from actors.guests.reception import _STRIKES
 from actors.membership.roster import guest_machine
 from actors.transport import records
 from actors.transport.mail import Answer, Order
@@ -22,7 +22,7 @@ _AWAY_SECONDS = 200.0
 class Reception:
     """Gives the fleet each guest's replica. One that is alive keeps its weights, and any other is replaced."""
 
-    def __init__(self, mailboxes, fleet, journal, status):
+    def __init__(self, mailboxes, config, term, fleet, journal, status):
         self.process = asyncio.get_running_loop()
         self.world = self.process.world
         self.fleet = fleet
@@ -30,8 +30,6 @@ class Reception:
         self._strikes = Counter()
         self._away_until: dict[int, float] = {}
         self._looking = None
-
-    def open(self, config, term):
         if self.world.faults.guests:
             self._looking = asyncio.create_task(self._look(config, term))
 

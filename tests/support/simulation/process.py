@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from ray.exceptions import RayError
 
 from actors.coordinator.coordinator import Coordinator
+from actors.coordinator.loop import TrainingLoop
 from actors.membership.roster import Membership
 from actors.protocol import messages as m
 from actors.protocol.state import State
@@ -32,7 +33,7 @@ class Process(VirtualLoop):
         held: The numbers of the GPUs that its placeholders have on each machine.
     """
 
-    coordinator: WatchedCoordinator
+    coordinator: Coordinator
 
     def __init__(self, world: Simulation) -> None:
         super().__init__(world)
@@ -97,7 +98,10 @@ class Process(VirtualLoop):
             self.world.fail(f"{context['message']}: {error!r}", error)
 
     def _is_open(self) -> bool:
-        return self.is_current and self.coordinator.is_serving
+        """Return whether a user can reach the coordinator."""
+        if not self.is_current or self.coordinator.controls.handover_file is None:
+            return False
+        return self.store.read_state().get("epoch") == self.term.epoch
 
     async def _main(self) -> None:
         world = self.world
@@ -121,7 +125,7 @@ class Process(VirtualLoop):
         faults = world.faults
         sites = world.problem.settings.sites
         config = run_config(faults.replicas or 1, faults.shards, sites, faults.memory, faults.gpus)
-        self.coordinator = WatchedCoordinator(config, str(FOLDER))
+        self.coordinator = Coordinator(config, str(FOLDER))
         try:
             await self.coordinator.prepare(self.store.has(self.store.ledger_file), term=self.term)
         except ZorayError as error:
@@ -142,33 +146,30 @@ class Process(VirtualLoop):
         if {status.state, self.store.read_state()["state"]} != {finish.reason}:
             world.fail(f"the run ends as {finish.reason}, and its status or its state.json does not say so")
         if finish.reason in ("done", "stopped", "failed"):
-            if finish.step != coordinator.ledger.next_step:
-                world.fail(f"the run ends at step {finish.step}, and its ledger at {coordinator.ledger.next_step}")
-            if coordinator.unreported is not None:
-                world.fail(f"step {coordinator.unreported} is committed, and not reported")
+            if finish.step != coordinator.training.ledger.next_step:
+                world.fail(
+                    f"the run ends at step {finish.step}, and its ledger at {coordinator.training.ledger.next_step}"
+                )
+            if coordinator.training.unreported is not None:
+                world.fail(f"step {coordinator.training.unreported} is committed, and not reported")
 
 
-class WatchedCoordinator(Coordinator):
-    """The real coordinator. What is added here only injects faults between its actions, and checks them."""
+class WatchedLoop(TrainingLoop):
+    """The real training loop. What is added here only injects faults between its actions, and checks them."""
 
-    def __init__(self, config, path):
-        super().__init__(config, path)
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
         self.process: Process = asyncio.get_running_loop()
         self.unreported: int | None = None
         self._before: tuple[State, State] | None = None
-        get = self.events.get
+        get = self._events.get
 
         async def get_and_watch():
             event = await get()
             self._watch(event)
             return event
 
-        self.events.get = get_and_watch
-
-    @property
-    def is_serving(self) -> bool:
-        """Return whether a user can reach it."""
-        return self.folder.read_state().get("epoch") == self.term.epoch and self._handover_file is not None
+        self._events.get = get_and_watch
 
     def _watch(self, message: m.Event | m.Action) -> None:
         world = self.process.world

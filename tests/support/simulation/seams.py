@@ -16,12 +16,13 @@ import ray
 import ray.autoscaler.sdk
 
 from actors.cluster import autoscaler, heartbeats, machines, pool, server
-from actors.coordinator import coordinator
+from actors.coordinator import coordinator, loop, opening
 from actors.metrics.frontend import Frontend
 from actors.protocol import planner, state_machine
 from actors.storage.routes import SnapshotRoutes
 from tests.support.simulation.cluster import HEAD
 from tests.support.simulation.guests import Reception
+from tests.support.simulation.process import WatchedLoop
 from tests.support.simulation.store import Keeper
 from tests.support.simulation.transport import SimulatedTransport
 from zoray.run import folder
@@ -62,7 +63,9 @@ def simulated(world: Simulation) -> Iterator[None]:
     seams = [
         # Time and chance.
         *((module, "time", clock) for module in _readers_of_time()),
-        (coordinator, "secrets", SimpleNamespace(token_hex=lambda size: world.rng.randbytes(size).hex())),
+        (opening, "secrets", SimpleNamespace(token_hex=lambda size: world.rng.randbytes(size).hex())),
+        # Faults between the actions.
+        (coordinator, "TrainingLoop", WatchedLoop),
         # Ray.
         (ray, "nodes", cluster.nodes),
         (ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: HEAD)),
@@ -78,11 +81,11 @@ def simulated(world: Simulation) -> Iterator[None]:
         (folder, "open_store", lambda path: asyncio.get_running_loop().store),
         (coordinator, "Keeper", Keeper),
         (coordinator, "RoutesOnRay", lambda *_: SnapshotRoutes()),
-        (coordinator, "Reception", Reception),
+        (opening, "Reception", Reception),
         # The model.
-        (coordinator, "protocol_settings", lambda *_: world.problem.settings),
+        (opening, "protocol_settings", lambda *_: world.problem.settings),
         # What would only take time.
-        (coordinator, "gc", SimpleNamespace(**dict.fromkeys(_GC, lambda *_: 0), get_threshold=tuple)),
+        (loop, "gc", SimpleNamespace(**dict.fromkeys(_GC, lambda *_: 0), get_threshold=tuple)),
         (coordinator, "Exporter", _Absent),
         (Frontend, "serve", _serve_nothing),
         (server, "read_request", _read_request),

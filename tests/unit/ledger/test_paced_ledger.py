@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from actors.coordinator.coordinator import read_end
+from actors.coordinator.ledger_end import read_end
 from actors.protocol.opening import initial_state
 from actors.protocol.settings import Settings
 from tests.support.simulation.model import spsa

@@ -29,13 +29,13 @@ def test_the_coordinator_replies_during_each_sum(tmp_path, monkeypatch):
 
 def test_an_error_during_a_write_ends_the_run_after_the_steps_row(tmp_path):
     def disturb(coordinator):
-        append = coordinator.ledger.append
+        append = coordinator.training.ledger.append
 
         def fail_and_append(commit):
             coordinator.events.put_nowait(ResourceError("no machine is left"))
             append(commit)
 
-        coordinator.ledger.append = fail_and_append
+        coordinator.training.ledger.append = fail_and_append
 
     finish, rows = train(tmp_path, disturb)
     assert (finish.reason, finish.step, finish.text, rows) == ("failed", 1, "no machine is left", [0])

@@ -12,13 +12,13 @@ def test_the_next_request_goes_after_the_commit_and_before_the_report(adds_early
     requests = []
 
     def note_requests(coordinator):
-        assign = coordinator.fleet.assign
+        assign = coordinator.training._dispatch.assign
 
         def noted(replica, items, *rest):
-            requests.append((items[0].step, coordinator.ledger.next_step, coordinator.journal.progress.step))
+            requests.append((items[0].step, coordinator.training.ledger.next_step, coordinator.journal.progress.step))
             assign(replica, items, *rest)
 
-        coordinator.fleet.assign = noted
+        coordinator.training._dispatch.assign = noted
 
     finish, rows = train(tmp_path, note_requests)
     assert finish.reason == "done" and rows == list(range(finish.step))

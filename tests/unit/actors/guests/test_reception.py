@@ -61,8 +61,7 @@ def test_it_reads_only_outboxes_that_have_changed_and_notices_silence(monkeypatc
     monkeypatch.setattr(mail, "SILENCE", 1e9)
 
     async def lead():
-        reception = Reception(boxes, Mock(), journal, Mock())
-        reception.open(Mock(), Mock(holds=lambda: False))
+        reception = Reception(boxes, Mock(), Mock(holds=lambda: False), Mock(), journal, Mock())
         await until(lambda: boxes.listings > 10 and len(boxes.reads) == len(KEYS))
         boxes.post(KEYS[0], mail.Outbox(2, {}, farewell="bye"))
         await until(lambda: KEYS[0] not in boxes.contents)
@@ -100,12 +99,12 @@ def test_an_outage_is_not_the_silence_of_guests(monkeypatch, most_polled):
     boxes = Failing()
     boxes.most_polled = most_polled
     boxes.listing_interval = 0.01
-    monkeypatch.setattr("actors.guests.reception.time", SimpleNamespace(monotonic=lambda: time.monotonic() + ahead))
+    for module in ("reception", "guest"):
+        monkeypatch.setattr(f"actors.guests.{module}.time", SimpleNamespace(monotonic=lambda: time.monotonic() + ahead))
 
     async def lead():
         nonlocal ahead
-        reception = Reception(boxes, Mock(), Mock(progress=Progress(0, 0)), Mock())
-        reception.open(Mock(), Mock(holds=lambda: False))
+        reception = Reception(boxes, Mock(), Mock(holds=lambda: False), Mock(), Mock(progress=Progress(0, 0)), Mock())
         await until(lambda: boxes.listings > 3 and len(boxes.reads) == len(KEYS))
         boxes.is_down = True
         await until(lambda: failures > 2 * len(KEYS))
@@ -135,8 +134,7 @@ def test_the_files_of_one_guest_hide_no_other_and_the_lead_warns_of_them(tmp_pat
     journal = Mock(progress=Progress(0, 0))
 
     async def lead():
-        reception = Reception(boxes, Mock(), journal, Mock())
-        reception.open(Mock(), Mock(holds=lambda: False))
+        reception = Reception(boxes, Mock(), Mock(holds=lambda: False), Mock(), journal, Mock())
         await until(lambda: journal.say.called)
         await reception.close()
 
@@ -188,9 +186,8 @@ def test_on_google_cloud_storage_no_mailbox_is_written_twice_in_a_second(monkeyp
     async def both():
         guest = guest_of(BucketMailboxes("gs://bucket/run"), monkeypatch)
         running = asyncio.create_task(guest.run())
-        reception = Reception(BucketMailboxes("gs://bucket/run"), Mock(), Mock(), Mock())
+        reception = Reception(BucketMailboxes("gs://bucket/run"), Mock(), Mock(), Mock(), Mock(), Mock())
         reception._message = lambda *_, **__: b""
-        reception.open(Mock(), Mock())
         for count in (1, 2):
             reception.announce()
             await until(lambda count=count: len(writes["orders"]) == count and writes["guests"])
@@ -215,8 +212,9 @@ def test_a_guests_progress_reaches_its_link_once_and_in_one_short_line():
     )
 
     async def lead():
-        reception = Reception(boxes, fleet, Mock(progress=Progress(0, 0)), Mock())
-        reception.open(Mock(sites=None), Mock(holds=lambda: False))
+        reception = Reception(
+            boxes, Mock(sites=None), Mock(holds=lambda: False), fleet, Mock(progress=Progress(0, 0)), Mock()
+        )
         await until(lambda: fleet.receive.called)
         (link,) = fleet.receive.call_args.args
         (line,) = await link.take_progress_notes()

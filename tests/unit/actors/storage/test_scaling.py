@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from dataclasses import asdict
 
 import pytest
@@ -45,7 +44,7 @@ def train(folder, at=lambda coordinator, step: None, embedded=False):
         coordinator = Observed(folder.config(), str(folder.path), embedded=embedded)
         start_with_one_replica(coordinator, ledger)
         try:
-            await coordinator._loop(time.monotonic)
+            await coordinator.training._loop()
         finally:
             coordinator.lock.release()
             coordinator.journal.close()

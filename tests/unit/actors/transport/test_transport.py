@@ -12,12 +12,15 @@ import numpy as np
 import pytest
 
 from actors.cluster.server import ReplicaServer, Superseded
-from actors.fleet.fleet import Fleet, collect_report
+from actors.fleet.dispatch import Dispatch
+from actors.fleet.fleet import Fleet
+from actors.fleet.reports import record_report
 from actors.protocol.messages import Item, ReplicasStarting, Reply
 from actors.protocol.wire import decode_reply, encode_reply, encode_request
 from actors.replica.joined import JoinedReplica
 from actors.replica.redaction import Redaction
 from actors.replica.transfer_meter import TransferMeter
+from actors.storage.routes import SnapshotRoutes
 from actors.transport import mail
 from actors.transport import records as r
 from actors.transport.base import explained
@@ -217,11 +220,11 @@ def test_a_replica_obeys_the_newest_coordinator_until_that_ends_it(link):
     [None, (), ({"peak": "much"}, None, ()), ({}, "text", ()), ({}, None, [3]), ({}, CompletionReport(-1), ())],
 )
 def test_a_malformed_report_ends_its_replica(report, link, tmp_path, monkeypatch):
-    fleet = Fleet(CONFIG, "", journal_of(tmp_path), asyncio.Queue(), InProcess())
+    fleet = Fleet(CONFIG, TERM, journal_of(tmp_path), asyncio.Queue(), InProcess(), SnapshotRoutes())
     ended = []
     monkeypatch.setattr(fleet, "end", lambda name, reason, fault: ended.append((name, fault)))
     monkeypatch.setattr(link.server, "report", lambda: report)
-    asyncio.run(fleet._collect_report(link))
+    asyncio.run(fleet.collect_report(link))
     assert ended == [("r0", True)]
 
 
@@ -233,7 +236,7 @@ def test_gathered_bytes_count_once_and_not_as_memory(link, tmp_path):
     journal = journal_of(tmp_path)
     for total in (0, 3 << 30, 3 << 30, 5 << 30):
         store.gathered_bytes = total
-        asyncio.run(collect_report(link, journal))
+        asyncio.run(record_report(link, journal))
         assert journal.progress.gathered == total
         assert journal.exporter.registry.get_sample_value("zoray_gathered_bytes_total", {"run": "r"}) == total
     assert journal.exporter._memory_sizes["r0"].keys() == {"resident", "peak"}
@@ -262,10 +265,10 @@ def test_replicas_join_and_train_without_ray(tmp_path):
             return event
 
         async def run(name, item, commits):
-            fleet.assign(name, (item,), commits)
+            Dispatch(fleet).assign(name, (item,), commits)
             return (await next_event()).payload
 
-        with Ledger.create(journal.folder.ledger, (await fleet.start(TERM)).header) as ledger:
+        with Ledger.create(journal.folder.ledger, (await fleet.start()).header) as ledger:
             fleet.admit(ledger)
             first = await next_event()
             state = ()
@@ -284,7 +287,7 @@ def test_replicas_join_and_train_without_ray(tmp_path):
 
     async def main():
         events = asyncio.Queue()
-        fleet = Fleet(config, str(tmp_path / "snapshots"), journal, events, InProcess())
+        fleet = Fleet(config, TERM, journal, events, InProcess(), SnapshotRoutes())
         try:
             return await train(fleet, events)
         finally:

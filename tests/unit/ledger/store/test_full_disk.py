@@ -15,7 +15,7 @@ from zoray.run.folder import RunFolder, StorageError
 @pytest.mark.parametrize(("kind", "step"), [("commit", 1), ("fsync", 1), ("steps", 2), ("digests", 3)])
 def test_the_run_ends_at_its_last_commit(tmp_path, kind, step):
     def disturb(coordinator):
-        ledger = coordinator.ledger
+        ledger = coordinator.training.ledger
         store = coordinator.folder.store
         append = store.append
 
