@@ -187,7 +187,13 @@ def fill_template(compiled: Callable[..., Any], text: str, cells: Mapping[str, A
         return str(value) if isinstance(value, Undefined) else value
     except _NoText as error:
         what = f"{text!r} gives {error}, not a text: the model would read Python's notation of it."
-        advice = _advice_for_structure(cells)
+        used = {name: cell for name, cell in cells.items() if name in re.findall(r"\w+", text)}
+        whole = re.fullmatch(r"(\w+)(\[[-\d]*:[-\d]*\])?", sole_expression(text) or "")
+        if whole and _has_messages(used.get(whole[1])):  # a kind that takes chats does not fill in such a prompt
+            what = f"{text!r} gives the messages of a chat, and here this kind of task takes only a text."
+            advice = f"To train on chats, set task.kind to {_TAKE_CHATS}. Or take one message's text: "
+            raise DataError(what, where=place, advice=f"{advice}{{{whole[1]}[0].content}}.") from error
+        advice = _advice_for_structure(used)
         raise DataError(what, where=place, advice=advice) from error
     except Exception as error:
         used = {name: cell for name, cell in cells.items() if name in re.findall(r"\w+", text)}
@@ -202,14 +208,22 @@ def fill_template(compiled: Callable[..., Any], text: str, cells: Mapping[str, A
         raise DataError(what, where=place, advice=advice) from error
 
 
+_TAKE_CHATS = "causal_lm, multiple_choice or reward"
+
+
+def _has_messages(cell: Any) -> bool:
+    return isinstance(cell, list) and any(isinstance(item, dict) and item.keys() & {"role", "from"} for item in cell)
+
+
 def _advice_for_structure(cells: Mapping[str, Any]) -> str:
     """Return what to do about a list or an object in a prompt, which may have been recognized from the columns."""
     name = next((name for name in sorted(cells) if isinstance(cells[name], _List | _Dict)), None)
     if name is None:
         return "End the expression with | join(', ') or | tojson."
     cell = cells[name]
-    if isinstance(cell, list) and any(isinstance(item, dict) and item.keys() & {"role", "from"} for item in cell):
-        return f"Messages go into the chat template if the prompt is their column alone: `task.prompt: '{{{name}}}'`."
+    if _has_messages(cell):
+        alone = f"Messages go into the chat template if the prompt is their column alone: `task.prompt: '{{{name}}}'`"
+        return f"{alone}, with task.kind {_TAKE_CHATS}."
     are_texts = isinstance(cell, list) and all(isinstance(item, str) for item in cell)
     joined = f"{{{name} | join(', ')}} or " if are_texts else ""
     return f"Write a text into each cell of {name}. Or write {joined}{{{name} | tojson}} in task.prompt."

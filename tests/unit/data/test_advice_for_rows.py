@@ -228,3 +228,12 @@ def test_braces_of_json_in_a_prompt_are_marked_as_text(user):
     advice = user.is_advised([ALPACA], task | {"prompt": '{instruction} {"day": 1}'})
     begin, end = re.findall(r"\{%.*?%\}", advice)
     assert "Monday" in user.trains([ALPACA], task | {"prompt": "{instruction} " + begin + '{"day": 1}' + end})
+
+
+@pytest.mark.parametrize("prompt", ["{messages}", "{messages[:-1]}"])
+def test_a_kind_without_chats_says_so(user, prompt):
+    rows = [{"messages": [USER, REPLY], "answer": "Monday"}]
+    task = {"kind": "generation", "prompt": prompt, "max_new_tokens": 8}
+    advice = user.is_advised(rows, task)
+    assert "task.kind" in advice and prompt not in advice
+    assert "Monday" in user.trains(rows, task | {"prompt": re.search(r"\{.*?\}", advice)[0]})
