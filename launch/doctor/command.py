@@ -13,6 +13,7 @@ from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
 from launch.jobs.job_client import NAME_KEY, SHORT_KEY, JobServer
 from launch.policy import policy_of
+from launch.results.parent import take_parent
 from launch.runtime.threads import with_shared_cores
 from zoray.errors import ResourceError, ZorayError
 from zoray.run_file.load import RunFile
@@ -33,7 +34,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
         overrides = [path, *overrides]
         path = None
-    config = sample_config(overrides) if path is None else RunFile(path, overrides).complete()
+    config = sample_config(overrides) if path is None else RunFile(path, overrides, take_parent=take_parent).complete()
     policy_of(config).check_doctor(on_cluster=bool(address or os.environ.get("RAY_ADDRESS")))
     if address is not None:
         _run_on_head(address, None if path is None else config, overrides)

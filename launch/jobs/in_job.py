@@ -123,6 +123,18 @@ def keep_uploads(config: RunConfig, folder: RunFolder) -> None:
         raise storage_error(error, folder.path) from error
 
 
+def with_kept_parent(config: RunConfig, folder: RunFolder) -> RunConfig:
+    """Return the configuration with the copies that `keep_uploads` has made of what comes from `from_run`.
+
+    The originals are temporary or in the parent's folder, and only this machine has them.
+    """
+    if config.from_run is None or folder.store.is_remote:
+        return config
+    names = {key: within_upload(getattr(config, key) or "") for key in ("model", "from_adapter")}
+    copies = {key: folder.path / KEPT / name for key, name in names.items() if name}
+    return config.model_copy(update={key: str(copy) for key, copy in copies.items() if copy.exists()})
+
+
 def _differ(one: Path, other: Path) -> bool:
     filecmp.clear_cache()  # it goes by size and time
     return not filecmp.cmp(one, other, shallow=False)

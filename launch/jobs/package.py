@@ -32,7 +32,7 @@ from zoray.system.release import __version__
 _LARGEST_REQUEST = 100 << 20
 """What Ray's dashboard takes."""
 
-_LARGEST_PACKAGE = 500 << 20
+LARGEST_PACKAGE = 500 << 20
 """What Ray's head stores. A job that resumes the run hands it the files without compression."""
 
 _CHUNK = 1 << 20
@@ -45,7 +45,7 @@ def describe_paths(paths: Sequence[str]) -> dict[str, Any]:
     sizes = {path: Path(path).stat().st_size if Path(path).is_file() else None for path in paths if exists(path)}
     digests = {}
     for path, length in sizes.items():
-        if length is not None and length <= _LARGEST_PACKAGE:  # larger data would hold up every submission
+        if length is not None and length <= LARGEST_PACKAGE:  # larger data would hold up every submission
             with suppress(OSError), open(path, "rb") as file:
                 digests[path] = hashlib.file_digest(file, "sha256").hexdigest()
     return {"version": __version__, "sizes": sizes, "digests": digests}
@@ -151,15 +151,15 @@ def upload_files(
     with tempfile.TemporaryFile() as archive:
         try:
             total = sum(file.stat().st_size for file in files.values())
-            if total <= _LARGEST_PACKAGE:
+            if total <= LARGEST_PACKAGE:
                 _compress(files, archive)
         except OSError as error:
             raise ConfigError(f"The inputs cannot be packed: {error.strerror}.", where=error.filename) from error
         packed = archive.tell()
-        if total > _LARGEST_PACKAGE or packed >= _LARGEST_REQUEST:
+        if total > LARGEST_PACKAGE or packed >= _LARGEST_REQUEST:
             raise ConfigError(
                 f"The head lacks {names}. With {size(total)}, that is too large to upload: Ray takes "
-                f"{size(_LARGEST_PACKAGE)}, and {size(_LARGEST_REQUEST)} after compression.",
+                f"{size(LARGEST_PACKAGE)}, and {size(_LARGEST_REQUEST)} after compression.",
                 advice=if_large,
             )
         archive.seek(0)

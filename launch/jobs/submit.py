@@ -31,8 +31,9 @@ from launch.runtime.idle_replicas import idle_notes
 from launch.runtime.speedup import gain_notes
 from zoray.errors import ConfigError, RunError, shorten
 from zoray.run.folder import new_name
-from zoray.run_file.load import RunFile, open_keys
-from zoray.run_file.row_length import keys_for_cluster, leaving_remote_data
+from zoray.run_file.load import RunFile, keys_to_send
+from zoray.run_file.parent import on_cluster
+from zoray.run_file.row_length import leaving_remote_data
 from zoray.run_file.uploads import within_upload
 from zoray.schema import RunConfig
 from zoray.system.files import is_uri
@@ -70,7 +71,7 @@ def submit(
         SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)
-    run_file = RunFile(config_path, overrides)
+    run_file = RunFile(config_path, overrides, take_parent=on_cluster)
     with leaving_remote_data():
         config = run_file.complete()
     if run_file.default_pass.waits_for_gpus:
@@ -84,7 +85,7 @@ def submit(
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
-    keys = keys_for_cluster(config) | open_keys(run_file, config)
+    keys = keys_to_send(run_file, config)
     command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
     notes = room_notes(config, lambda path: server.dashboard.json("GET", path))

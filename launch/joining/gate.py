@@ -65,10 +65,10 @@ _NAMES = {
     Role.TRACKERS: "report_to",
     Role.LEAD: "memory memory.nvme_path replicas metrics_port coordinator_node accelerator_type site output_dir",
     Role.TEXT: (
-        "method run_name trainable trainable_tokens trainable.lora.target_modules privacy.unit task.template "
-        "task.prompt task.other_forms task.response_template task.chat_template_kwargs task.stop task.choices "
-        "task.choice_text task.answer task.text_column task.text_pair_column task.label_column task.labels "
-        "task.label_words task.label_separator inherited.traits inherited.noise_keys"
+        "method run_name from_run trainable trainable_tokens trainable.lora.target_modules privacy.unit "
+        "task.template task.prompt task.other_forms task.response_template task.chat_template_kwargs task.stop "
+        "task.choices task.choice_text task.answer task.text_column task.text_pair_column task.label_column "
+        "task.labels task.label_words task.label_separator inherited.traits inherited.noise_keys"
     ),
 }
 

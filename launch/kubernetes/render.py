@@ -45,8 +45,9 @@ from launch.policy import policy_of
 from launch.runtime.volume import volume_notes
 from zoray.errors import ConfigError, DataError
 from zoray.run.folder import new_name
-from zoray.run_file.load import RunFile, open_keys
-from zoray.run_file.row_length import keys_for_cluster, leaving_remote_data
+from zoray.run_file.load import RunFile, keys_to_send
+from zoray.run_file.parent import on_cluster
+from zoray.run_file.row_length import leaving_remote_data
 from zoray.run_file.yaml12 import dump_manifests, dump_yaml
 from zoray.schema import RunConfig
 from zoray.schema.section import listed
@@ -74,7 +75,7 @@ def render_run(
         DataError: Data that go from this machine to the run's bucket do not fit the task.
         ConfigError, ModelError: The run does not fit its model.
     """
-    run_file = RunFile(config_path, overrides)
+    run_file = RunFile(config_path, overrides, take_parent=on_cluster)
     with leaving_remote_data():
         local = run_file.complete()
     if run_file.default_pass.waits_for_gpus and nodes.gpus:
@@ -123,7 +124,7 @@ def render_run(
         tolerate_as_workers(job)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
-    objects = [_config_map(name, config, open_keys(run_file, config))]
+    objects = [_config_map(name, keys_to_send(run_file, config) | config.scheduled_keys)]  # in JSON, steps are texts
     if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
     groups = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
@@ -185,9 +186,8 @@ def _check_combination(config: RunConfig, cluster: ClusterOptions) -> None:
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
 
 
-def _config_map(name: str, config: RunConfig, not_given: dict[str, None]) -> Object:
+def _config_map(name: str, keys: dict[str, object]) -> Object:
     """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
-    keys = keys_for_cluster(config) | not_given | config.scheduled_keys  # in JSON, steps are texts
     data = {"run.yaml": dump_yaml(keys), "ray_bootstrap_config.yaml": "{}"}
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 

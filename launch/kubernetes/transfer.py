@@ -26,6 +26,7 @@ from launch.policy.uploads import is_private_file
 from zoray.errors import ConfigError, DataError, ResourceError, RunError, shorten
 from zoray.run_file.load import RunFile
 from zoray.run_file.no_secrets import refuse_secrets_in_code
+from zoray.run_file.parent import on_cluster
 from zoray.schema import RunConfig
 from zoray.system.deleting import remove_dead_drafts, remove_empty
 from zoray.system.file_clients import as_pattern
@@ -144,7 +145,7 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
         ResourceError: The pod does not start.
         SystemExit: The pod has failed, and has said why.
     """
-    config = RunFile(config_path, overrides).complete()
+    config = RunFile(config_path, overrides, take_parent=on_cluster).complete()
     if is_uri(config.output_dir):
         _upload_to_bucket(config, also)
         return

@@ -18,6 +18,7 @@ from actors.metrics.device_count import describe_devices, unused_gpus
 from launch.policy import policy_of
 from launch.preparing.kinds import compare_kinds, print_kinds
 from launch.preparing.small_passes import host_notes
+from launch.results.parent import take_parent
 from launch.runtime.threads import with_shared_cores
 from launch.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch.runtime.volume import Storage, volume_notes
@@ -81,7 +82,7 @@ def plan(
         ConfigError, ModelError: The run would be refused once its model is loaded.
         ResourceError: Not one replica fits.
     """
-    run_file = RunFile(path, overrides)
+    run_file = RunFile(path, overrides, take_parent=take_parent)
     config = run_file.complete()
     shapes = dry_run(config)
     machine = _machine(config, device_memory, host_memory, devices)

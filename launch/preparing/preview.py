@@ -20,6 +20,7 @@ from rich.console import Console
 from rich.text import Text
 
 from actors.metrics.status import counted
+from launch.results.parent import take_parent
 from launch.runtime.preflight import check_prompt
 from launch.terminal.console import plain_console
 from zoray.data.class_labels.classes import Classes, read_classes
@@ -101,7 +102,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     Raises:
         ZorayError: The run would not start with these rows.
     """
-    config = RunFile(config_path, overrides).complete()
+    config = RunFile(config_path, overrides, take_parent=take_parent).complete()
     check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config.model_keys))

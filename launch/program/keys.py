@@ -146,16 +146,27 @@ class RunKeys(TypedDict, total=False):
 
     model: Path
     """The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`,
-    `gs://...`). Or a LoRA adapter, which then becomes `from_adapter`.
+    `gs://...`). Or a LoRA adapter, which then becomes `from_adapter`. With `from_run`, it may be left out.
     """
     revision: str | None
     """For a model on the hub: a branch, a tag or a commit. Default: `main`. The run's config.yaml records the
     commit, so that later replicas, `resume` and `export` load the same files.
     """
     from_adapter: str | None
-    """A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further (docs/trainable.md)."""
+    """A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further. With `trainable:
+    calibrated` it stays frozen, under the new adapters (docs/trainable.md).
+    """
     from_adapter_revision: str | None
     """As `revision`, for that adapter."""
+    from_run: str | None
+    """Another run, from whose model this one begins: a name under `output_dir`, a path or an address; with `zoray
+    submit` and `zoray render`, on the cluster. It sets `model` and `from_adapter`, and the default of
+    `quantization`. The new run keeps a copy of what it needs.
+    """
+    from_run_step: int | None
+    """The step of that run. Default: the one that `zoray export` takes, usually the best. The run's config.yaml
+    records it.
+    """
     teacher: Path | None
     """A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md).
     The key implies `task.kind: reward`.

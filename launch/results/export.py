@@ -29,6 +29,7 @@ from zoray.model.weights.masked import is_masked
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.export import Comparison, Export
 from zoray.run.folder import RunFolder
+from zoray.run.origin import add_origin
 from zoray.run.snapshot import replay
 from zoray.run.usage.generation import generation_note, remove_unused
 from zoray.run.usage.tokenizer import exported_tokenizer, fit_tokenizer
@@ -48,17 +49,19 @@ def export(
     overrides: Sequence[str] = (),
     trust: bool = False,
     check_base: bool = False,
+    reads_base: bool = True,
 ) -> None:
     """Write the model, its configuration and its tokenizer to a new folder, config.json last.
 
-    `zoray export --help` describes the arguments.
+    `zoray export --help` describes the arguments. `reads_base` is whether to compare base weights that are here with
+    the run's, if the export does not need them.
 
     Raises:
         NumericsError: The export, loaded again, is not the trained model. Nothing of it is left.
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     with replaying(run, output_dir, trust, salvages=True):
-        _export(run, to, step, adapter, output_dir, overrides, check_base, trust)
+        _export(run, to, step, adapter, output_dir, overrides, check_base, trust, reads_base)
 
 
 def _export(
@@ -70,6 +73,7 @@ def _export(
     overrides: Sequence[str],
     check_base: bool,
     trust: bool,
+    reads_base: bool,
 ) -> None:
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -87,7 +91,7 @@ def _export(
         usage = card.usage_of(folder, config, header, tokenizer, goal)
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
-        is_base_checked = has_base or check_base_weights(folder, config, ledger, overrides)
+        is_base_checked = has_base or (reads_base and check_base_weights(folder, config, ledger, overrides))
         with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
             scratch = scratch_folder(config, staging.parent)
             with weights_in_files(scratch) if has_base else nullcontext():
@@ -111,6 +115,7 @@ def _export(
                 exported = exporter.check_tokenizer(partial(exported_tokenizer, config, staging))
                 warning = card.compare_with_run(config, header, exported)
             policy_of(config).extend_model_card(folder, ledger.next_step, staging / "README.md")
+            add_origin(folder, config, staging / "README.md")
             if "prompt" in header:
                 (staging / "prompt.txt").write_text(
                     _with_own_mask(header["prompt"], config, tokenizer), encoding="utf-8"
@@ -179,6 +184,15 @@ def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: i
     return None
 
 
+def has_adapter_export(config: RunConfig) -> bool:
+    """Return whether a run can be exported with `--adapter`."""
+    try:
+        _require_exportable(config, "", adapter=True)
+    except RunError:
+        return False
+    return True
+
+
 def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
     """Refuse `--adapter` for a run that has none to export, and a whole model if only the engine has its weights."""
     if adapter:
@@ -186,6 +200,9 @@ def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
         if config.layers is not None:
             what = f"{name} has only the first layers of its base model, so its adapter fits no other."
             raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")
+        if config.from_run and not config.from_adapter:
+            what = f"{name} began from the trained weights of {config.from_run}, so its adapter fits no other model."
+            raise RunError(what, where="--adapter", advice="leave --adapter out to get the whole model")
     elif config.engine_rule.is_external:
         what = f"Only {config.engine_rule.title} has this run's base model."
         raise RunError(what, where="--to", advice="add --adapter, and serve both")

@@ -37,6 +37,7 @@ from zoray.user_code.rewards import RewardProcess
 from zoray.user_code.tools import ToolProcesses
 
 _T = TypeVar("_T")
+_Result = TypeVar("_Result")
 
 
 def check_inputs(config: RunConfig) -> None:
@@ -72,19 +73,18 @@ def check_inputs(config: RunConfig) -> None:
     if not needs_dry_run and (shapes := small_shapes(config.model_keys)):
         _check_disk(config, shapes)
     else:
-        _apart(_check_by_dry_run, config)
+        apart(_check_by_dry_run, config)
     if config.adapter_keys:
-        _apart(_check_head_of_adapter, config)
+        apart(_check_head_of_adapter, config)
 
 
-def _apart(check: Callable[[_T], None], subject: _T) -> None:
+def apart(check: Callable[[_T], _Result], subject: _T) -> _Result:
     """Run a check that imports torch. On a cluster's head it gets a fork, so that the run does not keep it."""
     if sys.platform == "darwin" or "torch" in sys.modules or not os.environ.get("RAY_ADDRESS"):
-        check(subject)
-        return
+        return check(subject)
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
         try:
-            process.submit(check, subject).result()
+            return process.submit(check, subject).result()
         except BrokenProcessPool:
             advice = "if memory is short there, give the head more; `zoray render` has --head-memory"
             raise ResourceError(
@@ -119,7 +119,7 @@ def _try_imports(task: RewardTask) -> None:
     """Import each of the task's functions in a process of its own, as replicas will."""
     for name in listed(task.reward):
         if is_model(name):
-            _apart(_check_reward_model, name)
+            apart(_check_reward_model, name)
         else:
             RewardProcess(name, task.reward_timeout, task.functions_dir).close()
     if task.has_turns:

@@ -23,8 +23,10 @@ from zoray.errors import ConfigError, RunError, ZorayError
 from zoray.ledger.floor import FOLDER
 from zoray.run.folder import RunFolder, StorageError
 from zoray.run.kept_inputs import COPY_NAME
+from zoray.run.origin import ORIGIN
 from zoray.run.own_files import RUN, Listing
 from zoray.run_file.load import RunFile
+from zoray.run_file.parent import as_begun
 from zoray.run_file.uploads import INPUTS, UPLOAD
 from zoray.schema import RunConfig
 from zoray.schema.fixed import as_settled, changed
@@ -77,7 +79,10 @@ class NamedRun:
 
     def as_begun(self) -> RunConfig:
         """Return the configuration with which the run goes on. It raises if that would compute something else."""
-        return _as_begun(self.folder, self._config, self._path, self._file)
+        if self._config.from_run is None:
+            return _as_begun(self.folder, self._config, self._path, self._file)
+        file = RunFile(self._path, self._overrides, take_parent=as_begun(self.folder.config()))
+        return _as_begun(self.folder, with_lasting_folder(file.complete()), self._path, file)
 
     def start_or_continue(self) -> None:
         """Do what `train_or_resume` does once no other job has the run."""
@@ -200,7 +205,9 @@ def _delete_if_abandoned(folder: RunFolder, run_file: str) -> None:
         listing.remove_empty_folders()
         return
     has_weights = any(path.startswith(("snapshots/step-", f"{FOLDER}/")) for path in listing.own)  # it lost its ledger
-    has_objects = any(name != UPLOAD and not COPY_NAME.fullmatch(name) for name in folder.store.names(INPUTS))
+    has_objects = any(
+        name not in (UPLOAD, ORIGIN) and not COPY_NAME.fullmatch(name) for name in folder.store.names(INPUTS)
+    )
     if folder.store.proof() and not (has_weights or has_objects):
         with folder.store.lock() as lock:
             if not folder.store.has_ledger():  # another process may have begun it meanwhile

@@ -20,6 +20,7 @@ from launch.jobs import in_job
 from launch.jobs.published import NOT_LEADING, publish, publishing
 from launch.jobs.stopping import stop_own_job
 from launch.policy import policy_of
+from launch.results.parent import release_parents, take_parent
 from launch.runtime.cluster import connect, describe_connect, importing_ahead
 from launch.runtime.preflight import check_inputs, check_machine, check_snapshots
 from launch.runtime.signals import STOPPED, leaving_with_own_ray, on_signal
@@ -51,6 +52,7 @@ from zoray.model.weights.source import needs_download, pin_revision
 from zoray.run.folder import RunFolder
 from zoray.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray.run.only_copy import restore_floor
+from zoray.run.origin import keep_origin
 from zoray.run.own_files import remove_run
 from zoray.run.retention import Shelf
 from zoray.run.skipped_steps import step_to_resume
@@ -104,7 +106,7 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
         config_path: The run file, or None if the overrides are all its keys.
         again: Whether the folder of `run_name` is there, with the tokens of a start that was interrupted.
     """
-    run_file = RunFile(config_path, overrides)
+    run_file = RunFile(config_path, overrides, take_parent=take_parent)
     config, threads = with_shared_cores(run_file.complete())
     if threads:
         plain_console().print(threads)
@@ -144,8 +146,11 @@ def _begin(
                 remove_start_error(folder)
             check_snapshots(folder, config)
             keep_inputs(folder, config)
+            keep_origin(folder, config)
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
             in_job.keep_uploads(config, folder)
+            config = in_job.with_kept_parent(config, folder)
+            release_parents()
             folder.write_config(config)
             _run(folder, config, lock, host=host, default_pass=default_pass)
     except BaseException as error:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import fmean, median, stdev
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from rich.console import Console
 
@@ -21,6 +22,7 @@ from actors.cluster.pool import ReplicaPool
 from actors.coordinator.supervision.in_process import run_here
 from launch.jobs.in_job import lasting
 from launch.policy import policy_of
+from launch.results.parent import take_parent
 from launch.runtime.cluster import connect
 from launch.runtime.preflight import check_inputs, check_machine
 from launch.runtime.threads import with_shared_cores
@@ -118,18 +120,25 @@ def _with_error(mean: float, error: float) -> str:
     return f"{mean:.4f} ± {error:.4f}" if math.isfinite(error) else f"{mean:.4f}"
 
 
-def config_to_tune(path: str, overrides: Sequence[str]) -> RunConfig:
+def config_to_tune(path: str, overrides: Sequence[str], on_cluster: bool = False) -> RunConfig:
     """Read a run file, with a learning rate of 0 if it lacks one, and refuse what cannot be tuned."""
+    take = _refuse_parent if on_cluster or os.environ.get("RAY_ADDRESS") else take_parent
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
-        config = RunFile(path, overrides).complete()
+        config = RunFile(path, overrides, take_parent=take).complete()
     except ConfigError:
         if in_file:
             raise
-        config = RunFile(path, ["learning_rate=0", *overrides]).complete()
+        config = RunFile(path, ["learning_rate=0", *overrides], take_parent=take).complete()
     policy_of(config).check_tuning()
     return config
+
+
+def _refuse_parent(keys: Mapping[str, Any]) -> NoReturn:
+    what = "On a cluster, trials cannot begin from another run."
+    advice = f"`zoray export {keys['from_run']} --adapter --to DIR`, and tune with from_run=null model=DIR."
+    raise ConfigError(what, where="from_run", advice=advice)
 
 
 def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:

@@ -33,7 +33,7 @@ def tune(
         RunError: The cluster runs a search of this name.
         SystemExit: The search has failed. This has its exit status.
     """
-    config = config_to_tune(path, overrides)
+    config = config_to_tune(path, overrides, on_cluster=True)
     name = config.run_name or Path(path).stem
     server = JobServer(address)
     for job in server.short_jobs():

@@ -125,7 +125,11 @@ def build_run(
     """
     path = write_config(folder, model, kind, **keys)
     config = with_traits(load(path), *traits) if traits else load(path)
-    run = RunFolder.create(config, path.stem)
+    return fill_run(RunFolder.create(config, path.stem), config, digest, snapshots)
+
+
+def fill_run(run: RunFolder, config: RunConfig, digest: bool = True, snapshots: tuple[int, ...] = ()) -> BuiltRun:
+    """Run all steps in this process, and write them into a new run's folder. `build_run` describes the arguments."""
     run.log.write_text("done: all steps are committed\n")
     local = LocalRun(config)
     task, replica, batches = local.task, local.replica, local.batches

@@ -50,7 +50,7 @@ RUN: Layout = {
     "metrics": {rf"({'|'.join(get_args(Table))})\.jsonl": "file"},
     "inputs": {
         rf"(adapter|tokenizer|code|reward_model)-{_HEX}|zoray-upload|replaced-code|\.tmp\w{{8}}": "whole",
-        r"\w+-[0-9a-f]{16}\.(parquet|jsonl)": "file",
+        r"\w+-[0-9a-f]{16}\.(parquet|jsonl)|origin\.md": "file",
     },
     "tokens": {rf"{_HEX}\.json": "file", "files|parts": {_HEX: "file"}, "drafts|turns": {_HEX: "whole"}},
     "manifest": {r"\d{12}": "file"},

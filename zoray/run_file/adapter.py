@@ -15,6 +15,7 @@ from typing import Any
 from zoray.errors import ConfigError, ModelError, shorten
 from zoray.model.weights.adapter_source import AdapterSettings, adapter_settings, foreign_keys, is_adapter
 from zoray.model.weights.source import find, is_path
+from zoray.run_file.uploads import as_submitted
 from zoray.run_file.yaml12 import Document
 from zoray.schema.replica_keys import AdapterKeys
 from zoray.system.files import is_uri, shown
@@ -49,7 +50,8 @@ def follow_adapter(document: Document, folders: Sequence[Path]) -> None:
     _fill_in_base(document, settings, folders)
     if isinstance(data["trainable"], dict) and isinstance(data["trainable"].get("lora"), dict):
         _fill_in_form(document, settings)
-    _log.warning("the run continues the adapter %s, on %s", shown(keys.model), shown(str(data["model"])))
+    names = (keys.model, str(data["model"]))
+    _log.warning("the run continues the adapter %s, on %s", *(shown(as_submitted(name)) for name in names))
     if foreign := foreign_keys(keys):
         _log.warning("these settings of the adapter are not peft's, and are ignored: %s", shorten(foreign))
     if settings.lora_dropout:

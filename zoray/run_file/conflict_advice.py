@@ -155,7 +155,8 @@ def _section(data: dict[str, Any], key: str) -> tuple[dict[str, Any], str]:
 
 def _shown(key: str, document: Document) -> str:
     section, name = _section(document.data, key)
-    return f"`{key}`" if isinstance(section[name], dict) else f"`{key}: {_as_yaml(section[name])}`"
+    value = document.written.get(key, section[name])
+    return f"`{key}`" if isinstance(value, dict) else f"`{key}: {_as_yaml(value)}`"
 
 
 def _as_yaml(value: object) -> str:

@@ -20,8 +20,10 @@ from zoray.run_file.default_delay import default_delay
 from zoray.run_file.default_pass import DefaultPass
 from zoray.run_file.no_secrets import refuse_secrets
 from zoray.run_file.other_trainers.table import follow
+from zoray.run_file.parent import TakeParent, follow_parent, unopened, without_parents_keys
 from zoray.run_file.path_variables import expand_paths, is_of_a_run
 from zoray.run_file.recognize import fill_in_stand_ins, recognize
+from zoray.run_file.row_length import keys_for_cluster
 from zoray.run_file.uploads import INPUTS, follow_upload
 from zoray.run_file.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
 from zoray.run_file.yaml12 import Document, Keys, dump_yaml, parse, read_document
@@ -61,7 +63,7 @@ class RunFile:
     """A run file, checked as far as is possible without the data and the model. `complete` reads those.
 
     So a misspelled key is reported before a data set is downloaded. The arguments are those of `load`. Without a
-    path, the overrides are all the keys.
+    path, the overrides are all the keys. The run of `from_run` is opened only by a command, with its `take_parent`.
 
     Raises:
         ConfigError: The file is wrong, whatever the data are.
@@ -72,12 +74,15 @@ class RunFile:
         'causal_lm'
     """
 
-    def __init__(self, path: str | os.PathLike[str] | None, overrides: Sequence[str] = ()) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str] | None, overrides: Sequence[str] = (), *, take_parent: TakeParent = unopened
+    ) -> None:
         self._document = Document("the call", {}) if path is None else read_document(Path(path))
         self._folders = _apply(self._document, Path.cwd() if path is None else Path(path).resolve().parent, overrides)
         self.has_rate = self._document.data.get("learning_rate") is not None
         self.given = deepcopy(self._document.data)  # `complete` fills in the others
         if not wrong_keys(self._document):
+            follow_parent(self._document, take_parent)
             follow_adapter(self._document, self._folders)
         check_without_data(self._document, self._folders)
         self.default_pass = DefaultPass()  # `complete` finds it
@@ -97,6 +102,11 @@ def open_keys(file: RunFile, config: RunConfig) -> dict[str, None]:
     """Return the keys whose defaults a cluster finds itself. A job that continues a run keeps the run's values."""
     follow_length = ["delay", "directions_per_pass"] if config.trainable_name == "calibrated" else ["delay"]
     return file.default_pass.open_keys | {key: None for key in follow_length if file.given.get(key) is None}
+
+
+def keys_to_send(file: RunFile, config: RunConfig) -> dict[str, Any]:
+    """Return the keys of the run file that a cluster's head gets, as JSON values."""
+    return without_parents_keys(keys_for_cluster(config) | open_keys(file, config), file.given)
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:
@@ -141,6 +151,7 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
     folders = _apply(document, folder, overrides, is_new_run=not complete)
     _refuse_wrong_keys(document, folders)
     if not complete:
+        follow_parent(document, unopened)
         follow_adapter(document, folders)
         return _completed(document, folders)[0]
     if document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
@@ -229,6 +240,7 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str], is_new_ru
     for keys in list(document.spellings):
         if keys in _PATHS or keys[:-1] in _PATHS:
             _respell_number(document, keys)
+    document.written = {key: value for key, value in document.data.items() if isinstance(value, str)}
     folders = [folder, Path.cwd()]
     expand_paths(document, _PATHS, folders, is_new_run=is_new_run, is_own_file=is_own_file)
     if is_new_run:

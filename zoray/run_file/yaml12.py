@@ -117,6 +117,7 @@ class Document:
         lines: Line of each key in the file.
         overrides: The `key=value` words of the command line, by their keys.
         spellings: Unquoted values as they were written: `1.10` for the number 1.1.
+        written: The top-level texts as the user gave them. `data` gets absolute paths, and an adapter's base model.
     """
 
     source: str
@@ -124,6 +125,7 @@ class Document:
     lines: dict[Keys, int] = field(default_factory=dict)
     overrides: dict[Keys, str] = field(default_factory=dict)
     spellings: dict[Keys, str] = field(default_factory=dict)
+    written: dict[str, str] = field(default_factory=dict)
 
     def where(self, keys: Keys) -> str:
         """Return the place of a key, or of the section that lacks it."""

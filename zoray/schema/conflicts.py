@@ -44,7 +44,8 @@ _QUANTIZE_IN_VLLM = "Leave quantization out, and name a quantized model or give 
 
 # A run is told of its first conflict. So a feature comes before those that its defaults bring.
 CONFLICTS = (
-    Conflict(has.CONTINUED, has.NO_LORA, "the run trains that adapter's own weights"),
+    Conflict(has.CONTINUED, has.OTHER_FOR_SPSA, "only calibrated adapters go on top of it"),
+    Conflict(has.CONTINUED, has.NO_LORA, "the run trains that adapter's own weights, or those on top of it"),
     Conflict(has.CONTINUED, has.FIRST_LAYERS, "it belongs to the whole model"),
     Conflict(has.TEACHER, has.NO_SAMPLES, "it scores the run's own samples", _NAME_PROMPTS),
     Conflict(has.TEACHER, has.SPSA, "its term needs a backward pass"),
@@ -65,6 +66,7 @@ CONFLICTS = (
     Conflict(has.SITES, has.ROBUST_MEAN, "it would drop the passes of a site whose data differ from the others'"),
     Conflict(has.SITES, has.SPSA_BELOW, "their slopes are not weighted by site"),
     Conflict(has.VLLM, has.NO_SMALL_LORA, "it gets what is trained as such adapters"),
+    Conflict(has.VLLM, has.CALIBRATED_ON_SAVED, "it gets only what is trained, and would lack that adapter"),
     Conflict(has.VLLM, has.FROZEN_FACTOR, "it gets only what is trained, and needs both factors"),
     Conflict(has.VLLM, has.TOKENS, "its adapters have no rows of embeddings"),
     Conflict(has.VLLM, has.NOT_RESIDENT, "vLLM places the weights itself"),

@@ -62,6 +62,11 @@ def _is_probe(run: Any) -> bool:
     return bool(run.trainable_rule.is_linear_probe)
 
 
+def _cannot_continue(run: Any) -> bool:
+    is_stacked = run.trainable_name == "calibrated" and not run.recipe_rules.backpropagates
+    return run.trainable_name != "lora" and not is_stacked
+
+
 def _switch(name: str, key: str, off: object = None) -> Feature:
     """Return the feature that a run has unless a top-level key is `off`."""
     return Feature(name, key, lambda run: getattr(run, key) != off, {key: off})
@@ -108,8 +113,26 @@ FROZEN_FACTOR = Feature(
 )
 TOKENS = Feature("training tokens", "trainable_tokens", lambda run: run.trainable_tokens, {"trainable_tokens": None})
 NO_TOKEN_ROWS = Lack("plain LoRA or base weights", "trainable", lambda run: not run.trainable_rule.trains_tokens, _LORA)
-CONTINUED = Feature("continuing an adapter", "from_adapter model", lambda run: run.from_adapter)
-NO_LORA = Lack("plain LoRA", "trainable", lambda run: run.trainable_name != "lora", _LORA)
+CONTINUED = Feature(
+    "continuing an adapter",
+    "from_adapter from_run model",
+    lambda run: run.from_adapter,
+    "Keep these keys, and begin from the merged model: `zoray export RUN --to DIR` or peft's merge_and_unload writes "
+    "it. Then give only model=DIR.",
+)
+OTHER_FOR_SPSA = Feature(
+    "a linear probe or a subspace adapter",
+    "trainable",
+    lambda run: run.trainable_rule.chooses_spsa and not run.recipe_rules.backpropagates and _cannot_continue(run),
+    {"trainable": "calibrated"},
+)
+NO_LORA = Lack("plain LoRA, or calibrated adapters with SPSA", "trainable", _cannot_continue, _LORA)
+CALIBRATED_ON_SAVED = Feature(
+    "calibrated adapters on top of another adapter",
+    "trainable",
+    lambda run: run.from_adapter and run.trainable_name == "calibrated",
+    CONTINUED.instead,
+)
 NO_SMALL_TRAINABLE = Lack(
     "LoRA, calibrated adapters or a linear probe",
     "trainable",

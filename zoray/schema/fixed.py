@@ -26,7 +26,7 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     out, because their digests are compared (`run/identity.py`). `max_steps` is left out if the learning rate does
     not depend on it, so that a run can be lengthened.
     """
-    unused = config.unused_keys
+    unused = config.unused_keys | (set() if config.from_run else {"from_run", "from_run_step"})
     flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
     # The ledger spells both `subspace` and `head` as `core`.
     flat = {name.replace("trainable.subspace.", f"trainable.{CORE}."): value for name, value in flat.items()}

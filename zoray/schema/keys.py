@@ -35,7 +35,7 @@ class TopLevelKeys(Section):
     model: str = key(
         ...,
         "The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`, "
-        "`gs://...`). Or a LoRA adapter, which then becomes `from_adapter`.",
+        "`gs://...`). Or a LoRA adapter, which then becomes `from_adapter`. With `from_run`, it may be left out.",
         fixed="content",
         min_length=1,
     )
@@ -48,11 +48,27 @@ class TopLevelKeys(Section):
     )
     from_adapter: str | None = key(
         None,
-        "A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further (docs/trainable.md).",
+        "A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further. With "
+        "`trainable: calibrated` it stays frozen, under the new adapters (docs/trainable.md).",
         fixed="content",
         min_length=1,
     )
     from_adapter_revision: str | None = key(None, "As `revision`, for that adapter.", fixed="content", min_length=1)
+    from_run: str | None = key(
+        None,
+        "Another run, from whose model this one begins: a name under `output_dir`, a path or an address; with `zoray "
+        "submit` and `zoray render`, on the cluster. It sets `model` and `from_adapter`, and the default of "
+        "`quantization`. The new run keeps a copy of what it needs.",
+        fixed=True,
+        min_length=1,
+    )
+    from_run_step: int | None = key(
+        None,
+        "The step of that run. Default: the one that `zoray export` takes, usually the best. The run's config.yaml "
+        "records it.",
+        fixed=True,
+        ge=0,
+    )
     teacher: str | None = key(
         None,
         "A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md). "
@@ -471,7 +487,7 @@ class TopLevelKeys(Section):
             raise invalid("method", f"There is no method {value!r}.", f"Use one of {', '.join(METHODS)}.")
         return value
 
-    @field_validator("model", "from_adapter", "teacher", "snapshot_dir")
+    @field_validator("model", "from_adapter", "from_run", "teacher", "snapshot_dir")
     @classmethod
     def _has_no_credentials(cls, value: str | None, info: ValidationInfo) -> str | None:
         return refuse_credentials(value, str(info.field_name))

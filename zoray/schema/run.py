@@ -373,6 +373,8 @@ class RunConfig(TopLevelKeys):
         if self.from_adapter is None and self.from_adapter_revision is not None:
             what = "from_adapter_revision is given, but from_adapter is not."
             raise invalid("from_adapter_revision", what, "Name the adapter.")
+        if self.from_run is None and self.from_run_step is not None:
+            raise invalid("from_run_step", "from_run_step is given, but from_run is not.", "Name the run.")
         if self.objective == "f1" and self.task.has_targets:
             self.task.check(self)  # first: if the task has no such objective, no other optimizer or trainable helps
         check_conflicts(self)

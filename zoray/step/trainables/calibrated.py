@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray.errors import RunError, reason
+from zoray.errors import ConfigError, RunError, reason, shorten
 from zoray.schema.defaults import rules_for
 from zoray.schema.spsa import GROUPED, RATE, directions_of, rate_for_length
 from zoray.schema.tasks import section_of, with_template
@@ -15,13 +15,14 @@ from zoray.schema.tasks.supervised import ClassificationTask
 from zoray.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
 from zoray.schema.traits import Trait
 from zoray.step.trainables.base import Trainable
-from zoray.step.trainables.lora import add_adapters
+from zoray.step.trainables.lora import Continuing, add_adapters
 
 if TYPE_CHECKING:
     import torch
     from torch import nn
 
     from zoray.data.base import Task
+    from zoray.schema import RunConfig
 
 _LORA_ALPHA = 16
 """As in AdamW's default LoRA, whose learning rate then suits. For SPSA, the whole scale is in A."""
@@ -55,6 +56,10 @@ class Calibrated(Trainable):
     needs_store = True
     takes_head_start = True
     chooses_spsa = True
+
+    @classmethod
+    def for_run(cls, config: RunConfig) -> Calibrated:
+        return _OnSavedAdapter(config) if config.from_adapter else cls(config)
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -135,10 +140,9 @@ class Calibrated(Trainable):
         from zoray.step.trainables.calibrated_layers import calibration_targets
         from zoray.step.trainables.calibration import find_factors
         from zoray.step.trainables.head_start import needs_probe
-        from zoray.step.trainables.new_tokens import warn_of_untrained
 
         model = runnable_model()
-        warn_of_untrained(self._keys, model, task, "Use trainable: lora with optimizer: adamw")
+        self._warn_of_tokens(model, task)
         targets = calibration_targets(model)
         factors = find_factors(
             model,
@@ -167,8 +171,17 @@ class Calibrated(Trainable):
         except SafetensorError as error:
             what = f"The run's calibration cannot be read: {reason(error)}."
             raise RunError(what, where="core.safetensors", advice="restore the file, or start a new run") from error
-        write_factors(model, factors)
+        write_factors(model, self._holders_of_a(model), factors)
         return model
+
+    def _holders_of_a(self, model: Any) -> dict[str, nn.Module]:
+        modules = model.get_base_model().named_modules()
+        return {name: module.lora_A["default"] for name, module in modules if "lora_A" in module._modules}
+
+    def _warn_of_tokens(self, model: nn.Module, task: Task) -> None:
+        from zoray.step.trainables.new_tokens import warn_of_untrained
+
+        warn_of_untrained(self._keys, model, task, "Use trainable: lora with optimizer: adamw")
 
     def merged(self, model: Any) -> Any:
         """Return the base model, with the adapters added to its weights."""
@@ -205,6 +218,55 @@ class Calibrated(Trainable):
     @property
     def _is_for_spsa(self) -> bool:
         return not self.config.recipe_rules.backpropagates
+
+
+class _OnSavedAdapter(Continuing, Calibrated):
+    """Calibrated adapters for SPSA, on top of the frozen adapter of `from_adapter`. `stacked` has their layers."""
+
+    @property
+    def starts_from_seed(self) -> bool:
+        return super().starts_from_seed and self._keys.task.architecture != "classifier"
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        from zoray.step.trainables.calibrated_layers import add_head_adapter, output_projections
+        from zoray.step.trainables.stacked import stack_adapters
+
+        has_values = not all(parameter.is_meta for parameter in model.parameters())
+        names = list(output_projections(model))
+        wrapped = self._with_saved(model, new)
+        if has_values:
+            self._saved.add_tokens(wrapped, ())  # before the calibration, which measures the model with them
+        layers = {name: target.layer for name, target in output_projections(model).items()}
+        if copied := [name for name in names if name not in layers]:
+            what = f"The adapter has whole copies of {shorten(copied)}, on which no other adapter can go."
+            raise ConfigError(what, where="trainable", advice="Set it to lora. Or name the merged model as model.")
+        stack_adapters(wrapped, layers.values(), self.settings.r, self._scaling)
+        if self._keys.task.architecture == "classifier":
+            add_head_adapter(wrapped, self.settings.r)
+        return wrapped
+
+    def _holders_of_a(self, model: Any) -> dict[str, nn.Module]:
+        from zoray.step.trainables.stacked import stacked_adapters
+
+        return {name: adapter.A for name, adapter in stacked_adapters(model.get_base_model()).items()}
+
+    def _warn_of_tokens(self, model: nn.Module, task: Task) -> None:
+        if not self._saved.whole_weights:  # those may be the trained rows
+            super()._warn_of_tokens(model, task)
+
+    def merged(self, model: Any) -> Any:
+        from zoray.step.trainables.new_tokens import merge_token_rows
+        from zoray.step.trainables.stacked import join_adapters
+
+        join_adapters(model)
+        merge_token_rows(model)
+        return super().merged(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        from zoray.step.trainables.stacked import join_adapters
+
+        join_adapters(model)
+        return super().save_adapter(model, folder, revision)
 
 
 def _fits_max_batch_size(directions: int, given: Mapping[str, Any]) -> bool:

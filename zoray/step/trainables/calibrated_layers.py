@@ -38,7 +38,7 @@ def output_projections(model: Any) -> dict[str, Target]:
         blocks = [block for block in blocks if block in set(model.get_decoder().modules())]
 
     def is_projection(module: nn.Module) -> bool:
-        if module not in layers or module in inside or ".experts." in layers[module]:
+        if module not in layers or module in inside or ".experts." in f"{layers[module]}.":
             return False
         return bool((linear_shape(module) or (0, 0))[0] == hidden_size)
 
@@ -71,15 +71,16 @@ class HeadAdapter(nn.Module):
 
     def __init__(self, layer: nn.Linear, rank: int) -> None:
         super().__init__()
-        self.A = _zero_layer(layer.in_features, rank, layer.weight).requires_grad_(False)
-        self.B = _zero_layer(rank, layer.out_features, layer.weight)
+        self.A = zero_layer(layer.in_features, rank, layer.weight).requires_grad_(False)
+        self.B = zero_layer(rank, layer.out_features, layer.weight)
 
     def add_to(self, layer: nn.Module) -> None:
         self.hook = layer.register_forward_hook(lambda _, args, output: output + self.B(self.A(args[0])))
         layer.calibrated = self
 
 
-def _zero_layer(in_features: int, out_features: int, like: torch.Tensor) -> nn.Linear:
+def zero_layer(in_features: int, out_features: int, like: torch.Tensor) -> nn.Linear:
+    """Return a linear layer of zeros, with the dtype and the device of a tensor."""
     layer = nn.Linear(in_features, out_features, bias=False, device="meta")
     layer.weight = nn.Parameter(torch.zeros(out_features, in_features, dtype=like.dtype, device=like.device))
     return layer
@@ -125,14 +126,16 @@ def merge_head_adapter(model: nn.Module) -> None:
         del layer.calibrated
 
 
-def write_factors(model: Any, factors: Mapping[str, torch.Tensor]) -> None:
+def write_factors(model: Any, adapters: Mapping[str, Any], factors: Mapping[str, torch.Tensor]) -> None:
     """Put the factors A into the adapters of a `PeftModel`, wherever its weights are.
+
+    Args:
+        adapters: The linear layer that holds A, by the name of each adapted layer but the head.
 
     Raises:
         RunError: They are not those of this model's adapters.
     """
-    modules = model.get_base_model().named_modules()
-    layers = {name: module.lora_A["default"] for name, module in modules if "lora_A" in module._modules}
+    layers = dict(adapters)
     if (head := adapted_head(model)) is not None:
         layers[_HEAD] = head.calibrated.A
     needed = {(name, shape_of(layer.weight)) for name, layer in layers.items()}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray.errors import ConfigError, reason, shorten
 from zoray.schema.trainables import LoraConfig, TrainableLora
 from zoray.schema.traits import Trait
-from zoray.step.trainables.base import WithTokenRows
+from zoray.step.trainables.base import Trainable, WithTokenRows
 
 if TYPE_CHECKING:
     import torch
@@ -78,8 +78,8 @@ class Lora(WithTokenRows):
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
 
 
-class _ContinuedLora(Lora):
-    """The adapter of `from_adapter`, with its own layers, ranks and scales."""
+class Continuing(Trainable):
+    """A trainable whose run begins from the adapter of `from_adapter`."""
 
     @cached_property
     def _saved(self) -> SavedAdapter:
@@ -100,15 +100,24 @@ class _ContinuedLora(Lora):
         size = size_with_added_tokens(self._keys)
         return [f"added tokens up to the id {size - 1}"] if size else []
 
-    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+    def _with_saved(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Return a `PeftModel` with that adapter, but without the rows of its tokens."""
         from zoray.model.weights.checkpoint import model_kind
+
+        return self._saved.wrap(model, _PEFT_TASKS.get(model_kind(self._keys)), _heads(new))
+
+
+class _ContinuedLora(Continuing, Lora):
+    """The adapter of `from_adapter`, with its own layers, ranks and scales."""
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         from zoray.step.trainables.private_probe import limiting_head
 
         keys = self._keys
         if keys.engine_rule.has_server:
             self._require_only_factors(self._saved.beyond_factors or self._added_tokens)
         with limiting_head(model, keys, self._is_probed(model) and not self._saved.whole_weights):
-            model = self._saved.wrap(model, _PEFT_TASKS.get(model_kind(keys)), _heads(new))
+            model = self._with_saved(model, new)
         if keys.engine_rule.has_server:  # stacking the factors of single experts doubles a rank
             self._require_only_factors(list(cast(Any, model).peft_config["default"].rank_pattern))
         if self.settings.freeze_a:

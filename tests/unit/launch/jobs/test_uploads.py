@@ -130,7 +130,7 @@ def test_private_data_in_the_models_folder_are_refused(head):
     assert head.package is None
 
 
-@pytest.mark.parametrize("limit", ["_LARGEST_REQUEST", "_LARGEST_PACKAGE"])
+@pytest.mark.parametrize("limit", ["_LARGEST_REQUEST", "LARGEST_PACKAGE"])
 def test_what_is_too_large_is_refused_before_the_job(limit, head, monkeypatch):
     monkeypatch.setattr(package, limit, 1000)
     Path("model/model.safetensors").write_bytes(os.urandom(2000))

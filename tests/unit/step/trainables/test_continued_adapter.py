@@ -32,7 +32,7 @@ from zoray.schema.replica_keys import LoadCheckKeys, SourceKeys
 from zoray.step.loading.check import Reference
 from zoray.step.loading.dry_run import dry_run
 from zoray.step.loading.load import load_model, load_placed, make_replica
-from zoray.step.rollouts.source import as_reference, reference_losses
+from zoray.step.rollouts.source import as_reference, reference_losses, without_adapter
 
 ADAMW = {"optimizer": "adamw", "learning_rate": 0.01}
 FORMS = {
@@ -74,6 +74,66 @@ def test_it_begins_at_pefts_loss_and_exports_for_the_same_base(form, keys, base,
     assert json.loads((result / "adapter_config.json").read_text())["base_model_name_or_path"] == base
     assert_same(with_adapter(base, result), run.model)
     assert_same(AutoModelForCausalLM.from_pretrained(exported(run)), run.model)
+
+
+CALIBRATED = {"trainable": {"calibrated": {"r": 2, "examples": 4}}, "method": "grouped", "learning_rate": 0.1}
+
+
+@pytest.mark.every(4)
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_calibrated_adapters_go_on_top_and_export_as_one(form, base, tmp_path):
+    adapter = save_adapter(base, tmp_path / "sft", **FORMS[form])
+    theirs = with_adapter(base, adapter)
+    run = build_run(tmp_path, base=adapter, max_steps=2, **CALIBRATED)
+    assert dry_run(run.config).trained == run.replica.layout.numel
+    assert_same(LocalRun(run.config).model, theirs)
+    assert not torch.allclose(logits(run.model), logits(theirs), atol=1e-4)
+    with without_adapter(run.model):
+        assert_same(run.model, AutoModelForCausalLM.from_pretrained(base))
+    result = exported(run, adapter=True)
+    settings = json.loads((result / "adapter_config.json").read_text())
+    assert settings["base_model_name_or_path"] == base and not settings["rank_pattern"]
+    assert_same(with_adapter(base, result), run.model)
+    assert_same(AutoModelForCausalLM.from_pretrained(exported(run)), run.model)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["gpt2", "experts", "classifier", "4 bits", "bfloat16"])
+def test_calibrated_adapters_go_on_top_in_other_models(kind, tmp_path):
+    auto = AutoModelForSequenceClassification if kind == "classifier" else AutoModelForCausalLM
+    keys = {"classifier": {"kind": "classification"}, "4 bits": {"quantization": {"bits": 4}}}.get(kind, {})
+    keys |= {"dtype": kind} if kind == "bfloat16" else {}
+    targets = {"gpt2": ["c_attn"], "experts": ["down_proj", "gate_up_proj"]}.get(kind, ["q_proj", "o_proj"])
+    if kind == "experts":
+        base = make_family("DeepSeek-V3", tmp_path)
+    else:
+        sizes = {} if kind == "gpt2" else {"hidden_size": 64, "intermediate_size": 64, "head_dim": 16}
+        base = str(make_model("gpt2" if kind == "gpt2" else "llama", tmp_path, **sizes))
+    lora = {"lora": {"r": 2, "lora_alpha": 3, "target_modules": targets}}
+    first = build_run(tmp_path / "first", base=base, max_steps=2, trainable=lora, **ADAMW, **keys)
+    adapter = str(exported(first, adapter=True))
+    second = build_run(tmp_path / "second", base=adapter, max_steps=2, **CALIBRATED, **keys)
+    assert second.evaluations[0].loss == pytest.approx(first.evaluations[2].loss, abs=1e-5)
+    assert second.evaluations[2].loss != second.evaluations[0].loss
+    joined = exported(second, adapter=True)
+    merged = exported(second)  # which compares its logits with the run's
+    if kind == "4 bits":
+        assert_same(auto.from_pretrained(merged), second.model)
+    else:
+        expected = logits(second.model)
+        tolerance = 0.02 if kind == "bfloat16" else 1e-4
+        theirs = with_adapter(base, joined, auto, dtype=expected.dtype)
+        theirs.config.pad_token_id = second.model.config.pad_token_id
+        torch.testing.assert_close(logits(theirs), expected, atol=tolerance, rtol=tolerance)
+
+
+def test_a_refusal_quotes_the_adapter_and_keeps_the_recipe(adapter, tmp_path):
+    path = write_config(tmp_path, base="sft", trainable="subspace", method=None, learning_rate=None)
+    with pytest.raises(ConfigError) as refusal:
+        load(path)
+    assert "`model: sft`" in refusal.value.what
+    assert "trainable to calibrated" in refusal.value.advice and "zoray export" in refusal.value.advice
 
 
 @pytest.mark.slow
@@ -215,7 +275,7 @@ def test_an_adapter_beside_whole_weights_is_not_dropped(base, adapter, tmp_path,
 
 def test_keys_that_contradict_the_adapter_are_refused(adapter, tmp_path):
     path = write_config(tmp_path, base=adapter)
-    for override in ("trainable.lora.r=8", "trainable=calibrated", "layers=1"):
+    for override in ("trainable.lora.r=8", "trainable=subspace", "layers=1"):
         with pytest.raises(ConfigError, match=override.partition("=")[0]):
             load(path, [override])
 
