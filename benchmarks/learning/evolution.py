@@ -1,6 +1,6 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution one-word|people [--trials | --lengths]
+    python -m benchmarks.learning.evolution one-word|people [--trainers evolution ...] [--trials | --lengths]
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
@@ -63,13 +63,6 @@ class Outcome(NamedTuple):
     zero_share: float
 
 
-def grouped(directions_per_pass: int, prompts_per_pass: int) -> Setting:
-    """Return a shape of `grouped` with 64 completions a step. At twice the default rate, as it has more directions."""
-    keys = [f"directions={64 // prompts_per_pass}", f"directions_per_pass={directions_per_pass}"]
-    keys += [f"per_direction_batch_size={prompts_per_pass}", "method=grouped"]
-    return Setting(f"{directions_per_pass} directions share {prompts_per_pass} prompts", [*CALIBRATED, *keys], 2.0)
-
-
 def by_evidence(_: Evolution, slopes: Slopes, state: State) -> tuple[list[float], State]:
     """Divide by the RMS of the slopes that are not 0, so that one slope of 16 makes a quarter of a step."""
     size = math.sqrt(mean_square([slope for slope in slopes.values if slope]))
@@ -77,6 +70,9 @@ def by_evidence(_: Evolution, slopes: Slopes, state: State) -> tuple[list[float]
 
 
 CALIBRATED = ["optimizer=null", "trainable=calibrated", "max_steps=16"]
+GROUPED = [*CALIBRATED, "method=grouped", "directions=16", "directions_per_pass=4", "per_direction_batch_size=4"]
+"""It learned more than 32 directions of which 8 or 16 share 2 prompts."""
+
 SHARING = partial(patch.object, TwoSidedRecipes, "plan_class", SharedBatchPlan)
 TRAINERS = {
     "evolution": [Setting("defaults", CALIBRATED), Setting("twice the rate", CALIBRATED, 2.0)],
@@ -94,7 +90,7 @@ TRAINERS = {
             "steps shrink with zeros", CALIBRATED, 2.0, partial(patch.object, Evolution, "coefficients", by_evidence)
         ),
     ],
-    "grouped": [grouped(16, 2), grouped(8, 2), grouped(4, 4)],
+    "grouped": [Setting("4 directions share 4 prompts", GROUPED, 2.0)],
     "policy-gradient": [Setting("defaults")],
 }
 TUNED_ON = "one-word"
@@ -173,18 +169,21 @@ def best_of(settings: Sequence[Setting]) -> Setting:
     return max(settings, key=lambda each: figures[f"evolution/{TUNED_ON}-trial {each.name}"]["values"]["reward"])
 
 
-def measure(task: str) -> list[Figure]:
-    """Run all trainers on a task, in turn for each seed."""
-    best = {trainer: best_of(settings) if len(settings) > 1 else settings[0] for trainer, settings in TRAINERS.items()}
-    before = untrained(task)
+def measure(task: str, trainers: Sequence[str]) -> list[Figure]:
+    """Run some trainers on a task, in turn for each seed."""
+    best = {name: best_of(TRAINERS[name]) if len(TRAINERS[name]) > 1 else TRAINERS[name][0] for name in trainers}
+    prepare(task, Setting("defaults"), 0)  # no run's time includes the imports
     results = [{trainer: train(task, setting, seed) for trainer, setting in best.items()} for seed in SEEDS]
-    gains = [of_seed["grouped"].reward - of_seed["evolution"].reward for of_seed in results]
-    error = statistics.stdev(gains) / math.sqrt(len(gains))
-    figures = [Figure(f"{task}-gain", gain=statistics.fmean(gains), error=error, before=before, seconds=TASKS[task][1])]
+    figures = []
     for trainer, setting in best.items():
         rewards, steps, shares = zip(*(of_seed[trainer] for of_seed in results), strict=True)
         values = {"rewards": rewards, "mean": statistics.fmean(rewards), "steps": steps, "setting": setting.name}
-        figures.append(Figure(f"{task}-{trainer}", **values, **({"zero_shares": shares} if setting.keys else {})))
+        values |= {"zero_share": statistics.fmean(shares)} if setting.keys else {}
+        figures.append(Figure(f"{task}-{trainer}", **values, seconds=TASKS[task][1]))
+    if {"grouped", "evolution"} <= best.keys():
+        gains = [of_seed["grouped"].reward - of_seed["evolution"].reward for of_seed in results]
+        gain = {"gain": statistics.fmean(gains), "error": statistics.stdev(gains) / math.sqrt(len(gains))}
+        figures.append(Figure(f"{task}-gain", **gain, before=untrained(task), seconds=TASKS[task][1]))
     return figures
 
 
@@ -192,14 +191,17 @@ def main() -> None:
     """Measure one task, and record its figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=TASKS)
+    parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
     parser.add_argument("--trials", action="store_true", help="only run each setting once")
     parser.add_argument("--lengths", action="store_true", help="only measure the base model's completion lengths")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     if arguments.trials:
         trials(arguments.task)
+    elif arguments.lengths:
+        record(__file__, [completion_lengths(arguments.task)])
     else:
-        record(__file__, [completion_lengths(arguments.task)] if arguments.lengths else measure(arguments.task))
+        record(__file__, measure(arguments.task, arguments.trainers))
 
 
 if __name__ == "__main__":
