@@ -21,64 +21,47 @@ validation:
   omitted_files: warn
   unrecognized_links: warn
 
-# Pages that have moved.
-not_in_nav: |
-  docs/differences.md
-  docs/learning.md
-
 nav:
   - Home: README.md
   - Start:
       - Tutorial: docs/tutorial.md
       - Concepts: docs/concepts.md
-      - Training from Python: docs/python.md
-      - Coming from TRL, Axolotl or LLaMA-Factory: docs/trl.md
+      - Coming from TRL: docs/trl.md
       - Limits: docs/limits.md
       - Security: docs/security.md
   - Guides:
       - Choose a recipe: docs/recipes.md
-      - Submit, scale and fetch: docs/submit.md
+      - Chats: docs/chats.md
+      - Run on a Ray cluster: docs/cluster.md
       - Run on spot machines: docs/spot.md
       - Kubernetes and Grafana: docs/kubernetes.md
       - Use the result: docs/results.md
-  - Data:
-      - Tasks and DPO: docs/tasks.md
-      - Chats: docs/chats.md
-      - Data files: docs/data.md
-      - Rewards, judges and teachers: docs/reward.md
-      - Episodes: docs/episodes.md
-      - Differential privacy: docs/privacy.md
+      - Training from Python: docs/python.md
   - Training:
-      - What is trained: docs/trainable.md
-      - AdamW: docs/adamw.md
-      - SPSA: docs/spsa.md
-      - Other methods: docs/methods.md
+      - Tasks and DPO: docs/tasks.md
+      - Data files: docs/data.md
+      - Rewards and episodes: docs/reward.md
+      - Private data: docs/privacy.md
+      - Trainables and methods: docs/methods.md
       - Models and predictions: docs/models.md
+  - Machines:
       - GPUs and memory: docs/gpus.md
       - Shards and ZeRO: docs/shards.md
-  - Clusters:
-      - Scaling a run: docs/scaling.md
-      - Ray clusters: docs/cluster.md
-      - Kubernetes manifests: k8s/README.md
-      - Slurm: docs/slurm.md
-      - Runs in a bucket: docs/buckets.md
-      - Guests: docs/guests.md
-      - Sites: docs/sites.md
-      - Operations: docs/operations.md
+      - Scaling: docs/scaling.md
       - Fault tolerance: docs/faults.md
+      - Guests and Slurm: docs/guests.md
+      - Operations: docs/operations.md
       - Monitoring: docs/monitoring.md
+      - Kubernetes manifests: k8s/README.md
   - Reference:
       - Command line: docs/cli.md
       - Configuration: docs/configuration.md
       - Python API: docs/api.md
-      - Metrics and alerts: docs/metrics.md
-      - File formats and numerics: docs/formats.md
+      - Metrics: docs/metrics.md
+      - File formats: docs/formats.md
+      - Changelog: CHANGELOG.md
       - Benchmark results: benchmarks/RESULTS.md
       - Benchmark scripts: benchmarks/README.md
-      - Changelog: CHANGELOG.md
-  - Internals:
+  - The code:
       - Design: docs/design.md
-      - Extending: docs/extending.md
-      - Adding to Zoray: docs/internals.md
-      - The simulation: docs/simulation.md
       - Contributing: CONTRIBUTING.md

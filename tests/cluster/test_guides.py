@@ -87,7 +87,7 @@ def cluster(tmp_path: Path) -> Iterator[Apart]:
 
 
 def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
-    reader = Reader(cluster, "submit.md")
+    reader = Reader(cluster, "cluster.md")
     reader.type_through("zoray submit")
     cluster.pass_step("first", 1)
     status = f"zoray status first --address {cluster.http}"

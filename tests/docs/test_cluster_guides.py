@@ -15,7 +15,7 @@ from ray.scripts.scripts import cli as ray
 from benchmarks.support.dashboards import panels
 from launch.cli import app
 from tests.support.commands import shell
-from tests.support.manual import DOCS, guide_commands, readme_commands, sections, table_rows
+from tests.support.manual import DOCS, README, guide_commands, readme_commands, sections, table_rows
 from tests.support.paths import ROOT
 from tests.support.tutorial_folder import write_tutorial_folder
 
@@ -28,7 +28,7 @@ def calls_of(program: str, page: Path) -> list[list[str]]:
     return [shlex.split(call) for line in lines for call in re.findall(rf"(?:^|-- ){program} ([^|>&#]*)", line)]
 
 
-@pytest.mark.parametrize("guide", ["submit.md", "spot.md", "kubernetes.md"])
+@pytest.mark.parametrize("guide", ["cluster.md", "spot.md", "kubernetes.md"])
 def test_every_command_of_zoray_and_ray_parses(guide: str) -> None:
     commands: Any = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     calls = calls_of("zoray", DOCS / guide)
@@ -44,7 +44,15 @@ def test_every_command_of_zoray_and_ray_parses(guide: str) -> None:
 def test_the_readmes_commands_for_a_cluster_are_those_of_the_guide() -> None:
     on_cluster = [shlex.split(command)[1:] for command in readme_commands() if "--address" in command]
     assert on_cluster
-    assert [call for call in on_cluster if call not in calls_of("zoray", DOCS / "submit.md")] == []
+    assert [call for call in on_cluster if call not in calls_of("zoray", DOCS / "cluster.md")] == []
+
+
+def test_the_readmes_commands_for_kubernetes_parse() -> None:
+    commands: Any = typer.main.get_command(app).commands  # type: ignore[attr-defined]
+    calls = {name: arguments for name, *arguments in calls_of("zoray", README)}
+    for name in ("upload", "render"):
+        overrides = commands[name].make_context(name, calls[name]).params["overrides"] or ()
+        assert not [override for override in overrides if override.startswith("-")]
 
 
 def test_the_panels_that_the_guide_names_exist() -> None:

@@ -27,8 +27,8 @@ PRIVATE_SPSA = PRIVATE | {"trainable": "lora", "learning_rate": 0.01}
 
 # The run that each section's table "key | default" is about.
 TABLES = {
-    ("adamw.md", "LoRA with AdamW"): ADAMW,
-    ("spsa.md", "The size of a step"): {"trainable": "calibrated"},
+    ("recipes.md", "AdamW"): ADAMW,
+    ("recipes.md", "SPSA"): {"trainable": "calibrated"},
     ("methods.md", "Muon and sketches"): {"optimizer": "muon"},
     ("methods.md", "SPSA methods"): {"method": "curvature"},
     ("reward.md", "Policy gradients"): ADAMW | REWARDS,
@@ -79,11 +79,11 @@ def test_the_reference_gives_no_default_that_a_recipe_does_not_have(keys: dict[s
 @pytest.mark.parametrize(
     ("page", "statement", "name", "keys"),
     [
-        ("adamw.md", "`lora_alpha` {} ", "trainable.lora.lora_alpha", ADAMW),
-        ("adamw.md", "; {} with GPUs", "per_pass_batch_size", ADAMW | {"gpus_per_replica": 1}),
+        ("recipes.md", "`lora_alpha` {} ", "trainable.lora.lora_alpha", ADAMW),
+        ("recipes.md", "; {} with GPUs", "per_pass_batch_size", ADAMW | {"gpus_per_replica": 1}),
         ("configuration.md", "`subspace` has {} ", "learning_rate", {"trainable": "subspace"}),
         ("configuration.md", "With `privacy`: {:,}.", "batch_size", PRIVATE | ADAMW),
-        ("formats.md", "{} in 16 bits", "epsilon", {"dtype": "bfloat16"}),
+        ("recipes.md", "{} in 16 bits", "epsilon", {"trainable": "calibrated", "dtype": "bfloat16"}),
         ("privacy.md", "`batch_size` near {:,}*", "batch_size", PRIVATE | ADAMW),
         ("privacy.md", "`learning_rate` of {};", "learning_rate", PRIVATE | ADAMW),
         ("privacy.md", "`slope_bits: {}`", "slope_bits", PRIVATE | ADAMW),
@@ -112,7 +112,7 @@ def test_the_bytes_that_the_readme_gives_for_each_recipe(tmp_path: Path) -> None
 
 
 def test_the_rule_for_the_rate_of_adamw() -> None:
-    text = prose("adamw.md")
+    text = prose("recipes.md")
     assert f"{adamw._RATE_TIMES_WIDTH} / hidden size, at most {adamw._HIGHEST_DEFAULT_RATE}." in text
     assert f"({adamw._STEPS_AT_FULL_RATE} / `max_steps`)" in text
     assert f"head, it is multiplied by {adamw._WITH_A_HEAD}." in text

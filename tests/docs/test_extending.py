@@ -1,4 +1,4 @@
-"""docs/extending.md, followed to the letter in a user's folder."""
+"""The section "Parts of your own" of docs/python.md, followed to the letter in a user's folder."""
 
 import re
 
@@ -7,14 +7,14 @@ import pytest
 from launch.results.export import export
 from launch.results.verify import verify
 from tests.support.commands import shell
-from tests.support.manual import DOCS, code_blocks
+from tests.support.manual import DOCS, code_blocks, sections
 from tests.support.paths import ROOT
 from tests.support.run_builder import write_data
 from zoray.errors import ConfigError, LedgerError
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import load
 
-PAGE = (DOCS / "extending.md").read_text("utf-8")
+PAGE = sections(DOCS / "python.md")["Parts of your own"]
 
 
 @pytest.fixture

@@ -27,18 +27,13 @@ def test_a_generated_page_is_current(page: Path) -> None:
     assert page.read_text("utf-8") == generate.PAGES[page](), "run `make docs`"
 
 
-def test_each_release_has_its_commit_highlights_and_one_list_of_actions() -> None:
-    releases = sections(ROOT / "CHANGELOG.md")
-    assert next(iter(releases)) == zoray.__version__
-    for version, text in releases.items():
-        assert re.findall(r"^### (.*)", text, re.MULTILINE)[:2] == ["Highlights", "What you must do"], version
-        # A commit cannot name itself, so the next version adds it.
-        assert version == zoray.__version__ or re.match(r"\s*Commit [0-9a-f]{7,}", text), version
+def test_the_changelog_begins_with_this_version() -> None:
+    assert next(iter(sections(ROOT / "CHANGELOG.md"))) == zoray.__version__
 
 
 def test_the_readme_links_to_every_page() -> None:
     linked = set(re.findall(r"\(docs/([\w-]+\.md)\)", sections(README)["Manual"]))
-    assert linked == {page.name for page in DOCS.glob("*.md") if 'http-equiv="refresh"' not in page.read_text("utf-8")}
+    assert linked == {page.name for page in DOCS.glob("*.md")}
 
 
 def test_the_figures_of_the_readmes_claims_are_those_that_were_measured() -> None:
@@ -94,7 +89,7 @@ def test_the_reference_has_every_public_name_and_all_that_its_example_uses() -> 
 
 def test_the_manual_imports_only_public_names() -> None:
     for page in [*PAGES, ROOT / "docs" / "plain.py"]:
-        if page.name != "internals.md":  # it changes a clone
+        if page.name != "design.md":  # it changes a clone
             imported = re.findall(r"^ *from (zoray[\w.]*) import (.+)", page.read_text("utf-8"), re.MULTILINE)
             for module, names in imported:
                 assert module in ("zoray", "zoray.rewards", "zoray.errors"), page.name

@@ -1,4 +1,4 @@
-"""The glue of docs/episodes.md, with the packages that it is for. `make test-environments` installs them.
+"""The glue of docs/reward.md, with the packages that it is for. `make test-environments` installs them.
 
 Nothing here contacts another machine: the game has no word list, and the server has no web interface.
 """
@@ -85,7 +85,7 @@ def server(tmp_path_factory):
 def folder(tmp_path_factory, server):
     """The reader's folder, with a module for each block of the page, named after its class."""
     folder = tmp_path_factory.mktemp("glue")
-    for block in code_blocks(sections(DOCS / "episodes.md")["Environments that others wrote"], "python"):
+    for block in code_blocks(sections(DOCS / "reward.md")["Environments that others wrote"], "python"):
         assert len([line for line in block.splitlines() if line]) <= 10
         (name,) = re.findall(r"^class (\w+)", block, re.MULTILINE)
         (folder / f"glue_{name}.py").write_text(block.replace("127.0.0.1:8000", f"127.0.0.1:{server[1]}"))

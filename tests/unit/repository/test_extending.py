@@ -1,4 +1,4 @@
-"""docs/internals.md, followed to the letter in a copy of the package."""
+"""The section "Adding a part" of docs/design.md, followed to the letter in a copy of the package."""
 
 import json
 import os
@@ -34,7 +34,7 @@ print(json.dumps([name for name in before if not before[name].equal(after[name])
 
 
 def follow_the_page(copy: Path) -> None:
-    page = (ROOT / "docs" / "internals.md").read_text()
+    page = (ROOT / "docs" / "design.md").read_text()
     for title, code in re.findall(r'```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
         if title.endswith(".py"):
             (copy / title).write_text(code)
