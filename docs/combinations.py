@@ -11,7 +11,6 @@ from pydantic import ValidationError
 from zoray.schema import RunConfig
 from zoray.schema.conflicts import CONFLICTS
 from zoray.schema.features import Feature
-from zoray.spsa.methods import METHODS
 
 _HEAD = """
 ## What combines
@@ -84,7 +83,7 @@ def _cell(row: _Keys, column: _Keys) -> str:
 
 
 def _runs_with(keys: _Keys) -> Iterator[_Keys]:
-    """Yield the keys with each optimizer, method, trainable and task that they leave open."""
+    """Yield the keys with each optimizer, trainable and task that they leave open."""
     axes = {"estimator": _OPTIMIZERS, "trainable": _TRAINABLES, "task": _TASKS}
     for optimizer, trainable, task in product(*([{}] if key in keys else axis.values() for key, axis in axes.items())):
         run = {"model": "model", "max_steps": 1, "learning_rate": 0.01} | optimizer | trainable | task | keys
@@ -92,8 +91,8 @@ def _runs_with(keys: _Keys) -> Iterator[_Keys]:
             if "sites" not in run:
                 run["task"] = run["task"] | {"train": "rows.jsonl"}
             yield run
-            if run["estimator"] == "spsa":  # outside of its recipes, SPSA needs the name of a method
-                yield from (run | {"method": method} for method in METHODS)
+            if run["estimator"] == "spsa":  # outside of its recipes, SPSA needs a method. This one has fewest conflicts
+                yield run | {"method": "mezo"}
 
 
 def _is_valid(keys: _Keys) -> bool:
