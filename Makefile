@@ -75,7 +75,7 @@ release-marked: .venv/.stamp
 	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --target $(@D) --no-deps --requirement $<
 	@touch $@
 
-test-environments: .venv/environments/.stamp ## the glue of docs/episodes.md with OpenEnv, TextArena and Reasoning Gym
+test-environments: .venv/environments/.stamp ## the glue of docs/reward.md with OpenEnv, TextArena and Reasoning Gym
 	PYTHONPATH=$(CURDIR)/.venv/environments$${PYTHONPATH:+:$$PYTHONPATH} $(PYTEST) tests/environments
 
 release-pods:

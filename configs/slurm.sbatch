@@ -1,5 +1,5 @@
 #!/bin/bash
-# One run on an array of jobs, each of which may be preempted. docs/slurm.md is its guide.
+# One run on an array of jobs, each of which may be preempted. docs/guests.md is its guide.
 #
 #     sbatch [OPTIONS] slurm.sbatch run.yaml [KEY=VALUE]...
 #

@@ -142,7 +142,7 @@ def more_passes(runs: dict[str, Case]) -> Iterator[Figure]:
     """Yield the speeds of one GPU and of 16 with other keys."""
     one = runs["default"].steps_per_second(1)
     for name in MORE_PASSES:
-        yield Figure(name, **{f"gpus{count}": runs[name].steps_per_second(count) / one for count in (1, 16)})
+        yield Figure(name, gpus1=runs[name].steps_per_second(1) / one, gpus16=runs[name].steps_per_second(16) / one)
 
 
 def hours(runs: dict[str, Case]) -> Iterator[Figure]:

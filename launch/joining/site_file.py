@@ -1,4 +1,4 @@
-"""A site's own file, which names its data, its key and its limits. A run can change none of them (docs/sites.md)."""
+"""A site's own file, which names its data, its key and its limits. A run can change none of them (docs/privacy.md)."""
 
 from __future__ import annotations
 

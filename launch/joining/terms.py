@@ -94,7 +94,7 @@ def accept(folder: RunFolder, offer: Offer) -> Accepted:
         raise ConfigError(what, where=f"the command line, {key}", advice="join without it")
     site = offer.site
     if site is None and config.sites:
-        advice = f"if this machine has the data of {shorten(list(config.sites))}, add --site FILE (docs/sites.md)"
+        advice = f"if this machine has the data of {shorten(list(config.sites))}, add --site FILE (docs/privacy.md)"
         raise RunError("The run trains at sites, and needs no other guest.", where=folder.address, advice=advice)
     snapshots = folder.snapshots_of(config)
     if site is not None or (folder.store.is_remote and not is_uri(snapshots)):  # it would be a path on this machine

@@ -1,4 +1,4 @@
-"""The policy of a run with sites: only a site's own machines open its data (docs/sites.md)."""
+"""The policy of a run with sites: only a site's own machines open its data (docs/privacy.md)."""
 
 from __future__ import annotations
 

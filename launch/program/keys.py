@@ -154,7 +154,7 @@ class RunKeys(TypedDict, total=False):
     """
     from_adapter: str | None
     """A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further. With `trainable:
-    calibrated` it stays frozen, under the new adapters (docs/trainable.md).
+    calibrated` it stays frozen, under the new adapters (docs/methods.md).
     """
     from_adapter_revision: str | None
     """As `revision`, for that adapter."""
@@ -194,13 +194,13 @@ class RunKeys(TypedDict, total=False):
     """
     trainable_tokens: Sequence[str] | None
     """Tokens whose rows in frozen embeddings and a frozen head are trained too; `[]` means none. Default: the added
-    tokens of the training data that the model has not learned (docs/trainable.md).
+    tokens of the training data that the model has not learned (docs/methods.md).
     """
     task: TaskKeys | Mapping[str, Any]
     """The task and its data."""
     sites: Mapping[Any, Any] | None
     """Data that stay where they are, in place of `task.train`: `{north: {train: /data/a.csv}, ...}`. Batch sizes and
-    `replicas` then count for each site (docs/sites.md).
+    `replicas` then count for each site (docs/privacy.md).
     """
     site_timeout: float | None
     """Seconds after which steps go on without a site that has no replica. Default: they wait."""
@@ -219,13 +219,13 @@ class RunKeys(TypedDict, total=False):
     """
     optimizer: Literal["adamw", "muon"] | Code
     """`adamw` is the recipe for a model whose backward pass fits: AdamW on LoRA adapters, with the gradient sent in
-    a few bits a weight (docs/adamw.md). The other values are `muon`, which sends orthogonalized sketches and can
-    train all weights, and a class of yours, `package.module:Class`. The key implies `estimator: backprop`.
+    a few bits a weight (docs/recipes.md). The other values are `muon`, which sends orthogonalized sketches and
+    can train all weights, and a class of yours, `package.module:Class`. It implies `estimator: backprop`.
     """
     loss: Code
     """What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards
     (docs/reward.md); `dpo`, the default of `adamw` if columns of preference pairs are recognized or `beta` is
-    given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md).
+    given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/python.md).
     """
     beta: float | None
     """Weight of the KL term against the reference, which is the model at step 0. Default: 0.1 with `dpo`, 0 with
@@ -244,8 +244,8 @@ class RunKeys(TypedDict, total=False):
     """
     learning_rate: float | None
     """Its meaning depends on the method, and each recipe has a default. With `adamw` it is torch's, and the default
-    follows from the model's hidden size (docs/adamw.md). `calibrated` and `find_rate` have 0.014, and less in a
-    run with more steps than a step has directions (docs/trainable.md). `mezo` and `fzoo` need one, which `zoray
+    follows from the model's hidden size (docs/recipes.md). `calibrated` and `find_rate` have 0.014, and less in a
+    run with more steps than a step has directions (docs/methods.md). `mezo` and `fzoo` need one, which `zoray
     tune` finds. `curvature` has 0.1. `subspace` has 0.01 up to 20 steps and less in longer runs; with rewards,
     0.02. With `muon` it is the size of a step relative to the weights (docs/methods.md).
     """
@@ -392,7 +392,7 @@ class RunKeys(TypedDict, total=False):
     snapshot_dir: Path | None
     """Folder or object store (`s3://...`) for snapshots. Default: the run's own folder."""
     output_dir: Path
-    """Folder or [bucket](buckets.md) (`s3://...`, `gs://...`) for the run's folder."""
+    """Folder or [bucket](operations.md#runs-in-a-bucket) (`s3://...`, `gs://...`) for the run's folder."""
     run_name: str | None
     """Default: the file's name and four random digits."""
     metrics_port: int

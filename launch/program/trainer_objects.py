@@ -27,7 +27,7 @@ _TOKENIZER = (
     "If it is the tokenizer in the model's folder, leave it out. If you have changed it, save it there with "
     "save_pretrained, or give its template in task.chat_template."
 )
-_OPTIMIZER = 'Write optimizer="adamw" with learning_rate and lr_scheduler_type, or give a class (docs/extending.md).'
+_OPTIMIZER = 'Write optimizer="adamw" with learning_rate and lr_scheduler_type, or give a class (docs/python.md).'
 _METRICS = "An evaluation has the task's own metrics, and an export can be scored in any way."
 
 _REFUSED = {
@@ -39,12 +39,12 @@ _REFUSED = {
     "callbacks": "No code runs between steps. Use report_to, or wait=False and the run's status.",
     "compute_metrics": _METRICS,
     "preprocess_logits_for_metrics": _METRICS,
-    "compute_loss_func": "Give a class in the key loss (docs/extending.md).",
+    "compute_loss_func": "Give a class in the key loss (docs/python.md).",
     "optimizers": _OPTIMIZER,
     "optimizer_cls_and_kwargs": _OPTIMIZER,
     "ref_model": "The reference is always the model as the run begins. If this is that model, leave it out.",
     "model_init": "Save the model with save_pretrained, and name that folder as model.",
-    "rollout_func": "Let task.tools or task.environment reply to the model (docs/episodes.md).",
+    "rollout_func": "Let task.tools or task.environment reply to the model (docs/reward.md).",
 }
 
 _OF_PEFT_ITSELF = {"peft_type", "peft_version", "task_type", "auto_mapping", "base_model_name_or_path", "revision"}
@@ -123,7 +123,7 @@ def _lora_keys(config: Any, key: str) -> dict[str, Any]:
     settings = dict(config) if isinstance(config, Mapping) else config.to_dict()
     if (kind := settings["peft_type"]) != "LORA":
         what = f"{key} asks for {getattr(kind, 'value', kind)}, and of peft's methods Zoray has LoRA alone."
-        raise ConfigError(what, where=key, advice="Give a LoraConfig, or see the key trainable (docs/trainable.md).")
+        raise ConfigError(what, where=key, advice="Give a LoraConfig, or see the key trainable (docs/methods.md).")
     unchanged: Any = LoraConfig()
     defaults = unchanged.to_dict()
     keys = {name: defaults[name] for name in ("r", "lora_alpha", "target_modules")}  # ours differ

@@ -47,7 +47,7 @@ def apart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Apart]:
 
 
 def test_the_readme_begins_with_a_trial_without_the_cluster(apart: Apart) -> None:
-    init, train, export = readme_commands()[5:]
+    init, train, export = readme_commands()[-3:]
     model = shutil.copytree(apart.model, apart.laptop / "chat-model")
     (model / "chat_template.jinja").write_text(ROLE_AND_COLON)
     for command in (init, f"{train} model=chat-model max_steps=2", export):

@@ -1,4 +1,4 @@
-"""The known forms of data sets (docs/chats.md): from the names of columns to the keys of the section `task`."""
+"""The known forms of data sets (docs/data.md): from the names of columns to the keys of the section `task`."""
 
 from __future__ import annotations
 

@@ -221,7 +221,7 @@ def _from_columns(task: TaskKeys, where: Where) -> TaskKeys:
         return {}
     if not first.keys:
         what = f"The key task.kind is missing, and the columns are of no known form: {shorten(list(first.cells))}."
-        advice = f"Give task.kind, one of {KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
+        advice = f"Give task.kind, one of {KINDS}, and name the columns (docs/tasks.md). docs/data.md lists the forms."
         if usual := advice_for_unknown(first.sample):
             advice = f"{usual} Otherwise: {advice}"
         raise ConfigError(what, where=f"{where(('task',))}, and {first.file.path}", advice=advice)

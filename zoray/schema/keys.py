@@ -49,7 +49,7 @@ class TopLevelKeys(Section):
     from_adapter: str | None = key(
         None,
         "A LoRA adapter in `peft`'s format, named as `model` is, which the run trains further. With "
-        "`trainable: calibrated` it stays frozen, under the new adapters (docs/trainable.md).",
+        "`trainable: calibrated` it stays frozen, under the new adapters (docs/methods.md).",
         fixed="content",
         min_length=1,
     )
@@ -107,14 +107,14 @@ class TopLevelKeys(Section):
     trainable_tokens: list[str] | None = key(
         None,
         "Tokens whose rows in frozen embeddings and a frozen head are trained too; `[]` means none. Default: the "
-        "added tokens of the training data that the model has not learned (docs/trainable.md).",
+        "added tokens of the training data that the model has not learned (docs/methods.md).",
         fixed=True,
     )
     task: TaskConfig = key(..., "The task and its data.", fixed=True)
     sites: dict[str, SiteConfig] | None = key(
         None,
         "Data that stay where they are, in place of `task.train`: `{north: {train: /data/a.csv}, ...}`. Batch sizes "
-        "and `replicas` then count for each site (docs/sites.md).",
+        "and `replicas` then count for each site (docs/privacy.md).",
         fixed=True,
         min_length=1,
         max_length=MAX_SITES,
@@ -144,15 +144,15 @@ class TopLevelKeys(Section):
     optimizer: str = key(
         "adamw",
         "`adamw` is the recipe for a model whose backward pass fits: AdamW on LoRA adapters, with the gradient sent "
-        "in a few bits a weight (docs/adamw.md). The other values are `muon`, which sends orthogonalized sketches and "
-        "can train all weights, and a class of yours, `package.module:Class`. The key implies `estimator: backprop`.",
+        "in a few bits a weight (docs/recipes.md). The other values are `muon`, which sends orthogonalized sketches "
+        "and can train all weights, and a class of yours, `package.module:Class`. It implies `estimator: backprop`.",
         fixed=True,
     )
     loss: str = key(
         "likelihood",
         "What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards "
         "(docs/reward.md); `dpo`, the default of `adamw` if columns of preference pairs are recognized or `beta` is "
-        "given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md).",
+        "given (docs/tasks.md); or a class of yours, `package.module:Class` (docs/python.md).",
         fixed=True,
     )
     beta: float | None = key(
@@ -182,8 +182,8 @@ class TopLevelKeys(Section):
     learning_rate: float | None = key(
         None,
         "Its meaning depends on the method, and each recipe has a default. With `adamw` it is torch's, and the "
-        f"default follows from the model's hidden size (docs/adamw.md). `calibrated` and `find_rate` have {RATE}, and "
-        "less in a run with more steps than a step has directions (docs/trainable.md). `mezo` and `fzoo` need one, "
+        f"default follows from the model's hidden size (docs/recipes.md). `calibrated` and `find_rate` have {RATE}, "
+        "and less in a run with more steps than a step has directions (docs/methods.md). `mezo` and `fzoo` need one, "
         "which `zoray tune` finds. `curvature` has 0.1. `subspace` has 0.01 up to 20 steps and less in longer runs; "
         "with rewards, 0.02. With `muon` it is the size of a step relative to the weights (docs/methods.md).",
         fixed=True,
@@ -403,7 +403,9 @@ class TopLevelKeys(Section):
         None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
     )
     output_dir: str = key(
-        "runs", "Folder or [bucket](buckets.md) (`s3://...`, `gs://...`) for the run's folder.", min_length=1
+        "runs",
+        "Folder or [bucket](operations.md#runs-in-a-bucket) (`s3://...`, `gs://...`) for the run's folder.",
+        min_length=1,
     )
     run_name: str | None = key(None, "Default: the file's name and four random digits.")
     metrics_port: int = key(0, "Port of the run's page, `/metrics` and `/status`; 0: any free one.", ge=0, le=65535)

@@ -41,10 +41,10 @@ def find_part(registry: Registry, name: object, key: str, base: type, task: Any)
         raise invalid(key, error.what, error.advice or "") from error
     if not (isinstance(part, type) and issubclass(part, base)):
         what = f"{name} is not a subclass of {_PUBLIC_BASES[key]}."
-        raise invalid(key, what, "Derive it from that class, as docs/extending.md shows.")
+        raise invalid(key, what, "Derive it from that class, as docs/python.md shows.")
     if inspect.isabstract(part):
         missing = ", ".join(sorted(vars(part)["__abstractmethods__"]))
-        raise invalid(key, f"{name} lacks these methods: {missing}.", "Write them, as docs/extending.md shows.")
+        raise invalid(key, f"{name} lacks these methods: {missing}.", "Write them, as docs/python.md shows.")
     return part
 
 

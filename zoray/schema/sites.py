@@ -31,7 +31,7 @@ NAME_ADVICE = "Use up to 20 lowercase letters, digits and hyphens, and begin wit
 
 
 class SiteConfig(Section):
-    """The data of one site, which only its own machines open (docs/sites.md)."""
+    """The data of one site, which only its own machines open (docs/privacy.md)."""
 
     train: str | list[str] = key(
         AT_SITES,

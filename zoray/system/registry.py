@@ -1,4 +1,4 @@
-"""The tasks, trainables, scorers and other parts of a run, by name. docs/internals.md shows how to add one.
+"""The tasks, trainables, scorers and other parts of a run, by name. docs/design.md shows how to add one.
 
 The classes are named by text, as entry points are, and imported on use. So `zoray.schema` can ask them for their
 defaults and checks, although they are built on it. SPSA's methods need no such detour: `zoray.spsa.methods.METHODS`.

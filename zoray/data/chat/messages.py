@@ -1,4 +1,4 @@
-"""Converts the common forms of chats in a row into the messages of `transformers`' chat templates (docs/chats.md).
+"""Converts the common forms of chats in a row into the messages of `transformers`' chat templates (docs/data.md).
 
 Training, preferences and rewards all read their chats here. Whatever a row says and a `Chat` cannot hold is refused.
 """

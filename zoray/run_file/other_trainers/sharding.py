@@ -11,7 +11,7 @@ from typing import Any
 
 from zoray.run_file.other_trainers.source import Advice, GivenKeys, is_on, mapping
 
-_WHOLE = "Each replica has all weights. The key memory shards them, if they do not fit (docs/gpus.md)."
+_WHOLE = "Each replica has all weights. The key memory shards them, if they do not fit (docs/shards.md)."
 
 _OFFLOADING = ("offload_params", "cpu_offload")
 

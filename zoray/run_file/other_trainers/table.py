@@ -92,14 +92,14 @@ _DATA: _Table = {
     "completion_only_loss assistant_only_loss train_on_responses_only response_template instruction_template "
     "response_part instruction_part": rules.by_form(on_for_documents=False),
     "shuffle_dataset shuffle_merged_datasets": always("Examples are always shuffled."),
-    "mask_history": lost("All turns of the assistant are trained on, unless the data mark them (docs/chats.md)."),
+    "mask_history": lost("All turns of the assistant are trained on, unless the data mark them (docs/data.md)."),
     "group_by_length train_sampling_strategy curriculum_sampling disable_shuffling": lost(
         "Examples are shuffled, whatever their length.", "random"
     ),
     "mix_strategy interleave_probs": lost("All rows of all data sets are shuffled together.", "concat"),
     "dataset_exact_deduplication": lost("Rows that occur twice are trained on twice."),
     "truncation_mode excess_length_strategy truncation_side": lost(
-        "Long rows are cut by fixed rules (docs/chats.md). `zoray preview` counts them."
+        "Long rows are cut by fixed rules (docs/data.md). `zoray preview` counts them."
     ),
     "streaming dataset_streaming": lost("The data are downloaded whole before the first step."),
 }

@@ -108,7 +108,7 @@ class TaskSection(Section):
     reads_all_columns: ClassVar[bool] = False
     """Whether examples keep all columns of their rows, for a function of the user's."""
 
-    kind: str = key(..., "What kind of task. Default: what the columns of the data say (docs/chats.md).", fixed=True)
+    kind: str = key(..., "What kind of task. Default: what the columns of the data say (docs/data.md).", fixed=True)
     train: str | list[str] = key(
         ...,
         "Training data: a file (JSONL, JSON, CSV, TSV, Parquet, Arrow, XLSX, TXT), a folder, a data set of the hub, "

@@ -1,4 +1,4 @@
-"""The interface of a scorer. The registry's `SCORERS` lists them, and docs/internals.md shows how to add one."""
+"""The interface of a scorer. The registry's `SCORERS` lists them, and docs/design.md shows how to add one."""
 
 from __future__ import annotations
 
