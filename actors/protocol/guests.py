@@ -3,6 +3,9 @@
 The *trusted* replicas are those of the lead, the job that has the coordinator. A step waits for a guest only if no
 trusted replica can do the work, and nothing that a guest sends can end the run. Apart from that, a guest's replica
 differs only by its long round trip.
+
+A stuck replica of a guest is noticed up to 30 s later than one in the cluster. A new lead does not know which replicas
+had passed their checks.
 """
 
 from __future__ import annotations

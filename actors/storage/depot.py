@@ -2,6 +2,8 @@
 
 `depot_files` is the other end. A file travels in pieces with checksums, one at a time. Each transfer has a hidden
 folder, and the depot keeps nothing in memory: any call may be repeated, also in a new process.
+
+If the number of shards has changed, each new shard downloads the whole snapshot.
 """
 
 from __future__ import annotations

@@ -62,7 +62,10 @@ _KEPT_MILLISECONDS = 120_000
 """How long a short job stays in Ray's list. If it is deleted while Ray still monitors it, it comes back as FAILED."""
 
 _OVERLAP = 8
-"""Lines that the tail of a job's output must share with the known lines, to show where the new ones begin."""
+"""Lines that the tail of a job's output must share with the known lines, to show where the new ones begin.
+
+If the same lines occur twice, `zoray logs -f` may skip what lies between.
+"""
 
 _TAILS = (2 * _OVERLAP, 128, 1024, 8192)
 """Lengths of the tails that are tried, in lines."""

@@ -2,6 +2,8 @@
 
 The head writes all items into one file, of which a task is a range of bytes. So a task whose machine is lost can run
 again anywhere, and the head's memory does not grow with the work.
+
+Ray Data leaves up to three idle actors on the head.
 """
 
 from __future__ import annotations

@@ -21,7 +21,11 @@ _ON_CPU = {"directions_per_pass": 2, "per_pass_batch_size": 4}
 
 
 _EPSILON_IN_16_BITS = 3e-3
-"""Default `epsilon` in 16 bits, whose rounding hides smaller changes. At it, bfloat16 learns as much as float32."""
+"""Default `epsilon` in 16 bits, whose rounding hides smaller changes. At it, bfloat16 learns as much as float32.
+
+Norms that round their input, such as `LlamaRMSNorm`, round a perturbation of 0.001 away. The forward's rounding error
+makes up 1 to 2% of a slope's square at 0.001, but only 0.2% at 0.003.
+"""
 
 
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:

@@ -4,6 +4,8 @@ With a delay of d, a pass of step t runs at the prediction w + f (w - w'). Here 
 those of the step before it, and f is the share of that change which momentum will repeat in d + 1 steps. Steps before 0
 count as 0. So the prediction follows from the commits up to t - d - 1, and a replica at any step from t - d to t can
 make it.
+
+With `memory.kind: streamed`, a delay makes Muon and SPSA stream the layers once more in each step.
 """
 
 from __future__ import annotations

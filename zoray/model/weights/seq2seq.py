@@ -1,6 +1,8 @@
 """Encoder-decoder models (BART, T5): the encoder reads a source, and the decoder learns a target.
 
 Importing this module needs no torch.
+
+With SPSA on all weights, T5 cannot run several directions in one batch, because all rows share its position bias.
 """
 
 from __future__ import annotations
