@@ -8,8 +8,8 @@ To follow one step from `zoray train` to its commit, read in this order. A path 
 Down, from the command to the model:
 
 1. `launch.training.train` makes the run's folder, and `supervision/supervisor.py` keeps a coordinator alive.
-2. `actors.coordinator.coordinator` is the training loop. `actors.protocol` says who runs which pass.
-3. `cluster/fleet.py` sends the request, as bytes, through the replica's `Link` (`actors.transport.base`). On Ray
+2. `actors.coordinator.loop` is the training loop. `actors.protocol` says who runs which pass.
+3. `fleet/dispatch.py` sends the request, as bytes, through the replica's `Link` (`actors.transport.link`). On Ray
    that is `cluster/processes.py`, and for a guest (a machine outside the cluster) `guests/link.py`.
 4. `cluster/server.py` receives the request. `actors.replica.joined` applies the commits that came with it, and lets its
    `Worker` (`zoray.step.step`) compute and encode the pass's gradient.
@@ -24,6 +24,6 @@ Up, from the gradient to the disk:
    step.
 
 docs/design.md follows the stages inside a `Worker` and a `Committer`.
-To follow a replica from its start to its first pass, read `actors.transport.records` and `cluster/handshake.py`.
+To follow a replica from its start to its first pass, read `actors.transport.records` and `fleet/joining.py`.
 To follow a guest, begin with `joining/life.py`.
 """

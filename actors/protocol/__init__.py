@@ -2,7 +2,7 @@
 
 There are two such functions. `state_machine.transition` decides what is computed, and by which replica.
 `membership.rebalance` decides how many replicas there are, and on which machines. Neither touches Ray, the disk or a
-clock: `actors.coordinator.coordinator` feeds them events and carries out their actions, and so does `tests/simulation`.
+clock: `actors.coordinator.loop` and `actors.fleet.fleet` feed them events, and carry out their actions.
 
 For example, a step of two passes (micro-batches) on the replicas r0 and r1:
 
