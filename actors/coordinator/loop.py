@@ -246,6 +246,7 @@ class TrainingLoop:
         self._events.put_nowait(rewound)
 
     def _failure(self, error: OSError | ZorayError) -> Finish:
+        """Return the end of a run whose loop has raised an error."""
         step = self.state.step
         if not isinstance(error, ZorayError):
             error = storage_error(error, Path(self.parts.folder.address))

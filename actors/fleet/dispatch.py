@@ -24,7 +24,7 @@ class Dispatch:
 
     def assign(self, name: str, items: tuple[Item, ...], commits: bytes, extent: Extent | None = None) -> None:
         """Send items to a replica, with the commits that it lacks."""
-        # It may have ended a moment ago. That is among the events too.
+        # The replica may have ended a moment ago. Its loss is then among the events.
         if replica := self._fleet.links.get(name):
             replica.last_work = self._fleet.run(self._work(replica, items, commits, extent, replica.last_work))
 

@@ -343,7 +343,7 @@ class Link(ABC):
         return await self._ask_one(0, records.ChooseDtype(self.config))
 
     async def load(self, name: str, config: RunConfig, snapshots: str, data_digest: str = "") -> None:
-        """Load the model and the data. The arguments are those of `ReplicaActor.load`."""
+        """Load the model and the data. `data_digest` is the digest of the run's data, or empty if that is unknown."""
         await self._share_gpus()
         address = await self._ask_one(0, records.OpenRendezvous()) if config.memory.is_sharded else ""
         loads = [
