@@ -160,7 +160,8 @@ def trials(task: str) -> None:
     prepare(task, Setting("defaults"), TRIAL_SEED)  # no run's time includes the imports
     for settings in TRAINERS.values():
         for setting in settings if len(settings) > 1 else ():
-            record(__file__, [Figure(f"{task}-trial {setting.name}", **train(task, setting, TRIAL_SEED)._asdict())])
+            reward, steps, share = train(task, setting, TRIAL_SEED)
+            record(__file__, [Figure(f"{task}-trial {setting.name}", reward=reward, steps=steps, zero_share=share)])
 
 
 def best_of(settings: Sequence[Setting]) -> Setting:
@@ -176,14 +177,13 @@ def measure(task: str, trainers: Sequence[str]) -> list[Figure]:
     results = [{trainer: train(task, setting, seed) for trainer, setting in best.items()} for seed in SEEDS]
     figures = []
     for trainer, setting in best.items():
-        rewards, steps, shares = zip(*(of_seed[trainer] for of_seed in results), strict=True)
-        values = {"rewards": rewards, "mean": statistics.fmean(rewards), "steps": steps, "setting": setting.name}
-        values |= {"zero_share": statistics.fmean(shares)} if setting.keys else {}
-        figures.append(Figure(f"{task}-{trainer}", **values, seconds=TASKS[task][1]))
+        rewards, steps, _ = zip(*(of_seed[trainer] for of_seed in results), strict=True)
+        figures.append(Figure(f"{task}-{trainer}", rewards=rewards, steps=steps, setting=setting.name))
     if {"grouped", "evolution"} <= best.keys():
         gains = [of_seed["grouped"].reward - of_seed["evolution"].reward for of_seed in results]
-        gain = {"gain": statistics.fmean(gains), "error": statistics.stdev(gains) / math.sqrt(len(gains))}
-        figures.append(Figure(f"{task}-gain", **gain, before=untrained(task), seconds=TASKS[task][1]))
+        gain = statistics.fmean(gains)
+        error = statistics.stdev(gains) / math.sqrt(len(gains))
+        figures.append(Figure(f"{task}-gain", gain=gain, error=error, before=untrained(task), seconds=TASKS[task][1]))
     return figures
 
 
