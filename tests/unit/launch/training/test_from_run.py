@@ -7,12 +7,17 @@ from pathlib import Path
 import pytest
 from transformers import AutoModelForCausalLM
 
+from launch.joining.terms import Offer, accept
+from launch.results.copy import copy
+from launch.results.delete import delete
+from launch.results.parent import take_parent
 from launch.results.verify import verify
 from launch.training import train
 from launch.training.repeat import NamedRun
 from tests.support.adapters import assert_same, with_adapter
 from tests.support.families import exported
 from tests.support.local_run import LocalRun
+from tests.support.render import objects
 from tests.support.run_builder import build_run, fill_run, write_config
 from tests.support.tiny_models import make_model
 from zoray.errors import ConfigError, ModelError, RunError
@@ -140,3 +145,29 @@ def test_a_cluster_gets_no_default_that_the_parent_decides(base, tmp_path):
         assert keys.keys().isdisjoint({"quantization", "learning_rate", "warmup_steps"})
     with pytest.raises(ModelError, match="from_run"):  # and not the base model without the parent's training
         load_model(load(path, [f"model={base}"]))
+
+
+@pytest.mark.release
+def test_a_run_in_a_bucket_has_its_parents_model_there(base, s3, tmp_path, monkeypatch):
+    old = build_run(tmp_path / "old", base=base, run_name="sft", **ADAMW)
+    bucket = f"s3://{s3.bucket}/runs"
+    copy(old.folder.address, f"{bucket}/sft", "runs")
+    started = []
+    monkeypatch.setattr(train, "_run", lambda folder, *_, **__: started.append(folder))
+    train.train(run_file(tmp_path, "next", from_run="sft", output_dir=bucket, **CALIBRATED), [])
+    delete("sft", yes=True, output_dir=bucket)
+    shutil.rmtree(base)
+    (folder,) = started
+    config = accept(folder, Offer()).terms.config
+    assert_same(LocalRun(config).model, old.model)
+    assert b"of the run `sft`" in folder.store.read("inputs/origin.md")
+
+
+@pytest.mark.slow
+def test_rendered_objects_leave_the_parent_to_the_head(base, tmp_path):
+    path = run_file(tmp_path, "next", from_run="sft", optimizer="adamw", learning_rate=None)
+    sent = objects(path, "--memory", "4Gi")["ConfigMap"]["data"]["run.yaml"]
+    old = build_run(tmp_path, base=base, run_name="sft", trainable={"lora": {"r": 3}}, **ADAMW)
+    (tmp_path / "sent.yaml").write_text(sent)
+    config = RunFile(tmp_path / "sent.yaml", take_parent=take_parent).complete()
+    assert_same(load_model(config), old.model)

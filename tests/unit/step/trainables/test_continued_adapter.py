@@ -128,6 +128,16 @@ def test_calibrated_adapters_go_on_top_in_other_models(kind, tmp_path):
         torch.testing.assert_close(logits(theirs), expected, atol=tolerance, rtol=tolerance)
 
 
+@pytest.mark.release
+def test_on_top_of_an_adapter_they_are_calibrated_as_on_the_merged_model(base, adapter, tmp_path):
+    with_adapter(base, adapter).merge_and_unload().save_pretrained(tmp_path / "merged")
+    AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "merged")
+    stacked = build_run(tmp_path / "one", base=adapter, max_steps=2, **CALIBRATED)
+    merged = build_run(tmp_path / "other", base=str(tmp_path / "merged"), max_steps=2, **CALIBRATED)
+    ours, theirs = (load_file(run.folder.path / "core.safetensors") for run in (stacked, merged))
+    torch.testing.assert_close(ours, theirs, atol=1e-3, rtol=0.02)
+
+
 def test_a_refusal_quotes_the_adapter_and_keeps_the_recipe(adapter, tmp_path):
     path = write_config(tmp_path, base="sft", trainable="subspace", method=None, learning_rate=None)
     with pytest.raises(ConfigError) as refusal:
