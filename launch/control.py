@@ -211,9 +211,10 @@ class Run:
             keys: Where things are, such as `model=FOLDER`, or other held-out data: `task={"eval": rows}`.
 
         Returns:
-            The `step`, the mean `loss`, its `standard_error`, the `count` of examples, `accuracy` and `score`. A run
-            on rewards has `reward` too. A classification has `macro_f1`, and unless it is multi-label,
-            `majority_accuracy`.
+            The `step`, the mean `loss`, its `standard_error`, the `count` of examples, and `accuracy` and `score`,
+            which are None if the task has none. A run on rewards has `reward` too. A classification has `macro_f1`,
+            and unless it is multi-label, `majority_accuracy`. Each function of `task={"metrics": [...]}` adds
+            `metrics/NAME`, and `base/metrics/NAME` for the model before training.
 
         Example:
             >>> others = [{"prompt": f"{number} plus one is", "completion": f" {number + 1}."} for number in range(4)]

@@ -54,7 +54,6 @@ class Exporter:
         self._faults = Counters()
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         self._shard_sizes: dict[str, list[dict[str, float]]] = {}
-        self._has_accuracy = False
         self._metrics = {
             metric.name: _KINDS[metric.kind](
                 f"zoray_{metric.name}", metric.help, ("run", *metric.labels), registry=self.registry
@@ -216,17 +215,20 @@ class Exporter:
         if step is not None:
             self._set(eval_step=step)
         for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
-            # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
-            if value or any(metric.samples for metric in self._metrics[name].collect()):
+            # A stored row may have 0 for what its task lacks, so a series begins with its first nonzero value.
+            if value is not None and (value or any(metric.samples for metric in self._metrics[name].collect())):
                 self._set(**{name: value})
+        self._clear("eval_metric")  # a score that is lost has no series
+        for sums in evaluation.metrics:
+            if sums.mean is not None:
+                self._series("eval_metric", sums.name).set(sums.mean)
         self._set_metric("eval_", metric, evaluation.loss)
 
     def sites_evaluated(self, evaluations: Mapping[str, Evaluation]) -> None:
         """Record each site's part of an evaluation."""
-        self._has_accuracy |= any(evaluation.correct for evaluation in evaluations.values())
         for site, evaluation in evaluations.items():
             self._series("site_eval_loss", site).set(evaluation.loss)
-            if self._has_accuracy:
+            if evaluation.accuracy is not None:
                 self._series("site_eval_accuracy_ratio", site).set(evaluation.accuracy)
 
     def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:

@@ -61,6 +61,7 @@ from zoray.run.class_report import ClassReporter
 from zoray.run.folder import RunFolder
 from zoray.schema import RunConfig
 from zoray.schema.rules import Grow
+from zoray.system import strict_json
 from zoray.system.release import __version__
 
 _PORT_TIMEOUT = 15.0
@@ -165,6 +166,7 @@ class Frontend:
         examples = 0 if config.trainable_rule.is_linear_probe else config.plan.examples
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
+        journal.metric_names = config.task.metric_names
         journal.classes = ClassReporter.of(config, ledger.header)
         if (new_head := ledger.header.get("new_head")) is not None:
             journal.probe_rows = new_head["rows"]
@@ -336,7 +338,7 @@ class Server:
 
     async def _status(self, request: web.Request) -> web.Response:
         require_token(request.match_info.get("token") or _bearer(request), self._page_token, self._token)
-        return web.json_response(asdict(public_status(self._coordinator.status())))
+        return web.json_response(asdict(public_status(self._coordinator.status())), dumps=strict_json.dumps_exactly)
 
     async def _scale(self, request: web.Request) -> web.Response:
         require_token(_bearer(request), self._token)

@@ -7,8 +7,9 @@ import math
 import time
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import datetime
+from itertools import chain, repeat
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ from actors.metrics.waiting import NO_DELAY, Delay, Splitter
 from actors.protocol.messages import Finish, StepRecord
 from actors.storage.run_log import file_logger
 from actors.transport.records import Transfers
-from zoray.ledger.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray.ledger.evaluation import LOSS, CompletionReport, Evaluation, Metric, MetricSums
 from zoray.ledger.log import Ledger
 from zoray.ledger.store.lock import Term
 from zoray.run.class_report import ClassReporter
@@ -63,6 +64,7 @@ class Journal:
         reward_failure: Why a completion had no reward in the latest report of any. Empty if all had one.
         also_trained: Number of the evaluated examples that are trained on too, or None while it is not known.
         classes: What adds a classification's scores by class to the rows of evaluations.
+        metric_names: Names of the functions of `task.metrics`.
         probe_rows: Number of rows to which a new head was fitted before step 0.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
@@ -102,6 +104,7 @@ class Journal:
         self._log = file_logger(folder, private=private)
         self.ledger: Ledger | None = None
         self.classes = ClassReporter()
+        self.metric_names: Sequence[str] = ()
         self.probe_rows = 0
         self.reward_failure = ""
         self.also_trained: int | None = None
@@ -260,9 +263,9 @@ class Journal:
 
     def report(self, record: StepRecord) -> None:
         """Record a committed step, or the evaluation after the last one."""
-        evaluation = record.evaluation
-        if evaluation is not None:
-            row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
+        if record.evaluation is not None:
+            evaluation = self._named(record.evaluation)
+            row = {"step": record.step, **evaluation.columns(), "data": self._eval_digest}
             row |= self.classes.report(evaluation.class_counts)
             row |= {"also_trained": self.also_trained} if self.also_trained else {}
             row |= {"probe_rows": self.probe_rows} if self.probe_rows and not record.step else {}
@@ -270,6 +273,7 @@ class Journal:
             self._evaluated(replace(evaluation, class_counts=None), record.step)  # a status has no classes
             self._trackers.evaluation(record.step, evaluation, self.progress.metric)
             self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
+            self.warn(*(f"step {record.step}: {text}" for text in evaluation.lost_metrics))
         if record.digest is not None:
             self._digest(record.step, record.digest, record.is_saved)
         if record.update is not None:
@@ -300,6 +304,12 @@ class Journal:
             recent.append(row)
             yield int(row["step"]), row["loss"]
 
+    def _named(self, evaluation: Evaluation) -> Evaluation:
+        """Name the sums of `task.metrics`. Replicas send them by position, so that no guest chooses a name."""
+        sums = chain(evaluation.metrics, repeat(MetricSums(failed=1)))
+        named = (replace(one, name=name) for name, one in zip(self.metric_names, sums, strict=False))
+        return replace(evaluation, metrics=tuple(named))
+
     def _evaluated(self, evaluation: Evaluation, step: int) -> None:
         if self.progress.first is None:
             self.progress = replace(self.progress, first=evaluation, first_step=step)
@@ -308,7 +318,7 @@ class Journal:
 
     def _sites_evaluated(self, record: StepRecord) -> dict[str, Any]:
         """Report each site's evaluation, and return the columns that sites change in the row of the total."""
-        by_site = record.site_evaluations
+        by_site = {site: self._named(evaluation) for site, evaluation in record.site_evaluations.items()}
         if not by_site:
             return {}
         self.progress = replace(self.progress, site_evaluations=by_site)
@@ -316,7 +326,7 @@ class Journal:
         for site, evaluation in by_site.items():
             self._log.info("step %d, site %s: held-out %s", record.step, site, evaluation.text(self.progress.metric))
         return {
-            "sites": {site: _columns(evaluation) for site, evaluation in by_site.items()},
+            "sites": {site: evaluation.columns() for site, evaluation in by_site.items()},
             # Totals over different sites are not compared, and sites are no random parts that give a standard error.
             "data": " ".join(f"{site}:{self._held_out_digests[site]}" for site in by_site),
             "part_losses": (),
@@ -421,8 +431,3 @@ class Journal:
             **{name: value for name in _OF_REPORTS if (value := getattr(self.progress, name))},
             "time": round(time.time(), 3),
         }
-
-
-def _columns(evaluation: Evaluation) -> dict[str, Any]:
-    means = {name: getattr(evaluation, name) for name in ("loss", "standard_error", "accuracy", "score")}
-    return means | {name: value for name, value in asdict(evaluation).items() if name != "class_counts"}

@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.metrics.public import public_keys
 from actors.metrics.status import Progress
+from zoray.ledger.evaluation import metrics_in
 from zoray.run.folder import RunFolder
 from zoray.run_file.uploads import as_submitted, with_texts
 from zoray.system.files import shown
@@ -55,7 +56,7 @@ def _date(folder: RunFolder) -> str | None:
 def _held_out(evaluation: Mapping[str, Any], progress: Progress) -> str | None:
     if evaluation.get("loss") is None:
         return None
-    text = progress.metric.text(evaluation["loss"])
+    text = ", ".join([*(sums.text for sums in metrics_in(evaluation)), progress.metric.text(evaluation["loss"])])
     if (evaluation.get("accuracy") or 0) > 0:
         text += f", {evaluation['accuracy']:.1%} right"
     if evaluation.get("score"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections import deque
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from actors.metrics.status import RunStatus
 from actors.metrics.timeline import Timeline
 from zoray.ledger.evaluation import comparable_rows
 from zoray.ledger.store.base import LOG
-from zoray.run.folder import RunFolder, table_name
+from zoray.run.folder import RunFolder, Table, read_row, table_name
 
 Row = dict[str, Any]
 T = TypeVar("T")
@@ -56,8 +55,8 @@ class RecordReader:
 
     def __init__(self, folder: RunFolder, limit: int = PAGE_ROWS) -> None:
         self.folder = folder
-        self._steps = _Follower(folder, table_name("steps"), lambda: _Rows(limit), _Rows.add)
-        self._evaluations = _Follower(folder, table_name("evaluations"), lambda: _Rows(limit), _Rows.add)
+        self._steps = _Follower(folder, table_name("steps"), lambda: _Rows("steps", limit), _Rows.add)
+        self._evaluations = _Follower(folder, table_name("evaluations"), lambda: _Rows("evaluations", limit), _Rows.add)
         self._timeline = _Follower(folder, table_name("events"), Timeline, _add_event)
         self._warnings = _Follower(folder, LOG, lambda: deque[str](maxlen=SHOWN_WARNINGS), _add_warning)
 
@@ -75,7 +74,7 @@ class RecordReader:
             timeline=timeline,
             seconds=timeline.seconds_at(time.time() if status.text is None else last_commit),
             warnings=list(dict.fromkeys(self._warnings.read())),
-            samples=_parse(table.with_samples),
+            samples=_parse("steps", table.with_samples),
         )
 
 
@@ -111,7 +110,8 @@ class _Follower(Generic[T]):
 class _Rows:
     """Evenly spread rows of a table, and its last. Only those are parsed, and each once."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, table: Table, limit: int) -> None:
+        self._table: Table = table
         self.stride = 1
         self.with_samples = b""
         self._limit = limit
@@ -131,21 +131,21 @@ class _Rows:
         self._last = line
 
     def rows(self) -> list[Row]:
-        parsed = [_parse(row) if isinstance(row, bytes) else row for row in self._kept]
+        parsed = [_parse(self._table, row) if isinstance(row, bytes) else row for row in self._kept]
         self._kept = list(parsed)
-        by_step = {row["step"]: row for row in (*parsed, _parse(self._last)) if row}
+        by_step = {row["step"]: row for row in (*parsed, _parse(self._table, self._last)) if row}
         return [by_step[step] for step in sorted(by_step)]
 
 
-def _parse(line: bytes) -> Row:
+def _parse(table: Table, line: bytes) -> Row:
     with suppress(ValueError):  # a crash has cut the line short
-        if isinstance(row := json.loads(line), dict) and "step" in row:
+        if isinstance(row := read_row(table, line), dict) and "step" in row:
             return row
     return {}
 
 
 def _add_event(timeline: Timeline, line: bytes) -> None:
-    if row := _parse(line):
+    if row := _parse("events", line):
         timeline.add(row)
 
 

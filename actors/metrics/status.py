@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 from urllib.parse import urljoin
 
@@ -322,4 +322,4 @@ def in_steps(number: int) -> str:
 
 def evaluation_of(row: Mapping[str, Any]) -> Evaluation:
     """Return the evaluation in a row of the table of evaluations."""
-    return Evaluation(*(row[part.name] for part in fields(Evaluation) if part.name != "class_counts"))
+    return Evaluation.of_row(row)

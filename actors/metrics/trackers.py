@@ -96,10 +96,8 @@ class Trackers:
         """Log an evaluation of the weights at `step`."""
         values = {"eval/loss": evaluation.loss, "eval/standard_error": evaluation.standard_error}
         values[f"eval/{metric.name}"] = metric.value(evaluation.loss)
-        if evaluation.correct:
-            values["eval/accuracy"] = evaluation.accuracy
-        if evaluation.score_sum:
-            values["eval/score"] = evaluation.score
+        others = {"accuracy": evaluation.accuracy, "score": evaluation.score} | evaluation.metric_means
+        values |= {f"eval/{name}": value for name, value in others.items() if value is not None}
         self._log(step, values)
 
     def close(self, outcome: str = "done") -> None:

@@ -14,7 +14,9 @@ An indented line describes a variant of the request or reply above it.
         with statistics:   u16 count; f32 each statistic; then the reply without them
         with an epsilon:   the same, with one number
         of a split pass:   u8 6; then the reply
-        evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores
+        evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores. 8 is
+                           added to the first byte if the task has no accuracy, and 16 if it has no score
+        with metrics:      32 is added too; then u16 count; for each f64 sum, f64 sum of squares, u32 count, u32 failed
         with classes:      then u32 count of confusion cells; for each i32 true class, i32 predicted class, u32 examples
         snapshot, digest:  u64 digest
         failed:            u8 flags (1 fatal, 2 lacks resources); reason and advice in UTF-8, with a 0 between them
@@ -29,12 +31,12 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 from actors.protocol.messages import DigestValue, Failed, Item, Reply
 from zoray.errors import RunError
 from zoray.ledger.commits import HEADER_SIZE, Commit, float32, read_header
-from zoray.ledger.evaluation import NO_CLASS, Evaluation
+from zoray.ledger.evaluation import NO_CLASS, Evaluation, MetricSums
 from zoray.step.pacing.pace import Extent
 from zoray.step.records import EncodedGradient, Kind, PassResult
 
@@ -46,6 +48,7 @@ _PASS = struct.Struct("<4f2e")
 _SKETCHES = struct.Struct("<3I")
 _MOST_SECONDS = 65504.0  # in 16 bits
 _EVALUATION = struct.Struct("<2d2Id")
+_METRIC = struct.Struct("<2d2I")
 CLASS_COUNT = struct.Struct("<2iI")
 _DIGEST = struct.Struct("<Q")
 _LONGEST_REASON = 4096
@@ -53,6 +56,9 @@ _LONGEST_REASON = 4096
 _RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON, _SWEEP, _SPLIT = range(7)
 _HAS_RMS = 8
 _HAS_SPREAD = 16
+_NO_ACCURACY = 8
+_NO_SCORE = 16
+_HAS_METRICS = 32
 _HAS_FURTHER = 64
 _HAS_EXTENT = 128
 
@@ -132,13 +138,10 @@ def encode_reply(reply: Reply | Failed) -> bytes:
     match reply.payload:
         case PassResult() as result:
             return _encode_pass(result)
-        case Evaluation(loss_sum, square_sum, count, correct, score_sum, class_counts=cells):
-            body = _EVALUATION.pack(loss_sum, square_sum, count, correct, score_sum)
-            if cells is not None:
-                body += _SIZE.pack(len(cells)) + b"".join(CLASS_COUNT.pack(*cell) for cell in cells)
+        case Evaluation() as evaluation:
+            return _encode_evaluation(evaluation)
         case DigestValue(digest):
-            body = _DIGEST.pack(digest)
-    return bytes((_RESULT,)) + body
+            return bytes((_RESULT,)) + _DIGEST.pack(digest)
 
 
 def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
@@ -153,10 +156,10 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
             return Failed(replica, item, reason, advice or None, bool(data[1] & 1), bool(data[1] & 2))
         if item.kind is Kind.PASS:
             return Reply(replica, item, _decode_pass(data))
+        if item.kind is Kind.EVAL:
+            return Reply(replica, item, _decode_evaluation(data))
         if data[0] != _RESULT:
             raise ValueError
-        if item.kind is Kind.EVAL:
-            return Reply(replica, item, _decode_evaluation(data[1:]))
         return Reply(replica, item, DigestValue(*_DIGEST.unpack(data[1:])))
     except (struct.error, ValueError, IndexError) as error:
         raise _no_reply(replica, data) from error
@@ -190,12 +193,34 @@ def _no_reply(replica: str, data: bytes) -> RunError:
     return RunError(what, advice="run the same version of Zoray everywhere")
 
 
+def _encode_evaluation(sums: Evaluation) -> bytes:
+    form = _NO_ACCURACY * (sums.correct is None) + _NO_SCORE * (sums.score_sum is None)
+    body = _EVALUATION.pack(sums.loss_sum, sums.square_sum, sums.count, sums.correct or 0, sums.score_sum or 0.0)
+    if sums.metrics:
+        form += _HAS_METRICS
+        body += _COUNT.pack(len(sums.metrics)) + b"".join(_METRIC.pack(*astuple(one)[1:]) for one in sums.metrics)
+    if (cells := sums.class_counts) is not None:
+        body += _SIZE.pack(len(cells)) + b"".join(CLASS_COUNT.pack(*cell) for cell in cells)
+    return bytes((form,)) + body
+
+
 def _decode_evaluation(data: bytes) -> Evaluation:
-    sums = Evaluation(*_EVALUATION.unpack_from(data))
-    if len(data) == _EVALUATION.size:
+    form = data[0]
+    if form & ~(_NO_ACCURACY | _NO_SCORE | _HAS_METRICS):
+        raise ValueError
+    loss_sum, square_sum, count, correct, score_sum = _EVALUATION.unpack_from(data, 1)
+    sums = Evaluation(
+        loss_sum, square_sum, count, None if form & _NO_ACCURACY else correct, None if form & _NO_SCORE else score_sum
+    )
+    at = 1 + _EVALUATION.size
+    if form & _HAS_METRICS:
+        starts = range(at + _COUNT.size, len(data), _METRIC.size)[: (number := _COUNT.unpack_from(data, at)[0])]
+        sums = replace(sums, metrics=tuple(MetricSums("", *_METRIC.unpack_from(data, start)) for start in starts))
+        at += _COUNT.size + number * _METRIC.size
+    if len(data) == at:
         return sums
-    (number,) = _SIZE.unpack_from(data, _EVALUATION.size)
-    cells = tuple(CLASS_COUNT.iter_unpack(data[_EVALUATION.size + _SIZE.size :]))
+    (number,) = _SIZE.unpack_from(data, at)
+    cells = tuple(CLASS_COUNT.iter_unpack(data[at + _SIZE.size :]))
     if len(cells) != number or not all(min(pair) >= NO_CLASS and 0 < count <= sums.count for *pair, count in cells):
         raise ValueError
     return replace(sums, class_counts=cells)

@@ -65,6 +65,7 @@ def check_replica(
     config = process.config
     redaction = process.redaction
     task = loaded.task
+    metrics = loaded.metrics
     with process.explained("loading the model", loading=True), process.reading_model():
         replica = make_replica(config, loaded.model, trainable_file, task.objective, loaded.make_memory)
         batches = make_batches(config, task, replica.model, config.device)
@@ -84,7 +85,11 @@ def check_replica(
     weights = count_weights(replica.model)
     also_trained = task.count_also_trained()
     of_run = [*config.recipe_rules.warnings(config), *facts.warnings, *redaction.caveats()]
-    of_data = redaction.data_warnings([*task.warnings, *reasons])
+    of_data = redaction.data_warnings([*task.warnings, *(metrics.warnings if metrics else ()), *reasons])
+    eval_digest = facts.eval_digest
+    if metrics:
+        eval_digest = hashlib.sha256(f"{eval_digest} {metrics.identity}".encode()).hexdigest()[:16]
+    eval_tokens = task.eval_tokens + (metrics.tokens if metrics else 0)
     reply = HandshakeReply(
         identity=identity,
         header=ledger_header(config, identity, task, trainable_file, prepared | facts.header),
@@ -95,7 +100,7 @@ def check_replica(
         warnings=(*of_run, *of_data),
         host=os.uname().nodename,
         pids=(os.getpid(),),
-        eval_digest=facts.eval_digest,
+        eval_digest=eval_digest,
         rows=facts.rows,
         base_checksum=checksum,
         is_quantized=bool(quantized_layers(replica.model)),
@@ -104,7 +109,7 @@ def check_replica(
         platform=_platform(config, replica),
         runs_jointly=replica.memory.runs_jointly,
         also_trained=also_trained,
-        eval_tokens=task.eval_tokens if has_interim_evaluations(config) else 0,
+        eval_tokens=eval_tokens if has_interim_evaluations(config) else 0,
     )
     return CheckedReplica(loaded, worker, batches, reply)
 

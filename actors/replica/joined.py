@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import psutil
 
@@ -65,6 +65,8 @@ class JoinedReplica:
         self._redaction = process.redaction
         self._model = checked.loaded.model
         self._batches = checked.batches
+        self._metrics = checked.loaded.metrics
+        self._header = header
         with process.redaction.errors(), process.starting(self._model, "running the self-check"):
             self.replica.adopt_self_check(header)
         check_optimizer(header, self.replica, process.who)
@@ -187,6 +189,15 @@ class JoinedReplica:
         return sizes
 
     def run_items(self, items: list[Item], apply_seconds: float, extent: Extent | None) -> list[Payload]:
+        """Run items of one kind and step. An evaluation also gets the scores of `task.metrics`."""
+        payloads = self._sweep(items, apply_seconds, extent)
+        if items[0].kind is not Kind.EVAL or self._metrics is None:
+            return payloads
+        batches = [self._redaction.batches_of(item.part, self.task.eval_batches) for item in items]
+        scores = self._metrics.score(self.replica, self._header, self.config.device, batches)
+        return [replace(cast(Evaluation, one), metrics=sums) for one, sums in zip(payloads, scores, strict=True)]
+
+    def _sweep(self, items: list[Item], apply_seconds: float, extent: Extent | None) -> list[Payload]:
         """Run items of one kind and step, in one sweep over the weights if they can share it."""
         from actors.replica.block_progress import block_progress
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from zoray.data.base import Task
     from zoray.data.parallel import Spread
     from zoray.data.parts.with_run import RunTokens
+    from zoray.inference.metrics import Metrics
     from zoray.step.loading.check import Reference
 
 _FIRST_REPLICA = "r0"
@@ -32,6 +33,7 @@ class LoadedModel:
 
     Attributes:
         make_memory: Factory of the weight store.
+        metrics: What scores the model's answers, if the run has `task.metrics`.
         reference: The plain model's outputs, with which the loaded one is compared.
     """
 
@@ -39,6 +41,7 @@ class LoadedModel:
     model: Any
     make_memory: Any
     task: Task
+    metrics: Metrics | None
     reference: Reference
 
     def make_trainable_file(self) -> bytes:
@@ -75,6 +78,7 @@ def load_model_and_data(
 
     from zoray.data.load import check_tokens, load_task
     from zoray.data.preparation import Preparation
+    from zoray.inference.metrics import metrics_of
     from zoray.model.weights.checks import check_lengths
     from zoray.model.weights.confined import with_confined_models
     from zoray.model.weights.download import downloading
@@ -124,4 +128,7 @@ def load_model_and_data(
         check_lengths(config.model_keys, model)
         with process.redaction.errors():
             check_tokens(task, model)
-    return LoadedModel(process, model, memory, task, reference)
+            metrics = metrics_of(config, task)
+            if metrics and not data_digest:  # later, a function that fails must keep no replica from joining
+                metrics.try_functions()
+    return LoadedModel(process, model, memory, task, metrics, reference)

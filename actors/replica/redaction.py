@@ -113,6 +113,10 @@ class Redaction:
         """Run a part of an evaluation that has this number of batches. `evaluate` runs one batch."""
         return evaluate(part)
 
+    def batches_of(self, part: int, batches: int) -> Sequence[int]:
+        """Return the batches whose answers a part of an evaluation scores. `batches` is the number of all."""
+        return [part]
+
     def memory(self, sizes: dict[str, int]) -> dict[str, int]:
         """Return what may be said of the process's memory, and of the bytes that it has gathered."""
         return sizes
@@ -209,6 +213,9 @@ class _AtSite(_HiddenData):
 
     def evaluation(self, evaluate: Callable[[int], Evaluation], part: int, batches: int) -> Evaluation:
         return replace(Evaluation.total(map(evaluate, range(batches))), class_counts=None)
+
+    def batches_of(self, part: int, batches: int) -> Sequence[int]:
+        return range(batches)
 
 
 class _Private(_HiddenData):

@@ -269,7 +269,7 @@ def _train(path: Path, start: Callable[[], Trainer], schedule: Schedule) -> None
 def _evaluations(trainer: Trainer, journal: Journal, schedule: Schedule) -> Iterator[Point]:
     def point() -> Point:
         evaluation = journal.call(trainer.evaluate)
-        return Point(trainer.passes, evaluation.loss, evaluation.accuracy)
+        return Point(trainer.passes, evaluation.loss, evaluation.accuracy or 0.0)
 
     last = schedule.first._replace(passes=trainer.passes) if schedule.first else point()
     yield last

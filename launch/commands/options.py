@@ -140,12 +140,18 @@ def read_on_cluster(
 
     server = JobServer(address)
     runtime_env = environment.of_run(server, runs[0], environment.given(env or ()))
+    packages: list[str] = []
     if data is not None:
         from launch.jobs.package import upload_rows
 
         data, packages = upload_rows(server, data)
         words = [data, *words]
-        runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]} if packages else {}
+    elif command == "eval":
+        from launch.results.uploaded_metrics import upload_metrics
+
+        code, packages = upload_metrics(server, server.folder(runs[0], output_dir), words, runtime_env)
+        words = [*code, *words]
+    runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]} if packages else {}
     arguments = [command, *(server.folder(run, output_dir) for run in runs), *words]
     if result is None or "://" in str(result[1]):
         replies.fetch(server, [*arguments, *map(str, result or ())], runtime_env)

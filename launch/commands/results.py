@@ -49,13 +49,17 @@ def evaluate(
     address: Address = None,
     env: Env = None,
 ) -> None:
-    """Evaluate a run's weights on all of its held-out data. With --address, the cluster's workers do it."""
+    """Evaluate a run's weights on all of its held-out data. With --address, the cluster's workers do it.
+
+    With task.metrics=[module:function], it scores the model's answers, and those of the model before training.
+    """
     words = as_words(overrides, step=step, json=as_json)
     if read_on_cluster(address, output_dir, "eval", [run], words, env=env):
         return
     from launch.results import evaluate
+    from launch.results.uploaded_metrics import with_uploaded_code
 
-    evaluate.evaluate(run, step, as_json, output_dir, overrides or [], _load())
+    evaluate.evaluate(run, step, as_json, output_dir, with_uploaded_code(overrides or []), _load())
 
 
 def answers(

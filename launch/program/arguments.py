@@ -26,7 +26,7 @@ from zoray.user_code.functions import has_module
 
 _DATA_KEY = re.compile(r"task\.(train|eval|prompts)|sites\.[^.]+\.(train|eval)")
 _CODE_KEY = re.compile(r"objective|optimizer|loss|task\..+")
-_ORDERED_KEY = re.compile(r"task\.(reward|reward_weights|choices|engine_args)")
+_ORDERED_KEY = re.compile(r"task\.(reward|reward_weights|metrics|choices|engine_args)")
 
 _UNREADABLE = re.compile("[\x7f-\x9f\u2028\u2029\ud800-\udfff\ufeff\ufffe\uffff]")
 """Characters that JSON takes as they are, and YAML does not."""

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from launch.results.evaluate import evaluation_by_class
+from launch.results.evaluate import evaluation_by_class, metric_means
 from launch.results.held import held_step
 from launch.results.predict import predict_rows
 from launch.results.predictor import Predictor, require_model_here
@@ -40,13 +40,13 @@ class Loaded:
         """Return whether another model of this size would fit into memory."""
         return self._kept is None or self._kept[1].leaves_room
 
-    def evaluate(self, run: str, overrides: list[str], step: int | None) -> dict[str, float]:
+    def evaluate(self, run: str, overrides: list[str], step: int | None) -> dict[str, Any]:
         """Return the result of `Run.evaluate`."""
-        step, metric, result, by_class = evaluation_by_class(run, step, "runs", overrides, self._load_to_score)
+        step, metric, result, by_class, base = evaluation_by_class(run, step, "runs", overrides, self._load_to_score)
         scores = {"step": step, "loss": result.loss, metric.name: metric.value(result.loss)}
         scores |= {"standard_error": result.standard_error, "count": result.count}
         scores |= {name: by_class[name] for name in ("macro_f1", "majority_accuracy") if name in by_class}
-        return scores | {"accuracy": result.accuracy, "score": result.score}
+        return scores | {"accuracy": result.accuracy, "score": result.score} | metric_means(result, base)
 
     def predict(
         self, run: str, overrides: list[str], rows: str | list[Any], step: int | None, **options: Any
@@ -98,7 +98,7 @@ class Loaded:
         step = ledger.next_step if step is None else step
         commits = ledger.hash_before(step) if ledger.first_step <= step <= ledger.next_step else None
         keys = config.model_dump(mode="json")
-        keys["task"] |= dict.fromkeys(("train", "eval", "score_trained_rows"))
+        keys["task"] |= dict.fromkeys(("train", "eval", "score_trained_rows", "metrics"))
         weights = (ledger.genesis, step, commits, keys)
         if self._kept and self._kept[0] != weights:
             self._kept = None  # two models may not fit into memory

@@ -85,17 +85,17 @@ def usage_of(folder: RunFolder, config: RunConfig, header: Header, tokenizer: An
     """Return the card's code and text for the model of a step."""
     scores = _scores(folder, config, step)
     if not is_built_in(config.task):
-        return Usage("", f"{_OWN_TASK}\n\n{scores}")
+        return Usage("", _OWN_TASK, scores)
     with quiet():
         codes = [code_of(config.model_copy(update={"task": form}), tokenizer, header) for form in config.task.forms]
         script, *others = dict.fromkeys(code.script() for code in codes)
     settings = generation_note(config, header) if codes[0].generates else ""
-    paragraphs = [_ROWS, *_remarks(config, header, codes[0]), *filter(None, [settings]), scores]
+    paragraphs = [_ROWS, *_remarks(config, header, codes[0]), *filter(None, [settings])]
     for other in others:
         paragraphs += ["## Rows with other columns", "Load the model as above.", f"```python\n{other}\n```"]
     if codes[0].generates:
         paragraphs += server_notes(config, header, tokenizer)
-    return Usage(script, "\n\n".join(paragraphs))
+    return Usage(script, "\n\n".join(paragraphs), scores)
 
 
 def compare_with_run(config: RunConfig, header: Header, exported: Any) -> str | None:
@@ -160,10 +160,13 @@ def _scores(folder: RunFolder, config: RunConfig, step: int) -> str:
         if number in cells:
             lines.append(f"| {name} | {cells[number]} |")
     lines += overlap
+    if task.metrics:
+        named = ", ".join(f"`{name}`" for name in task.metrics)
+        lines += ["", f"The model's greedy answers were scored by {named}. Higher is better."]
     if config.loss == "dpo":
         lines += ["", "These are DPO's scores, which compare each answer's log-likelihood with that before training."]
     elif isinstance(task, GenerationTask) and ":" not in config.objective:
         lines += ["", "The accuracy is the share of exact matches, and the score is the F1 of the words."]
     elif isinstance(task, RewardTask) and task.temperature and not config.recipe_rules.backpropagates:
-        lines += ["", f"These completions were sampled at temperature {task.temperature:g}; the code above is greedy."]
+        lines += ["", f"These completions were sampled at temperature {task.temperature:g}; the code below is greedy."]
     return "\n".join(lines)

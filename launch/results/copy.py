@@ -19,6 +19,7 @@ from zoray.run.kept_inputs import copy_of
 from zoray.run.only_copy import SnapshotError, faults, secure, write_spares
 from zoray.run.retention import Shelf, snapshot_place
 from zoray.system import files as stores
+from zoray.system import strict_json
 
 _LINES_AT_ONCE = 10_000
 
@@ -101,7 +102,7 @@ def _copy_texts(source: RunFolder, target: RunFolder, ledger: Ledger) -> None:
             row.pop("head", None)
             if table == "digests" and ledger.floor_step <= row["step"] <= ledger.next_step:
                 row |= target.store.head_column(ledger, row["step"])
-            yield json.dumps(row) + "\n"
+            yield strict_json.dumps(row) + "\n"
 
     texts = {table_name(table): lines_of(table) for table in get_args(Table)}
     texts[LOG] = (line.decode(errors="replace").rstrip("\n") + "\n" for line in source.store.lines(LOG))

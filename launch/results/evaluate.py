@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -26,6 +25,7 @@ from zoray.run_file.file_forms import with_held_out_forms
 from zoray.schema import RunConfig
 from zoray.schema.tasks.reward import RewardTask
 from zoray.step.rollouts.episodes import Episode
+from zoray.system import strict_json
 
 _IN_JSON = ("loss", "standard_error", "count", "correct", "score")
 
@@ -35,13 +35,18 @@ def evaluate(
 ) -> None:
     """Print the mean loss over all held-out examples, its standard error, and a classification's scores by class.
 
+    With `task.metrics`, also print their scores, beside those of the model before training.
+
     Raises:
         ConfigError: The run has no held-out data.
     """
-    step, metric, result, by_class = evaluation_by_class(run, step, output_dir, overrides, load)
+    step, metric, result, by_class, base = evaluation_by_class(run, step, output_dir, overrides, load)
     if as_json:
-        print(json.dumps({"step": step} | {name: getattr(result, name) for name in _IN_JSON} | by_class))
+        figures = {name: getattr(result, name) for name in _IN_JSON}
+        print(strict_json.dumps({"step": step} | figures | metric_means(result, base) | by_class))
     else:
+        if base:
+            plain_console().print(f"before training: held-out {base.text(metric)}, on {base.count} examples")
         plain_console().print(f"step {step}: held-out {result.text(metric)}, on {result.count} examples")
         report = {"step": step} | by_class
         for line in class_summary(report) + class_details(report):
@@ -55,13 +60,22 @@ def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[
 
 def evaluation_by_class(
     run: str, step: int | None, output_dir: str, overrides: Sequence[str], load: Load = Predictor
-) -> tuple[int, Metric, Evaluation, dict[str, Any]]:
-    """Return what `evaluation` does, and the fields of `ClassReporter.report`."""
+) -> tuple[int, Metric, Evaluation, dict[str, Any], Evaluation | None]:
+    """Return the step, the run's metric, the result, its report by class, and with `task.metrics` that of step 0."""
     with _opened(run, output_dir, overrides, step) as (folder, config, ledger, step):
+        if config.task.metrics:
+            config.task.try_functions()  # before a model is loaded
+        base = load(folder, config, ledger, 0).evaluate().evaluation if config.task.metrics and step else None
         result, warnings = load(folder, config, ledger, step).evaluate()
-    _warn(warnings)
+    _warn([*warnings, *result.lost_metrics])
+    _warn([f"before training, {text}" for text in (base.lost_metrics if base else ())])
     by_class = ClassReporter.of(config, ledger.header).report(result.class_counts)
-    return step, config.task.metric, result, by_class
+    return step, config.task.metric, result, by_class, base
+
+
+def metric_means(result: Evaluation, base: Evaluation | None) -> dict[str, float | None]:
+    """Return the scores of `task.metrics` as `metrics/NAME`, and those before training as `base/metrics/NAME`."""
+    return result.metric_means | {f"base/{name}": mean for name, mean in (base.metric_means if base else {}).items()}
 
 
 def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = (), load: Load = Predictor) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -179,7 +178,7 @@ def _evaluation_row(row: dict[str, Any]) -> dict[str, Any]:
     loss = row["loss"]
     squares = count * loss**2 + row["standard_error"] ** 2 * count * (count - 1)
     sums = Evaluation(count * loss, squares, count, row["correct"], count * row.get("score", 0.0), ())
-    return {**row, "accuracy": sums.accuracy, "score": sums.score, **asdict(sums)}
+    return row | sums.columns()
 
 
 def _carry_snapshot(old: OldRun, config: RunConfig, task: Task, folder: RunFolder, why: str, lost: list[str]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
@@ -11,6 +12,7 @@ import torch
 from rich.console import Console
 from rich.progress import track
 
+from actors.replica.redaction import redacted_unless_terminal
 from launch.policy import policy_of
 from launch.results.card import completed_header
 from launch.results.stored import open_task, place_of, restore
@@ -23,11 +25,13 @@ from zoray.inference import forms
 from zoray.inference.engine import Engine, Prediction
 from zoray.inference.forms import Form
 from zoray.inference.held_out import HeldOut
+from zoray.inference.metrics import metrics_of
 from zoray.ledger.evaluation import Evaluation
 from zoray.ledger.log import Ledger
 from zoray.model.forward.loss import evaluate_in_parts
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
+from zoray.run_file.file_forms import with_held_out_forms
 from zoray.schema import RunConfig
 from zoray.step.batches import Batches
 from zoray.step.loading.load import make_batches
@@ -131,12 +135,16 @@ class Predictor:
             ConfigError: The run has no held-out data.
         """
         config = self.config
-        task, batches, held_out = self._held_out(config.model_copy(update={"max_eval_samples": None}))
+        whole = config.model_copy(update={"max_eval_samples": None})
+        task, batches, held_out = self._held_out(whole)
         task.count_also_trained()
         if not task.eval_batches:
             advice = f"add {policy_of(config).data_section()}.eval=PATH to the command"
             where = f"{self._folder.address}/config.yaml, task.eval"
             raise ConfigError("The run has no held-out data.", where=where, advice=advice)
+        with redacted_unless_terminal(config):
+            if metrics := metrics_of(with_held_out_forms(whole), task):
+                metrics.try_functions()
         numbers = track(
             range(part, task.eval_batches, parts), "evaluating", console=Console(stderr=True), transient=True
         )
@@ -144,13 +152,17 @@ class Predictor:
         torch.set_num_threads(threads if config.gpus_per_replica else config.threads_per_replica)
         try:
             total = Evaluation.total(evaluate_in_parts(batches.of_evaluation(n), held_out.losses) for n in numbers)
+            if metrics:
+                own = [range(part, task.eval_batches, parts)]
+                (sums,) = metrics.score(self._replica, self._ledger.header, batches.device, own)
+                total = replace(total, metrics=sums)
         finally:
             torch.set_num_threads(threads)
         report = task.objective.report()
         unscored = [
             f"a completion has no {config.task.metric.name}: {why}" for why in (report.reasons if report else ())
         ]
-        return Scores(total, [*task.warnings, *unscored])
+        return Scores(total, [*task.warnings, *(metrics.warnings if metrics else ()), *unscored])
 
     def rewarded(self) -> tuple[list[Rewarded], list[str]]:
         """Return one held-out batch of a run on rewards, as an evaluation has it; and the warnings of its data."""

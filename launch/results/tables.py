@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ import pyarrow.parquet
 from zoray.data.source import Cells
 from zoray.data.tokens import sized_chunks
 from zoray.errors import DataError
+from zoray.system import strict_json
 
 Chunk = list[Cells] | Any
 """Some rows: a list, or for Parquet a record batch of Arrow."""
@@ -196,9 +196,7 @@ def _text(cell: Any) -> str | None:
 
 def _json(value: Any) -> str:
     """Return JSON with null in place of NaN and the infinities. pydantic's would refuse an unpaired surrogate."""
-    with suppress(ValueError):
-        return json.dumps(value, default=str, ensure_ascii=False, allow_nan=False)
-    return json.dumps(json.loads(json.dumps(value, default=str), parse_constant=lambda _: None), ensure_ascii=False)
+    return strict_json.dumps(value, default=str, ensure_ascii=False)
 
 
 WRITERS: dict[str, Callable[[Path, Columns, Iterable[Extended]], int]] = {

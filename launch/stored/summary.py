@@ -18,6 +18,7 @@ from actors.metrics.overview import overview
 from actors.metrics.status import Progress, RunStatus, after_row
 from launch.stored.code import Outline, outline, stored_keys
 from zoray.errors import ResourceError, RunError, ZorayError
+from zoray.ledger.evaluation import metrics_in
 from zoray.ledger.store.base import LOG
 from zoray.masking import mask_environment
 from zoray.run.folder import RunFolder, StorageError
@@ -123,6 +124,7 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
         "max_steps": status.progress.max_steps or None,
         **{name: getattr(status.progress, name) for name in _LISTED},
         **{f"held_out_{name}": evaluation.get(name) for name in ("step", "loss", "accuracy")},
+        "held_out_metrics": {sums.name: sums.mean for sums in metrics_in(evaluation)},
         "adapter_only": bool(status.progress.max_steps) and (known or outline(folder)).adapter_only,
         **stored_overview(folder, status),
     }

@@ -18,7 +18,7 @@ from launch.terminal.class_lines import class_summary
 from launch.terminal.console import plain_console
 from zoray.data.held_out import overlap_sentence
 from zoray.errors import NumericsError, shorten
-from zoray.ledger.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray.ledger.evaluation import LOSS, Evaluation, Metric, MetricSums, comparable_rows
 from zoray.ledger.floor import Floor
 from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import RunFolder, table_name
@@ -45,11 +45,12 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
         before = f"{metric.value(first.loss):.4f} {earlier}"
         lines = [f"held-out {metric.text(last.loss)} {when}, {before}: {_change(first, last, metric)}"]
         for name, form in (("accuracy", ".1%"), ("score", ".4f")):
-            new_score = getattr(last, name)
-            old_score = getattr(first, name)
+            new_score = getattr(last, name) or 0.0
+            old_score = getattr(first, name) or 0.0
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
                 lines.insert(0, f"{text}, on {last.count} examples")
+        lines[:0] = [_of_metric(*pair, when, earlier) for pair in zip(first.metrics, last.metrics, strict=False)]
     if probe_rows:
         lines.append(_beside_probe(probe_rows, first, last))
     if count := rows[-1].get("also_trained"):
@@ -59,8 +60,11 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
         lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
     best = better_than_last(folder, step)
     if best is not None:
-        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
-    elif len(evaluations) > 2 and last.loss <= first.loss:
+        scores = [*(sums.text for sums in evaluations[best].metrics[:1]), metric.text(evaluations[best].loss)]
+        lines.append(f"the best evaluated step is {best}, with held-out {' and '.join(scores)}")
+    elif last.metrics and last.metrics[0].mean is None:
+        lines.append(f"without its score {last.metrics[0].name}, the last step is taken for the best one")
+    elif len(evaluations) > 2 and (last.metrics or last.loss <= first.loss):
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     lines += _setback(folder, metric, comparable_rows(rows)[0], rows[-1])
     if class_warnings(rows[-1]):
@@ -72,12 +76,21 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     return lines
 
 
+def _of_metric(first: MetricSums, last: MetricSums, when: str, earlier: str) -> str:
+    """Say what a function of `task.metrics` has given the answers after training, and before."""
+    before = "unknown" if first.mean is None else f"{first.mean:.4f}"
+    if last.mean is None:
+        return f"held-out {last.text} {when}, {before} {earlier}: the run's log says why"
+    error = f" ± {last.standard_error:.4f}" if last.count > 1 else ""
+    return f"held-out {last.text}{error} {when}, {before} {earlier}, on {last.count} answers"
+
+
 def _beside_probe(rows: int, first: Evaluation, last: Evaluation) -> str:
     """Say what the linear probe of a new head had, which no step has learned, and what the steps have added."""
-    text = f"step 0 is a linear probe on {rows:,} training rows: it had accuracy {first.accuracy:.1%}"
+    text = f"step 0 is a linear probe on {rows:,} training rows: it had accuracy {first.accuracy or 0.0:.1%}"
     if first is last:
         return text
-    points = 100 * (last.accuracy - first.accuracy)
+    points = 100 * ((last.accuracy or 0.0) - (first.accuracy or 0.0))
     return f"{text}, and training added {points:+.1f} points, and {last.loss - first.loss:+.4f} to the loss"
 
 
@@ -115,7 +128,12 @@ def _setback(folder: RunFolder, metric: Metric, first_row: dict[str, Any], last_
     first = evaluation_of(first_row)
     last = evaluation_of(last_row)
     began = f"it was after {in_steps(first_row['step'])}" if first_row["step"] else "it began"
-    if _weights_classes(first_row) and _weights_classes(last_row):
+    before, after = (next((sums.mean for sums in one.metrics), None) for one in (first, last))
+    if before is not None and after is not None and before != after and math.isfinite(last.loss):
+        is_worse = after < before
+        may_be_chance = before - after < 2 * math.hypot(first.metrics[0].standard_error, last.metrics[0].standard_error)
+        verdict = f"{last.metrics[0].name}, the run ends {'no better' if may_be_chance else 'worse'}"
+    elif _weights_classes(first_row) and _weights_classes(last_row):
         is_worse = last_row["macro_f1"] < first_row["macro_f1"]
         verdict = "macro F1, the run ends worse"
     else:

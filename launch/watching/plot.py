@@ -163,9 +163,9 @@ def _draw_evaluations(axis: Any, rows: list[Row], metric: str) -> None:
     low = [row["loss"] - row["standard_error"] for row in rows]
     high = [row["loss"] + row["standard_error"] for row in rows]
     axis.fill_between(x, low, high, color="#54a24b", alpha=0.25, linewidth=0)
-    if any(row["correct"] for row in rows):
+    if any(row.get("correct") for row in rows):
         twin = axis.twinx()
-        share = [100 * row["correct"] / row["count"] for row in rows]
+        share = [100 * row.get("correct", math.nan) / row["count"] for row in rows]
         twin.plot(x, share, color="#f58518", linestyle="--", marker="s", markersize=3)
         twin.set_ylabel("accuracy, % (dashed)", color="#f58518")
         twin.tick_params(axis="y", colors="#f58518")

@@ -32,6 +32,7 @@ from launch.terminal.view import show_starting, show_status
 from launch.watching.client import RunClient
 from launch.watching.comparison import differences, flat_keys
 from zoray.errors import RunError
+from zoray.ledger.evaluation import metrics_in
 from zoray.ledger.floor import FOLDER
 from zoray.ledger.store.salvage import open_salvaged
 from zoray.run.folder import RunFolder
@@ -95,6 +96,7 @@ def _scores(folder: RunFolder, progress: Progress) -> dict[str, str]:
         scores["evaluated at step"] = str(row["step"])
         error = f" ± {row['standard_error']:.4f}" if row.get("standard_error") else ""
         scores[f"held-out {progress.metric.name}"] = f"{progress.metric.value(row['loss']):.4f}{error}"
+    scores |= {f"answers: {one.name}": f"{one.mean:.4f}" for one in metrics_in(row) if one.mean is not None}
     forms = {"accuracy": ("accuracy", ".1%"), "macro_f1": ("macro F1", ".3f"), "score": ("score", ".4f")}
     return scores | {f"held-out {name}": f"{row[key]:{form}}" for key, (name, form) in forms.items() if row.get(key)}
 

@@ -210,6 +210,12 @@ class Task(ABC, Generic[_Section]):
         """Return how many of the evaluated examples are trained on too: none without `task.score_trained_rows`."""
         return int(self._is_trained[self._eval_ids].sum())
 
+    def left_out_examples(self) -> list[tuple[int, ...]]:
+        """Return the tokens of the held-out examples that are not evaluated, because they are trained on."""
+        if self._held_out is None or not self._left_out:
+            return []
+        return [tuple(row.tolist()) for row in self._held_out.lists("tokens", np.flatnonzero(self._is_trained))]
+
     @cached_property
     def units(self) -> list[npt.NDArray[np.int64]]:
         """Return the indices of the training examples of each `privacy.unit`."""

@@ -36,7 +36,7 @@ def attributes_of(instance: object) -> dict[str, str]:
 
 def of_section(task: TaskSection) -> dict[str, object]:
     """Return all keys of a task but its paths, and those that change no example."""
-    unused = {"class_weight", "predict_whole_rows", *["eval_share"] * (task.eval_share is None)}
+    unused = {"class_weight", "metrics", "predict_whole_rows", *["eval_share"] * (task.eval_share is None)}
     return task.model_dump(exclude={*_PLACES, *unused})
 
 

@@ -57,16 +57,19 @@ def is_bookkeeping(name: str, cell: Any) -> bool:
 
 
 def taken_by_code(task: TaskSection) -> list[str] | None:
-    """Return the arguments of a task's rewards, judge and `reset`, or None if they may take any column."""
-    if not isinstance(task, RewardTask):
-        return None if task.reads_all_columns else []
+    """Return the arguments of a task's rewards, judge, `reset` and metrics, or None if they may take any column."""
+    code = [*task.metrics]
+    if isinstance(task, RewardTask):
+        # Not `reward_names`: the short name of a model may look like a function, and no guest has accepted that.
+        code += [*listed(task.reward), *listed(task.environment), *listed(task.judge)]
+    elif task.reads_all_columns:
+        return None
     names: set[str] = set()
-    # Not `reward_names`: the short name of a model may look like a function, and no guest has accepted that.
-    for name in (*listed(task.reward), *listed(task.environment), *listed(task.judge)):
+    for name in code:
         if is_model(name):
             continue
         try:
-            if name == task.environment:
+            if isinstance(task, RewardTask) and name == task.environment:
                 environment: Any = task.toolbox.environment_class()
                 function = environment.reset
             else:

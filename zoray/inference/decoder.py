@@ -25,7 +25,8 @@ class Decoder:
         self._padded = PaddedDecoder(network, padding, settings)
         self._packed = None
         self._steps = 0
-        if not needs_transformers and network.packed_length:
+        # A shard of a pipeline may have no block, and then no keys by which to lay out its cache.
+        if not (needs_transformers or network.processes.runs_jointly) and network.packed_length:
             with network.running():
                 self._packed = PackedDecoder(network)
 
@@ -33,6 +34,10 @@ class Decoder:
     def generations(self) -> list[Generation]:
         """Return those that have not ended."""
         return [*(self._packed.generations if self._packed else ()), *self._padded.generations]
+
+    def packs(self, length: int) -> bool:
+        """Return whether rows of up to this many tokens are generated without transformers' loop."""
+        return self._packed is not None and length <= self._network.packed_length
 
     def add(self, generation: Generation) -> None:
         """Let a generation wait for its turn."""

@@ -16,7 +16,7 @@ from zoray.errors import DataError, reason
 from zoray.inference.decoder import Decoder
 from zoray.inference.forms import Form
 from zoray.inference.generation import CONTEXT_TOKENS, Detokenizer, Generation, Sampling
-from zoray.inference.network import Network
+from zoray.inference.network import Network, Placement
 from zoray.inference.questions import Question, Questions, checked_row
 from zoray.inference.scoring import Scorer
 from zoray.ledger.header import Header
@@ -74,16 +74,19 @@ class Engine:
     """Predicts with a run's model. One thread at a time may use it.
 
     Args:
-        model: A replica's model, whole and in eval mode. After its weights have changed, call `forget`.
+        model: A replica's model, in eval mode. After its weights have changed, call `forget`.
         header: The ledger's header, with the `prompt` of label words also if the run has not recorded it.
+        placement: Where the weights of a training replica are. Default: whole, in this process.
 
     Attributes:
         classes: The labels of a classification, as the training data spell them.
     """
 
-    def __init__(self, model: nn.Module, tokenizer: Any, config: RunConfig, header: Header) -> None:
+    def __init__(
+        self, model: nn.Module, tokenizer: Any, config: RunConfig, header: Header, placement: Placement | None = None
+    ) -> None:
         (sample,) = token_ids(tokenizer, [_SAMPLE], special=True)
-        self.network = Network(model, context_length(config), sample[:8] or [0])
+        self.network = Network(model, context_length(config), sample[:8] or [0], placement)
         self.tokenizer = tokenizer
         self.classes = class_names(config, header)
         self._config = config
@@ -117,7 +120,7 @@ class Engine:
 
     def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
         """Return the greedy completion of each prompt, given as its tokens and the most new ones."""
-        generations = [self._greedy(tokens, most) for tokens, most in prompts]
+        generations = [self.greedy(tokens, most) for tokens, most in prompts]
         return [self._completion(form, generation, "the prompt") for generation in self.generate(generations)]
 
     def generation(
@@ -221,7 +224,8 @@ class Engine:
         label = self.classes[number] if self.classes else number
         return Prediction(label, _rounded(probabilities[number]), (number,), probabilities, question.is_cut)
 
-    def _greedy(self, prompt: list[int], most: int | None) -> Generation:
+    def greedy(self, prompt: list[int], most: int | None) -> Generation:
+        """Return a greedy generation of at most `most` tokens that has not begun. It ends as the run's do."""
         room = max(0, self.room_after(prompt))
         return self.generation(prompt, min(most or room, room), self._stops, Sampling(), continues=False)
 
@@ -229,7 +233,7 @@ class Engine:
         self, form: Form, questions: Sequence[Question | DataError], places: Sequence[str], most: int | None
     ) -> Iterator[Prediction | DataError]:
         asked = [question for question in questions if isinstance(question, Question)]
-        generations = self.generate([self._greedy(list(question.readings[0].tokens), most) for question in asked])
+        generations = self.generate([self.greedy(list(question.readings[0].tokens), most) for question in asked])
         for question, place in zip(questions, places, strict=True):
             if isinstance(question, DataError):
                 yield question

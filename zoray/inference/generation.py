@@ -165,11 +165,15 @@ class Generation:
             self.listener(text, ending)
 
 
-def advance(generations: Sequence[Generation], logits: torch.Tensor) -> list[int]:
-    """Give each generation that goes on its next token, from its row of the logits. Return a token for each row."""
-    largest, likeliest = logits.max(1)
-    tokens: list[int] = likeliest.tolist()
-    for row, (generation, value) in enumerate(zip(generations, largest.tolist(), strict=True)):
+def advance(generations: Sequence[Generation], logits: torch.Tensor, agreed: Callable[[Any], Any]) -> list[int]:
+    """Give each generation that goes on its next token, from its row of the logits. Return a token for each row.
+
+    Args:
+        agreed: `Network.agreed`, which gives all shards the same likeliest tokens.
+    """
+    tokens: list[int]
+    largest, tokens = agreed([values.tolist() for values in logits.max(1)])
+    for row, (generation, value) in enumerate(zip(generations, largest, strict=True)):
         if not math.isfinite(value):
             generation.end("error", FloatingPointError("its outputs are not finite"))
         elif generation.ending is None:

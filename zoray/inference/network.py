@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -15,18 +15,36 @@ from zoray.model.forward.adapters import is_lora_linear, lora_forwards
 from zoray.model.forward.linear import copied_forward, linear_forwards
 from zoray.model.forward.modules import is_linear, linear_weight, replaced_forwards
 from zoray.model.weights.checks import max_positions
+from zoray.shards.sweeps import Sweeps
+from zoray.spsa.directions import shape_of
 from zoray.step.rollouts.row_cache import follows_trees
 from zoray.step.trainables.linear_probe import LinearProbe
 from zoray.system.devices import merges
+
+_T = TypeVar("_T")
+
+
+class Placement(NamedTuple):
+    """Where the weights of a training replica are.
+
+    Attributes:
+        is_whole: Whether all are on the device. If not, each forward fetches them, and no copies are merged.
+        processes: The processes that run each forward together.
+    """
+
+    device: torch.device
+    is_whole: bool
+    processes: Sweeps
 
 
 class Network:
     """Runs a model without gradients. It keeps merged copies of adapted weights, and changes none of the model's.
 
     Args:
-        model: A replica's model, whole and in eval mode.
+        model: A replica's model, in eval mode.
         context: The most tokens that its files allow.
         sample: Tokens of any text, with which the model's ways of attending are tried.
+        placement: Where its weights are. Default: whole, in this process.
 
     Attributes:
         model: The model that reads tokens.
@@ -34,13 +52,13 @@ class Network:
         context: The most tokens that it reads.
     """
 
-    def __init__(self, model: nn.Module, context: int, sample: list[int]) -> None:
+    def __init__(self, model: nn.Module, context: int, sample: list[int], placement: Placement | None = None) -> None:
         self.probe = model if isinstance(model, LinearProbe) else None
         inner: Any = self.probe.model if self.probe else model
         self.model = inner
-        self.device: torch.device = self.model.device
+        self.device, self._is_whole, self.processes = placement or Placement(self.model.device, True, Sweeps())
         self.context = min(context, max_positions(self.model) or context)
-        self.vocabulary: int = self.model.get_input_embeddings().weight.shape[0]
+        self.vocabulary: int = shape_of(self.model.get_input_embeddings().weight)[0]
         self.is_seq2seq = bool(self.model.config.is_encoder_decoder)
         self.sample = [token % self.vocabulary for token in sample]
         self._forwards: dict[nn.Module, Callable[..., Any]] | None = None
@@ -49,10 +67,14 @@ class Network:
     def running(self) -> Iterator[None]:
         """Let the model compute the fast way during the block. Only one thread may be in it."""
         with torch.no_grad():
-            if self._forwards is None:
+            if self._forwards is None and self._is_whole:
                 self._forwards = linear_forwards(self.model) | lora_forwards(self.model) | _merged(self.model)
-            with replaced_forwards(self._forwards):
+            with replaced_forwards(self._forwards or {}):
                 yield
+
+    def agreed(self, value: _T) -> _T:
+        """Return one value for all processes, so that they go on alike. Only one of a pipeline's has the logits."""
+        return self.processes.from_head(value) if self.processes.runs_jointly else self.processes.from_all(value)[0]
 
     def forget(self) -> None:
         """Drop the merged copies, after the model's weights have changed."""

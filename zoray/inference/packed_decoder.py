@@ -107,7 +107,8 @@ class PackedDecoder:
         self._most_rows = _CPU_ROWS if on_cpu else _GPU_ROWS
         self._prompt_tokens = _CPU_PROMPT_TOKENS if on_cpu else _GPU_PROMPT_TOKENS
         self._patterns = self._keys_of_a_token()
-        self._most_room = _MEMORY_SHARE * free_bytes(network.device) / sum(one.nbytes for one in self._patterns)
+        room = _MEMORY_SHARE * free_bytes(network.device) / max(1, sum(one.nbytes for one in self._patterns))
+        self._most_room = min(network.processes.from_all(room))
         self.waiting = deque[Generation]()
         self._rows: list[_Row] = []
         self._pools: dict[int, _Pool] = {}
@@ -234,7 +235,7 @@ class PackedDecoder:
         for row, size in read.items():
             row.read += size
         if last_tokens:
-            advance([row.generation for row in last_tokens], outputs.logits[0])
+            advance([row.generation for row in last_tokens], outputs.logits[0], self._network.agreed)
 
     def _pieces(self) -> dict[_Row, int]:
         """Return how many tokens of each prompt are read now. Short ones come first, so a long one holds up none."""

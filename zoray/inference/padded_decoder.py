@@ -65,7 +65,7 @@ class PaddedDecoder:
         generated = 0
 
         def choose(_: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
-            return _leaving(logits, advance(batch, logits))
+            return _leaving(logits, advance(batch, logits, self._network.agreed))
 
         def has_ended(tokens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
             nonlocal generated
@@ -120,7 +120,7 @@ class PaddedDecoder:
 
         for rows in ([sample], [sample, sample * 2]):
             self._generate(rows, max_new_tokens=2, eos_token_id=None, logits_processor=[note])
-        return differ_by_rounding(logits[-1], logits[1], self._network.model.dtype)
+        return self._network.agreed(differ_by_rounding(logits[-1], logits[1], self._network.model.dtype))
 
     def _generate(self, rows: Sequence[Sequence[int]], **settings: Any) -> None:
         device = self._network.device

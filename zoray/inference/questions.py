@@ -120,6 +120,13 @@ class Questions:
             ]
         return [Question(list(self._readings(one)), bool(one["cut"][0])) for one in self._encoder.candidates(rows)]
 
+    def prompt(self, cells: Cells, place: str) -> str | list[dict[str, Any]]:
+        """Return the prompt of a completion as a reward function gets it: a text, or messages."""
+        prompt = self._prompt(cells, place)
+        if isinstance(prompt, str):
+            return prompt
+        return prompt_chat(prompt, self._prompter.encoder.other_cells(cells), place).messages
+
     @cached_property
     def _encoder(self) -> Any:
         """Return the encoder of training, with the length of predictions. It reads no training data."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import re
 import secrets
@@ -44,6 +45,7 @@ from zoray.ledger.store.salvage import open_salvaged
 from zoray.masking import mask_values, unmistakable_secrets
 from zoray.run.upgrade import todays_config, todays_header
 from zoray.run_file.uploads import with_texts
+from zoray.system import strict_json
 from zoray.system.files import absolute, is_uri, resolved
 
 if TYPE_CHECKING:
@@ -69,6 +71,9 @@ Table = Literal["steps", "evaluations", "digests", "scaling", "events", "checks"
 
 _COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",)}
 """The columns without which a row is damaged, in the tables that choose a step or a snapshot."""
+
+_OF_EVALUATION = {"loss", "standard_error", "loss_sum", "square_sum", "part_losses", "metric_sums"}
+"""The columns of an evaluation with numbers that may not be finite."""
 
 
 class RunFolder:
@@ -348,8 +353,8 @@ class RunFolder:
             return {}
 
     def append(self, table: Table, row: Mapping[str, Any]) -> None:
-        """Add a row, which has a `step`, to a table of metrics."""
-        self.store.append(table_name(table), json.dumps(_masked(row)) + "\n")
+        """Add a row, which has a `step`, to a table of metrics. A number that is not finite is stored as null."""
+        self.store.append(table_name(table), strict_json.dumps(_masked(row)) + "\n")
 
     def rows(self, table: Table) -> Iterator[dict[str, Any]]:
         """Yield the rows of a table by step; of several rows of a step, the last.
@@ -376,7 +381,7 @@ class RunFolder:
         whole_lines = islice(self.lines(table, start), 1 if start else 0, None)
         for line in whole_lines:
             with suppress(ValueError):  # a crash cut the line short
-                row = json.loads(line)
+                row = read_row(table, line)
                 if isinstance(row, dict) and all(column in row for column in _COLUMNS.get(table, ())):
                     yield row
 
@@ -399,7 +404,7 @@ class RunFolder:
             left -= len(line)
             if number % stride == 0 or left < _TAIL:
                 with suppress(ValueError):
-                    yield json.loads(line)
+                    yield read_row(table, line)
 
 
 def new_name(config: RunConfig, stem: str) -> str:
@@ -413,6 +418,28 @@ def new_name(config: RunConfig, stem: str) -> str:
 def table_name(table: Table) -> str:
     """Return the name of a table's text in a store."""
     return f"metrics/{table}.jsonl"
+
+
+def read_row(table: Table, line: bytes) -> Any:
+    """Parse a line of a table, or raise a `ValueError`. A figure that is stored as null is NaN again."""
+    row = json.loads(line)
+    if b"null" not in line or not isinstance(row, dict):
+        return row
+    return _with_nan(row) if table == "steps" else _evaluation_with_nan(row) if table == "evaluations" else row
+
+
+def _evaluation_with_nan(row: dict[str, Any]) -> dict[str, Any]:
+    """Leave the nulls that stand for a score that is not known."""
+    row |= _with_nan({name: row[name] for name in row.keys() & _OF_EVALUATION})
+    if isinstance(sites := row.get("sites"), dict):
+        row["sites"] = {name: _evaluation_with_nan(site) for name, site in sites.items()}
+    return row
+
+
+def _with_nan(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _with_nan(inner) for name, inner in value.items()}
+    return list(map(_with_nan, value)) if isinstance(value, list) else math.nan if value is None else value
 
 
 def _masked(record: Mapping[str, Any]) -> Mapping[str, Any]:

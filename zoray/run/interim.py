@@ -14,8 +14,12 @@ _SHARE = 0.1
 
 
 def has_interim_evaluations(config: RunConfig) -> bool:
-    """Return whether a run may have them. Users' code and judges may cost money, and hidden data tell no lengths."""
-    calls_code = any(name != config.optimizer for name in config.functions)
+    """Return whether a run may have them. Rewards and judges may cost money, and hidden data tell no lengths.
+
+    The functions of `task.metrics` are no obstacle: they are there to find the best step.
+    """
+    calls_code = any(name not in (config.optimizer, *config.task.metrics) for name in config.functions)
+    calls_code |= bool(set(config.task.metrics) & set(config.reward_names))
     return config.eval_steps is None and not (calls_code or config.hides_data)
 
 

@@ -25,7 +25,7 @@ _CARD = """---
 
 # {title}, fine-tuned with Zoray
 
-```python
+{scores}```python
 {code}
 ```
 
@@ -85,10 +85,11 @@ _READERS = {
 
 
 class Usage(NamedTuple):
-    """The code that follows the loading of the model in a card, and the Markdown that follows the code."""
+    """The code that follows the loading of the model in a card, and the Markdown after and before the code."""
 
     code: str = ""
     text: str = ""
+    scores: str = ""
 
 
 def quantization_code(config: ModelKeys) -> str | None:
@@ -206,5 +207,6 @@ def _write(
     code = code.replace("`", r"\x60")  # only literals have backticks, which could end the code block
     code = f"{code}\n\n{usage.code}".rstrip()
     remarks = "".join("Note: " + re.sub(r"([\\`*<\[])", r"\\\1", note) + ".\n\n" for note in notes)
-    card = _CARD.format(metadata="\n".join(metadata), title=title, code=code, text=remarks + usage.text)
+    scores = usage.scores and f"{usage.scores}\n\n## Usage\n\n"
+    card = _CARD.format(metadata="\n".join(metadata), title=title, scores=scores, code=code, text=remarks + usage.text)
     (folder / "README.md").write_text(card, encoding="utf-8")

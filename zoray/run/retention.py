@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from zoray.ledger.evaluation import comparable_rows
+from zoray.ledger.evaluation import comparable_rows, metrics_in
 from zoray.ledger.floor import Floor
 from zoray.run.folder import RunFolder
 from zoray.run.keeping import Stock, data_of, unneeded_steps
@@ -120,8 +120,17 @@ def has_room(folder: str, size: int) -> bool:
 
 
 def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
-    """Return the losses of the evaluations on the same data as the last. As in TRL, the base model's is left out."""
-    return _comparable_losses(folder.rows("evaluations"), end)
+    """Return what the best step has least of, for the evaluations on the same data as the last.
+
+    As in TRL, the base model's is left out. If the last one has lost the score that ranks them, it ties with the best,
+    and so wins: a function that has broken in mid-run must not discard the steps since.
+    """
+    rows = [row for row in folder.rows("evaluations") if _may_be_best(row)]
+    losses = _comparable_losses(rows, end)
+    last: dict[str, Any] = next((row for row in reversed(rows) if row["step"] in losses), {})
+    if any(first.mean is None for first in metrics_in(last)[:1]) and math.isfinite(last["loss_sum"]):
+        losses[last["step"]] = min(filter(math.isfinite, losses.values()), default=0.0)
+    return losses
 
 
 def left_out_steps(folder: RunFolder, end: int) -> list[int]:
@@ -192,8 +201,13 @@ def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[
 
 
 def _ranked_loss(row: dict[str, Any]) -> float:
-    """Return what the best step has least of. Class weights raise the unweighted loss on purpose, for macro F1."""
+    """Return what the best step has least of: the negative first score of `task.metrics`, or else the loss.
+
+    Class weights raise the unweighted loss on purpose, so with them it is 1 - macro F1.
+    """
     loss: float = row["loss_sum"] / row["count"] if row["count"] else math.nan
+    if (metrics := metrics_in(row)) and math.isfinite(loss):
+        return math.nan if metrics[0].mean is None else -metrics[0].mean
     return 1 - row["macro_f1"] if row.get("class_weight") == "set" and math.isfinite(loss) else loss
 
 

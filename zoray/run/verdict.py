@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from zoray.ledger.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray.ledger.evaluation import LOSS, Evaluation, Metric, comparable_rows, metrics_in
 from zoray.run.folder import RunFolder
 from zoray.run.keeping import best_of
 from zoray.run.retention import eval_losses
@@ -106,7 +106,7 @@ def _evaluations(folder: RunFolder, end: int) -> dict[int, Row]:
 
 def _evaluation(row: Row) -> Evaluation:
     parts = tuple(row.get("part_losses", ()))
-    return Evaluation(row["loss_sum"], row.get("square_sum", math.nan), row["count"], 0, part_losses=parts)
+    return Evaluation(row["loss_sum"], row.get("square_sum", math.nan), row["count"], part_losses=parts)
 
 
 def _is_better(row: Row, base: Row) -> bool:
@@ -115,8 +115,11 @@ def _is_better(row: Row, base: Row) -> bool:
 
 def _scores_higher(row: Row, base: Row) -> bool:
     """Compare the predictions. They may improve while the loss rises: with class weights, or with overconfidence."""
+    for after, before in zip(metrics_in(row)[:1], metrics_in(base), strict=False):
+        if after.mean is not None and before.mean is not None:
+            return math.isfinite(row["loss_sum"]) and after.mean > before.mean
     name = next((name for name in ("macro_f1", "score", "accuracy") if row.get(name) or base.get(name)), "")
-    return math.isfinite(row["loss_sum"]) and bool(row.get(name, 0) > base.get(name, 0))
+    return math.isfinite(row["loss_sum"]) and bool((row.get(name) or 0) > (base.get(name) or 0))
 
 
 def _is_clearly_worse(last: Evaluation, base: Evaluation) -> bool:

@@ -34,6 +34,12 @@ function smooth(values) {
   });
 }
 
+/** Return the name and the values of each function of task.metrics. */
+function scoresOf(evaluations) {
+  const columns = Object.keys(evaluations).filter((name) => name.startsWith("metrics/"));
+  return columns.map((name) => [name.replace("metrics/", ""), evaluations[name]]);
+}
+
 /** Return the lines of a run that have data, each with the title of its chart. */
 function linesOf(run, alone) {
   const { evaluations } = run;
@@ -50,6 +56,7 @@ function linesOf(run, alone) {
   for (const name of alone && functions.length > 1 ? functions : []) {
     add("Reward functions", steps, smooth(steps[name]), { name: name.replace("reward/", "") });
   }
+  for (const [name, values] of scoresOf(evaluations)) add(`Eval answers: ${name}`, evaluations, values);
   add(`Eval ${run.metric}`, evaluations, evaluations.loss, { error: evaluations.standard_error });
   add("Eval accuracy", evaluations, unlessZero(evaluations.accuracy), { axis: SHARE_AXIS });
   add("Eval score", evaluations, unlessZero(evaluations.score));

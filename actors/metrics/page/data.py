@@ -15,7 +15,7 @@ from actors.metrics.overview import flatten, overview
 from actors.metrics.public import public_status, public_text
 from actors.metrics.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
 from actors.metrics.status import ReplicaStatus, RunStatus, after_row, position
-from zoray.ledger.evaluation import Metric
+from zoray.ledger.evaluation import OF_METRIC, Metric
 from zoray.masking import mask_secrets
 from zoray.step.rollouts.statistics import OF_FUNCTION
 from zoray.system.files import shown
@@ -53,10 +53,11 @@ def run_data(
         return data | _history(record) | {"config": [(_text(key), _text(text)) for key, text in flatten(config or {})]}
     evaluations = [
         {"step": step, "loss": evaluation.loss, "accuracy": evaluation.accuracy, "score": evaluation.score}
+        | evaluation.metric_means
         for step, evaluation in {progress.first_step: progress.first, progress.last_step: progress.last}.items()
         if evaluation is not None
     ]
-    return data | {"evaluations": _columns(evaluations, _OF_EVALUATIONS, progress.metric)}
+    return data | {"evaluations": _evaluations(evaluations, progress.metric)}
 
 
 def _replica(replica: ReplicaStatus) -> tuple[object, ...]:
@@ -133,7 +134,7 @@ def _history(record: RunRecord) -> Row:
         "steps": steps,
         "stride": record.stride,
         "charts": [{"title": metric.chart, "column": metric.column, "unit": metric.unit} for metric in charted],
-        "evaluations": _columns(record.evaluations, _OF_EVALUATIONS, progress.metric),
+        "evaluations": _evaluations(record.evaluations, progress.metric),
         "classes": classes_on_page(record.evaluations),
         "lanes": timeline.lanes,
         "all_lanes": timeline.replicas,
@@ -152,6 +153,11 @@ def _distinct_per_second(row: Row) -> float | None:
     if speed is None or "distinct_examples" not in row:
         return speed
     return float(speed * row["distinct_examples"] / row["batch_size"])
+
+
+def _evaluations(rows: Sequence[Row], metric: Metric) -> dict[str, list[Any]]:
+    scores = [name for row in rows[-1:] for name in row if name.startswith(OF_METRIC)]
+    return _columns(rows, (*_OF_EVALUATIONS, *scores), metric)
 
 
 def _columns(rows: Sequence[Row], names: Iterable[str], metric: Metric) -> dict[str, list[Any]]:

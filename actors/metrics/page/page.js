@@ -60,6 +60,7 @@ function tiles(run) {
   if (!run.live && run.seconds) add("Running time", clock(run.seconds));
   if (known(run.value)) add(`Training ${run.metric}`, figure(run.value), "in the last step");
   if (known(run.epsilon)) add("Epsilon spent", figure(run.epsilon));
+  for (const [name, values] of scoresOf(run.evaluations)) addChange(`Eval answers: ${name}`, values, figure);
   addChange(`Eval ${run.metric}`, loss, figure);
   if (accuracy.some(Boolean)) addChange("Eval accuracy", accuracy, percent);
   addChange("Eval macro F1", run.evaluations.macro_f1 ?? [], figure);

@@ -73,6 +73,7 @@ class Encoder(Generic[_Section]):
 
     masked = False
     prefix_length = 0
+    keeps_all_columns = False  # set for the rows that `task.metrics` scores, whose functions may take any column
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.task = cast(_Section, config.task)
@@ -114,7 +115,7 @@ class Encoder(Generic[_Section]):
         rows = read_rows(
             files,
             needed,
-            self.reads_all_columns,
+            self.reads_all_columns or self.keeps_all_columns,
             warn=warn,
             keep_empty=keeps_empty_rows(self.task),
             see=None if may_use_any else unused.see,

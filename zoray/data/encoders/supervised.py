@@ -160,7 +160,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
         task = self.task
         stop = "" if self.seq2seq else task.stop
         for chunk in chunks(rows):
-            references = [self._references(cells, place) for cells, place in chunk]
+            references = [self.references(cells, place) for cells, place in chunk]
             pairs = [
                 (self.text(task.prompt, cells, place), answers[0] + stop, place)
                 for (cells, place), answers in zip(chunk, references, strict=True)
@@ -168,7 +168,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
             for example, answers in zip(self.encode_pairs(pairs, task.max_new_tokens), references, strict=True):
                 yield {**example, "references": list(json.dumps(answers, ensure_ascii=False).encode(errors="replace"))}
 
-    def _references(self, cells: Cells, place: str) -> list[str]:
+    def references(self, cells: Cells, place: str) -> list[str]:
         """Return the reference answers of a row, without white space around them."""
         try:
             value = evaluate(self.task.answer, cells, place)

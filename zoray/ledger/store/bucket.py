@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import re
 import secrets
@@ -26,6 +25,7 @@ from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import GUESTS, BucketMailboxes, Mailboxes
 from zoray.ledger.store.manifest import CHUNKS, VERSIONS, Manifest, Manifests
 from zoray.ledger.store.objects import PROBE, Objects
+from zoray.system import strict_json
 from zoray.system.deleting import Proof
 from zoray.system.files import cache_root
 
@@ -248,7 +248,7 @@ class BucketStore(RunStore):
 
     def note_status(self, status: Callable[[], Any]) -> None:
         current = status()  # the thread that writes must not ask the coordinator
-        self.manifests.before_write = lambda manifest: replace(manifest, status=json.dumps(asdict(current)))
+        self.manifests.before_write = lambda old: replace(old, status=strict_json.dumps_exactly(asdict(current)))
 
     async def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> None:
         # This costs no request to the bucket: all travels in manifests that are written anyway.

@@ -40,7 +40,7 @@ from zoray.ledger.store.base import (
 from zoray.ledger.store.folder_lock import FolderLock, held_by, was_locked
 from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import FolderMailboxes, Mailboxes
-from zoray.system import direct_http
+from zoray.system import direct_http, strict_json
 from zoray.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
 from zoray.system.files import close_to_others, flush_to_disk, make_folder, nearest_existing, new_files
 
@@ -195,7 +195,7 @@ class FolderStore(RunStore):
         return {}
 
     def write_state(self, state: Mapping[str, Any]) -> None:
-        content = json.dumps(state, indent=2).encode() + b"\n"
+        content = strict_json.dumps(state, indent=2).encode() + b"\n"
         try:
             self.write(STATE, content)
         except OSError as error:
@@ -245,7 +245,8 @@ class FolderStore(RunStore):
                 with suppress(OSError, ValueError, KeyError, TypeError):  # its sender hears nothing, and says so
                     request = json.loads(path.read_bytes())
                     remove_file(path, Proof.of_job(self.path))
-                    self.mailboxes().write(f"{REQUESTS}/{path.stem}.reply", json.dumps(asdict(status())).encode())
+                    reply = strict_json.dumps_exactly(asdict(status()))
+                    self.mailboxes().write(f"{REQUESTS}/{path.stem}.reply", reply.encode())
                     if request["path"] != "/status":
                         carry_out(request)
 

@@ -82,8 +82,8 @@ class RowLosses:
     def summary(self) -> Evaluation:
         """Return the sums that an evaluation reports, over the rows that have a target."""
         losses = (self.sums / self.counts)[self.counts > 0]
-        correct = 0 if self.correct is None else int(self.correct.sum())
-        score = 0.0 if self.scores is None else float(self.scores.sum())
+        correct = None if self.correct is None else int(self.correct.sum())
+        score = None if self.scores is None else float(self.scores.sum())
         squares = float(losses.square().sum())
         return Evaluation(float(losses.sum()), squares, len(losses), correct, score, class_counts=self._class_counts())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, Literal, Protocol, Self
 
@@ -9,10 +10,12 @@ from pydantic import ValidationError, ValidationInfo, field_validator, model_val
 
 from zoray.ledger.evaluation import LOSS, Metric
 from zoray.schema.prompt import columns, optional_columns, syntax_error
-from zoray.schema.rules import RecipeRules
+from zoray.schema.rules import EngineRules, RecipeRules
 from zoray.schema.section import Section, check_paths, invalid, key
 from zoray.schema.templates import TEMPLATES
 from zoray.spsa.methods.base import Method
+from zoray.system.sandbox import require_sandbox
+from zoray.user_code.functions import import_function
 
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
 """Pattern of `package.module:function`."""
@@ -69,6 +72,10 @@ class RunKeys(Protocol):
         """Return the class that reads the keys of `estimator`."""
 
     @property
+    def engine_rule(self) -> EngineRules[Any]:
+        """Return the rules of what runs the model."""
+
+    @property
     def loss(self) -> str:
         """Return the name of what a backward pass minimizes."""
 
@@ -105,6 +112,9 @@ class TaskSection(Section):
     generates: ClassVar[bool] = False
     """Whether evaluations generate text."""
 
+    can_answer: ClassVar[bool] = False
+    """Whether the model completes prompts, so that `metrics` can score its answers."""
+
     reads_all_columns: ClassVar[bool] = False
     """Whether examples keep all columns of their rows, for a function of the user's."""
 
@@ -132,6 +142,12 @@ class TaskSection(Section):
     score_trained_rows: bool = key(
         False,
         "Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out.",
+    )
+    metrics: list[str] = key(
+        [],
+        "Functions that score the model's greedy answers to the held-out rows, each `package.module:function`. They "
+        "take the arguments of a reward function, and the reference answer as `answer`. Higher is better, and the "
+        "first one chooses the best step.",
     )
     other_forms: list[dict[str, Any]] = key(
         [],
@@ -202,7 +218,13 @@ class TaskSection(Section):
     @property
     def functions(self) -> tuple[str, ...]:
         """Return the user's functions that the section names, as `package.module:function`."""
-        return ()
+        return tuple(self.metrics)
+
+    @property
+    def metric_names(self) -> tuple[str, ...]:
+        """Return what logs and tables call each of `metrics`: its function's name, or all of it if two are alike."""
+        names = [name.partition(":")[2] for name in self.metrics]
+        return tuple(names if len(set(names)) == len(names) else self.metrics)
 
     @property
     def reward_names(self) -> tuple[str, ...]:
@@ -243,6 +265,7 @@ class TaskSection(Section):
 
     def check(self, config: RunKeys) -> None:
         """Raise `invalid` if the run's other keys do not fit this task."""
+        self._check_metrics(config)
         if config.objective == "f1" and not self.generates:
             what = f"f1 compares generated text with answers, and task.kind is {self.kind}."
             advice = "Leave objective out."
@@ -252,6 +275,21 @@ class TaskSection(Section):
                 advice += " To give rare classes as much weight as the others, set task.class_weight to balanced."
             raise invalid("objective", what, advice)
 
+    def _check_metrics(self, config: RunKeys) -> None:
+        if not self.metrics:
+            return
+        if not self.can_answer or ":" in self.kind:
+            what = f"task.metrics scores generated answers, which Zoray cannot get from a task of kind {self.kind}."
+            advice = "Leave it out." + " Evaluations report the accuracy and macro F1." * self.classifies
+            raise invalid("task.metrics", what, advice)
+        if self.held_out is None and not config.hides_data:
+            what = "task.metrics scores the answers to held-out rows, and there are none."
+            raise invalid("task.metrics", what, "Name them in task.eval, or hold some out with task.eval_share: 0.1.")
+        if config.engine_rule.is_external or getattr(self, "has_turns", False):
+            why = "only vLLM has the model" if config.engine_rule.is_external else "this run has episodes"
+            advice = "Add the function to task.reward, with a weight of 0 in task.reward_weights: each step reports it."
+            raise invalid("task.metrics", f"task.metrics scores a replica's single answers, and {why}.", advice)
+
     def can_balance(self, config: RunKeys) -> bool:
         """Return whether the run may have `task.class_weight: balanced`."""
         takes_weights = "class_weight" in type(self).model_fields and not getattr(self, "multi_label", False)
@@ -259,6 +297,22 @@ class TaskSection(Section):
 
     def try_functions(self) -> None:
         """Raise ConfigError if one of `functions` cannot be imported. It is called before a run starts."""
+        for name in self.metrics:
+            import_function(name, "task.metrics", self.functions_dir)
+        if "zoray.rewards:tests" in self.metrics and not getattr(self, "unsandboxed_code", False):
+            require_sandbox()
+
+    @field_validator("metrics", mode="before")
+    @classmethod
+    def _names_functions(cls, value: Any) -> Any:
+        names = [] if value is None else value if isinstance(value, list) else [value]
+        for name in names:
+            if not (isinstance(name, str) and re.fullmatch(FUNCTION, name)):
+                advice = "Write a list of package.module:function, as in [zoray.rewards:exact]."
+                raise invalid("task.metrics", f"{name!r} does not name a function.", advice)
+            if names.count(name) > 1:
+                raise invalid("task.metrics", f"{name} is named twice.", "Name it once.")
+        return names
 
     @field_validator("train", "eval", mode="before")
     @classmethod

@@ -71,6 +71,7 @@ class RewardTask(PromptTask):
     metric = REWARD
     has_targets = False
     generates = True
+    can_answer = True
     reads_all_columns = True
 
     kind: Literal["reward"] = key(..., "What kind of task.", fixed=True)
@@ -163,7 +164,7 @@ class RewardTask(PromptTask):
     @property
     def functions(self) -> tuple[str, ...]:
         rewards = [name for name in listed(self.reward) if name not in models_of(self)]
-        return (*rewards, *listed(self.environment), *listed(self.judge), *self.tools)
+        return (*rewards, *listed(self.environment), *listed(self.judge), *self.tools, *self.metrics)
 
     @property
     def reward_names(self) -> tuple[str, ...]:
@@ -198,12 +199,14 @@ class RewardTask(PromptTask):
 
     def check(self, config: RunKeys) -> None:
         """Refuse a run in which nothing scores the completions."""
+        self._check_metrics(config)
         if not config.reward_names:
             advice = "Name a function in task.reward; or give task.judge, task.environment or teacher."
             raise invalid("task.reward", "The key task.reward is missing.", advice)
 
     def try_functions(self) -> None:
         """Refuse to run the model's code if this machine has no sandbox for it."""
+        super().try_functions()
         if "zoray.rewards:tests" in listed(self.reward) and not self.unsandboxed_code:
             require_sandbox()
 

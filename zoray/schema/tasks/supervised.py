@@ -26,6 +26,7 @@ class CausalLMTask(TaskSection):
     """Causal language modeling. Without a prompt, documents are packed into sequences of `max_length` tokens."""
 
     encoder = "zoray.data.encoders.supervised:CausalEncoder"
+    can_answer = True
 
     kind: Literal["causal_lm"] = key(..., "What kind of task.", fixed=True)
     text_column: str = key("text", "Column with the text, the completion or the chat.", fixed=True, min_length=1)
@@ -187,6 +188,7 @@ class MultipleChoiceTask(PromptTask):
     given: ClassVar[frozenset[str]] = frozenset({"choice"})
     encoder = "zoray.data.encoders.choices:ChoicesEncoder"
     implementation = "zoray.data.tasks.supervised:Choices"
+    can_answer = True
 
     kind: Literal["multiple_choice"] = key(..., "What kind of task.", fixed=True)
     prompt: str | None = key(  # type: ignore[assignment]
@@ -230,6 +232,7 @@ class GenerationTask(PromptTask):
     encoder = "zoray.data.encoders.supervised:GenerationEncoder"
     implementation = "zoray.data.tasks.supervised:Generation"
     generates = True
+    can_answer = True
 
     kind: Literal["generation"] = key(..., "What kind of task.", fixed=True)
     answer: str = key(

@@ -340,6 +340,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "held_out_step": 6,
         "held_out_loss": evaluated["loss"],
         "held_out_accuracy": evaluated["accuracy"],
+        "held_out_metrics": {},
         "done": None,
         "batch_size": 0,
         "passes": 0,
