@@ -156,7 +156,8 @@ def limit(data: Path) -> list[Figure]:
             following.measure(update)
             steps += 1
         scores = run.evaluate()
-        outcome = {"loss": scores.loss, "accuracy": scores.accuracy, "steps": steps, "batch": following.largest}
+        accuracy = scores.accuracy or 0.0
+        outcome = {"loss": scores.loss, "accuracy": accuracy, "steps": steps, "batch": following.largest}
         print(f"seed {seed}, {keys}:", outcome, flush=True)
         return outcome
 

@@ -78,7 +78,7 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
         "trainer": trainer,
         "seed": seed,
         "loss": round(evaluation.loss, 4),
-        "accuracy": round(evaluation.accuracy, 4),
+        "accuracy": round(evaluation.accuracy or 0.0, 4),
         "unrelated": round(unrelated_loss(data, run.model, run.task.tokenizer), 4) if forgets else None,
         "rate": run.config.peak_rate,
         "bytes": len(last.encode()) if last else None,

@@ -29,7 +29,7 @@ _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed",
 """The state of Ray's job for each state of a run that is named differently."""
 
 _SHOWN = ("date", "model", "held_out")
-_FROM_FOLDER = (*_SHOWN, "held_out_step", "held_out_loss", "held_out_accuracy")
+_FROM_FOLDER = (*_SHOWN, "held_out_step", "held_out_loss", "held_out_accuracy", "held_out_metrics")
 """The fields of a listed run that only its folder tells."""
 
 _LAST_LINES = 40

@@ -36,6 +36,7 @@ from zoray.run_file.recipe_choice import describe_method, method_keys
 from zoray.run_file.yaml12 import read_document
 from zoray.schema import RunConfig
 from zoray.schema.fixed import changed
+from zoray.system import strict_json
 from zoray.system.deleting import Proof
 from zoray.system.files import local_or
 
@@ -112,7 +113,7 @@ def tune(
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]
         with_method = best_values | method_keys(config)  # a rate has its meaning only with the method
-        print(json.dumps({"best": with_method, "gain": gain, "standard_error": error, "last_round": rows}))
+        print(strict_json.dumps({"best": with_method, "gain": gain, "standard_error": error, "last_round": rows}))
 
 
 def _with_error(mean: float, error: float) -> str:

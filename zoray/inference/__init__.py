@@ -9,6 +9,8 @@
 | `generation`, `decoder`, `packed_decoder`, `padded_decoder` | completions, which join and leave a running batch |
 | `held_out` | the run's objective on held-out batches |
 | `engine` | all of these, from a stream of rows to predictions |
+| `metrics`, `answered_rows` | `task.metrics`: the user's functions score the answers to held-out rows |
+| `on_replica` | the engine on a replica that is training, also on shards |
 
 It never changes the model's weights. The code of a model card (`zoray.run.usage`) is its oracle in the tests.
 """

@@ -14,7 +14,7 @@ from zoray.ledger.header import Header
 from zoray.model.replica import Replica
 from zoray.schema import RunConfig
 from zoray.shards.sweeps import Sweeps
-from zoray.step.rollouts.player import _cache_bytes
+from zoray.step.rollouts.player import cache_bytes
 from zoray.system.devices import merges
 
 
@@ -33,7 +33,7 @@ def engine_on(
     memory = replica.memory
     gathered = sum(getattr(parameter, "ds_numel", 0) for parameter in replica.model.parameters())
     merged = 4 * gathered if merges(gathered, config.dtype == "float32") else 0  # bytes of `Network`'s copies
-    with memory.forwards(), memory.whole(rows * length * _cache_bytes(replica.model) + merged) as gathers_nothing:
+    with memory.forwards(), memory.whole(rows * length * cache_bytes(replica.model) + merged) as gathers_nothing:
         is_whole = gathers_nothing and not memory.runs_jointly  # a shard of a pipeline has only some blocks
 
         def engine(processes: Sweeps) -> Engine:

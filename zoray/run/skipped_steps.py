@@ -23,7 +23,7 @@ def step_to_resume(ledger: Ledger, folder: RunFolder, config: RunConfig) -> int:
     if step == ledger.next_step:
         return step
     earliest = max(ledger.floor_step, step - _SUSPECT_STEPS)
-    if not config.task.functions:
+    if len(config.task.functions) == len(config.task.metrics):  # metrics change no step
         return earliest
     # A reward may have been edited, or cost money, so a step that had all its passes stays.
     incomplete = {row.get("step") for row in folder.sample("steps") if row.get("nonfinite")}

@@ -29,7 +29,8 @@ KEYS = {
     "task": """
         answer chat chat_template chat_template_kwargs choice_text choices class_weight engine engine_args environment
         eval eval_share examples functions_dir judge kind label_column label_separator label_words labels max_length
-        max_new_tokens max_reply_tokens max_turns multi_label other_forms predict_whole_rows prompt response_template
+        max_new_tokens max_reply_tokens max_turns metrics multi_label other_forms predict_whole_rows prompt
+        response_template
         reward reward_timeout reward_weights samples score_trained_rows skip_long_chats split_by stop temperature
         template text_column text_pair_column tool_timeout tools train unsandboxed_code
     """,

@@ -110,7 +110,7 @@ class Player:
         longest = self.tools.settings.max_length if self.tools else width + self.generator.max_new_tokens
         tokens = longest * rows
         is_too_long = not can_pack_length(replica.model, longest, tokens)
-        beside = tokens * _cache_bytes(replica.model) + runner.merged_bytes
+        beside = tokens * cache_bytes(replica.model) + runner.merged_bytes
         with runner.inference(), replica.memory.whole(beside) as is_whole, ExitStack() as later:
             later.enter_context(replica.memory.one_way())
             if not runner.packed or replica.memory.total(int(is_too_long)):
@@ -233,7 +233,7 @@ class _Decoder:
         self._replica.model(input_ids=torch.zeros(1, 1, dtype=torch.long, device=self._device), use_cache=False)
 
 
-def _cache_bytes(model: Any) -> int:
+def cache_bytes(model: Any) -> int:
     """Return about how many bytes the keys and values of a token take."""
     settings = model.config.get_text_config()
     heads = getattr(settings, "num_attention_heads", 1)
