@@ -42,6 +42,7 @@ ARGUMENTS = {
     "elasticity.simulated_hour": ["TRACE"],
     "elasticity.simulated_trace": ["TRACE"],
     "elasticity.startup": [""],
+    "learning.chats": ["DATA"],
     "learning.continued": ["DATA"],
     "learning.episodes": [""],
     "learning.evolution": ["one-word --trials", "one-word", "people --lengths"],
