@@ -44,6 +44,7 @@ _OTHER_TYPES = {
     "task.prompts": "Any",
     "task.eval": "Any",
     "task.reward": "Code | Sequence[Code]",
+    "task.metrics": "Code | Sequence[Code]",
     "task.tools": "Sequence[Code]",
     "task.environment": "Code | None",
     "task.judge": "Code | None",

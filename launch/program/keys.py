@@ -29,7 +29,7 @@ class TaskKeys(TypedDict, total=False):
     """
     score_trained_rows: bool
     """Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out."""
-    metrics: Sequence[str]
+    metrics: Code | Sequence[Code]
     """Functions that score the model's greedy answers to the held-out rows, each `package.module:function`. They
     take the arguments of a reward function, and the reference answer as `answer`. Higher is better, and the first
     one chooses the best step.

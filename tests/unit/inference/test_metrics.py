@@ -3,21 +3,29 @@
 import json
 import math
 from contextlib import contextmanager
+from dataclasses import asdict
 from functools import cache
 from statistics import fmean
 from unittest.mock import patch
 
 import pytest
+from pydantic import TypeAdapter
 
 from actors.metrics.exporter import Exporter
 from actors.metrics.page.data import run_data
 from actors.metrics.record import RecordReader
+from actors.metrics.status import Progress, RunStatus
 from actors.protocol.messages import Item, Reply
 from actors.protocol.wire import decode_reply, encode_reply, encode_request
 from actors.replica.actor import ReplicaActor
+from launch.cli import app
+from launch.joining.code import find_code
+from launch.program.arguments import as_arguments
+from launch.program.loaded import Loaded
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.results.predict import predict_rows
+from launch.stored.code import stored_keys
 from launch.stored.summary import as_listed, stored_status
 from launch.terminal.outcome import best_of_run, outcome
 from launch.training.train import train
@@ -32,6 +40,7 @@ from zoray.run.retention import best_step
 from zoray.run_file.load import load
 from zoray.run_file.yaml12 import dump_yaml
 from zoray.step.records import Kind
+from zoray.system import strict_json
 
 OURS = "tests.support.metric_functions:"
 METRICS = [f"{OURS}fingerprint", f"{OURS}sees_its_row", "zoray.rewards:overlap"]
@@ -130,6 +139,28 @@ def test_a_run_on_rewards_scores_the_same_model_as_a_run_on_chats(runs):
     assert scores_of(runs("evolution", *METRICS))[0] == scores_of(runs("adamw", *METRICS))[0]
 
 
+@pytest.mark.slow
+def test_a_run_on_rewards_begins_with_the_score_of_the_run_that_it_continues(runs, tmp_path):
+    old = runs("adamw", *METRICS)
+    path = run_file(tmp_path, "calibrated reward", from_run=old.address, task=REWARD, max_steps=1, epsilon=0.5)
+    path.write_text(path.read_text().replace(f"model: {MODEL}\n", ""))
+    with without_ray():
+        train(str(path), [])
+    assert scores_of(RunFolder(tmp_path / "run"))[0] == scores_of(old)[best_of_run(old, 4)] != scores_of(old)[0]
+
+
+@pytest.mark.slow
+def test_a_program_gives_a_function_itself_and_a_guest_is_asked_to_trust_it(runs, tmp_path):
+    run = runs("adamw")
+    keys = {"task": {"metrics": [lambda answers, number: [one / 100 for one in number]]}}
+    overrides = as_arguments(keys, stored_keys(run), None, tmp_path / "inputs").overrides
+    scores = Loaded().evaluate(run.address, overrides, 4)
+    assert scores["metrics/metrics"] == scores["base/metrics/metrics"] == pytest.approx(fmean(HELD_OUT) / 100)
+    assert scores["accuracy"] is None
+    code = find_code(run.config(overrides).model_dump(mode="json"))
+    assert code.names == ["task.metrics: pickled:metrics"] and code.files
+
+
 def _without_room():
     patch("zoray.shards.zero3._SHARE_FOR_WHOLE", 0).start()
 
@@ -219,6 +250,21 @@ def test_a_function_that_fails_later_loses_only_its_score(runs, tmp_path):
     assert scores_of(run, "breaks") == {0: 0.5, 2: None, 4: None}
     assert scores_of(run) == scores_of(runs("adamw", *METRICS)) and commits_of(run) == commits_of(runs("adamw"))
     assert "the database has gone" in run.log.read_text() and best_of_run(run, 4) == 4
+
+
+@pytest.mark.slow
+def test_a_private_run_scores_only_public_rows(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
+    privacy = {"epsilon": 8.0, "delta": 1e-5, "key": str(tmp_path / "key")}
+    with pytest.raises(ConfigError, match="public_eval"):
+        load(run_file(tmp_path, privacy=privacy))
+    app(["keygen", privacy["key"]], standalone_mode=False)
+    run = trained(tmp_path, "delay", [f"{OURS}breaks", *METRICS[1:]], delay=0, privacy=privacy | {"public_eval": True})
+    assert scores_of(run, "sees_its_row") == {0: 1.0, 2: 1.0, 4: 1.0}
+    assert "the score breaks is lost" in run.log.read_text() and "the database" not in run.log.read_text()
+    for line in run.lines("steps"):
+        assert json.loads(line, parse_constant=pytest.fail)["loss"] is None
+    assert run_data(RecordReader(run), stored_status(run), [], False)["evaluations"]["metrics/breaks"][0] == 0.5
 
 
 def replica_of(config, place):
@@ -326,3 +372,10 @@ def test_prometheus_has_each_score_until_it_is_lost():
     for sums in (MetricSums("exact", 0.0, 0.0, 4), MetricSums("exact", 3.0, 3.0, 4), MetricSums("exact", failed=4)):
         exporter.evaluated(Evaluation(1.0, 1.0, 4, metrics=(sums,)))
         assert exporter.registry.get_sample_value("zoray_eval_metric", {"run": "run", "function": "exact"}) == sums.mean
+
+
+def test_a_status_with_nan_is_strict_json_and_comes_back_as_it_was():
+    last = Evaluation(math.inf, math.nan, 1, metrics=(MetricSums("exact", 1.0, 1.0, 1),))
+    text = strict_json.dumps_exactly(asdict(RunStatus("run", "running", 1, (), Progress(1, 2, last=last), {})))
+    json.loads(text, parse_constant=pytest.fail)
+    assert repr(TypeAdapter(RunStatus).validate_json(text).progress.last) == repr(last)

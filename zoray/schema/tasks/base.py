@@ -76,6 +76,10 @@ class RunKeys(Protocol):
         """Return the rules of what runs the model."""
 
     @property
+    def sites(self) -> Mapping[str, Any] | None:
+        """Return the sites that have the data, if the run has any."""
+
+    @property
     def loss(self) -> str:
         """Return the name of what a backward pass minimizes."""
 
@@ -282,7 +286,7 @@ class TaskSection(Section):
             what = f"task.metrics scores generated answers, which Zoray cannot get from a task of kind {self.kind}."
             advice = "Leave it out." + " Evaluations report the accuracy and macro F1." * self.classifies
             raise invalid("task.metrics", what, advice)
-        if self.held_out is None and not config.hides_data:
+        if self.held_out is None and not config.sites:  # a site may have none, while others do
             what = "task.metrics scores the answers to held-out rows, and there are none."
             raise invalid("task.metrics", what, "Name them in task.eval, or hold some out with task.eval_share: 0.1.")
         if config.engine_rule.is_external or getattr(self, "has_turns", False):
