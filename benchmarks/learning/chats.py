@@ -45,7 +45,7 @@ from zoray.run_file.load import load
 from zoray.system.devices import keep_freed_memory
 
 SEEDS = sized((0, 1, 2), (0, 1))
-RATES = sized((1.5e-3, 4e-3, 1e-2), (1.5e-3, 4e-3))
+RATES = sized((5e-3, 1e-2, 2e-2), (5e-3, 1e-2))
 
 TRL_SETTINGS = {
     "bf16": True,
