@@ -22,11 +22,10 @@ import argparse
 import math
 import statistics
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache, partial
-from typing import Any, NamedTuple
+from functools import cache
+from typing import NamedTuple
 from unittest.mock import patch
 
 import torch
@@ -36,23 +35,18 @@ from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.results import stored_figures
 from tests.support.local_run import LocalRun, run_steps
-from zoray.spsa.methods.base import Slopes, State, mean_square
-from zoray.spsa.methods.descent import Evolution
 from zoray.step.pacing.pace import Pacing
-from zoray.step.plan import SharedBatchPlan
-from zoray.step.recipe import TwoSidedRecipes
 
 TASKS = {"one-word": ("quickstart", sized(80.0, 1.0)), "people": ("people", sized(450.0, 1.0))}
 """The example of each task, and the CPU seconds of a run. The first are for an AMD EPYC, the second for a Xeon."""
 
 
 class Setting(NamedTuple):
-    """Keys of a run, its multiple of the default learning rate, and what changes Zoray's code while it lasts."""
+    """Keys of a run, and its multiple of the default learning rate."""
 
     name: str
     keys: Sequence[str] = ()
     factor: float = 1.0
-    change: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
 class Outcome(NamedTuple):
@@ -63,33 +57,12 @@ class Outcome(NamedTuple):
     zero_share: float
 
 
-def by_evidence(_: Evolution, slopes: Slopes, state: State) -> tuple[list[float], State]:
-    """Divide by the RMS of the slopes that are not 0, so that one slope of 16 makes a quarter of a step."""
-    size = math.sqrt(mean_square([slope for slope in slopes.values if slope]))
-    return [slope / size if size else 0.0 for slope in slopes.values], state
-
-
 CALIBRATED = ["optimizer=null", "trainable=calibrated", "max_steps=16"]
 GROUPED = [*CALIBRATED, "method=grouped", "directions=16", "directions_per_pass=4", "per_direction_batch_size=4"]
 """It learned more than 32 directions of which 8 or 16 share 2 prompts."""
 
-SHARING = partial(patch.object, TwoSidedRecipes, "plan_class", SharedBatchPlan)
 TRAINERS = {
     "evolution": [Setting("defaults", CALIBRATED), Setting("twice the rate", CALIBRATED, 2.0)],
-    "variant": [
-        Setting("twice the epsilon", [*CALIBRATED, "epsilon=0.02"], 2.0),
-        Setting("half the epsilon", [*CALIBRATED, "epsilon=0.005"], 2.0),
-        Setting("all 16 directions share 2 prompts", CALIBRATED, 2.0, SHARING),
-        Setting(
-            "all 8 directions share 4 prompts",
-            [*CALIBRATED, "directions=8", "directions_per_pass=4", "per_direction_batch_size=4"],
-            2.0,
-            SHARING,
-        ),
-        Setting(
-            "steps shrink with zeros", CALIBRATED, 2.0, partial(patch.object, Evolution, "coefficients", by_evidence)
-        ),
-    ],
     "grouped": [Setting("4 directions share 4 prompts", GROUPED, 2.0)],
     "policy-gradient": [Setting("defaults")],
 }
@@ -134,20 +107,19 @@ def train(task: str, setting: Setting, seed: int) -> Outcome:
     """Train until the task's CPU time is used up."""
     budget = TASKS[task][1]
     calibration, spent = start(task, seed, "trainable=calibrated" in setting.keys)
-    with setting.change():
-        run = prepare(task, setting, seed, calibration)
+    run = prepare(task, setting, seed, calibration)
+    step_began = time.process_time()
+    end = step_began + budget - spent
+
+    def rate(_: float) -> float:
+        return setting.factor * run.config.peak_rate * max(0.0, end - step_began) / budget
+
+    zero_shares = []
+    for update in run_steps([run.worker], run.committer, replace(Pacing.of(run.config), max_steps=10**6), rate):
+        zero_shares.append(statistics.fmean(slope == 0 for slope in update.slopes))
         step_began = time.process_time()
-        end = step_began + budget - spent
-
-        def rate(_: float) -> float:
-            return setting.factor * run.config.peak_rate * max(0.0, end - step_began) / budget
-
-        zero_shares = []
-        for update in run_steps([run.worker], run.committer, replace(Pacing.of(run.config), max_steps=10**6), rate):
-            zero_shares.append(statistics.fmean(slope == 0 for slope in update.slopes))
-            step_began = time.process_time()
-            if step_began >= end:
-                break
+        if step_began >= end:
+            break
     outcome = Outcome(held_out(run)[0], len(zero_shares), statistics.fmean(zero_shares))
     print(
         f"{task}, {run.config.update_rule}, {setting.name}, seed {seed}, {spent:.0f} s to start: {outcome}", flush=True
