@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from ray.dashboard.utils import DashboardAgentModule, get_all_modules
 
-from actors.replica.fork_server import LIBRARIES
+from actors.cluster.preloaded import LIBRARIES
 
 OF_COMMAND = ("launch.cli", "launch.training.repeat", "actors.coordinator.supervision.supervisor")
 

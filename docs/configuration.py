@@ -16,9 +16,9 @@ from zoray.schema.memory import MemoryConfig, QuantizationConfig
 from zoray.schema.privacy import PrivacyConfig
 from zoray.schema.run import RunConfig
 from zoray.schema.sites import SiteConfig
+from zoray.schema.tasks import TASKS
 from zoray.schema.tasks.base import PromptTask, TaskSection
 from zoray.schema.trainables import CalibratedConfig, LoraConfig, SubspaceConfig
-from zoray.system.registry import TASKS
 
 _HEAD = """# Configuration
 

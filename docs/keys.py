@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from zoray.schema.run import RunConfig
-from zoray.system.registry import TASKS
+from zoray.schema.tasks import TASKS
 
 _HEAD = '''"""The keys of `zoray.train`, for editors and type checkers. `make docs` generates this file."""
 

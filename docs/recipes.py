@@ -15,7 +15,7 @@ from zoray.run_file.load import from_document
 from zoray.run_file.recipe_choice import RECIPES
 from zoray.run_file.yaml12 import Document, in_yaml
 from zoray.schema import RunConfig
-from zoray.schema.defaults import unused_keys
+from zoray.schema.unused_keys import unused_keys
 
 _Keys = dict[str, Any]
 

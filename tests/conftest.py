@@ -67,12 +67,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Start the one fork server of all commands and replicas, on Linux. The workers of pytest-xdist find it."""
+    from actors.cluster.preloaded import LIBRARIES
     from actors.replica.fork_server import server_for_children
 
     config.pluginmanager.register(sampling)
     if not config.getoption("--fresh-workers"):
         server = ExitStack()
-        server.enter_context(server_for_children(with_worker=()))
+        server.enter_context(server_for_children(LIBRARIES, with_worker=()))
         config.add_cleanup(server.close)
 
 

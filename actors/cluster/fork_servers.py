@@ -1,4 +1,4 @@
-"""Keeps a fork server (`worker/fork_server.py`) on the machines of a Ray job, and has replicas start from it.
+"""Keeps a fork server (`replica/fork_server.py`) on the machines of a Ray job, and has replicas start from it.
 
 Ray's runtime environment `py_executable` puts the stand-in in place of Python. Each machine gives that command itself,
 because its paths may differ from the coordinator's, and the job may have a virtual environment of its own.
@@ -17,6 +17,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from actors.cluster.preloaded import LIBRARIES
 from actors.cluster.ray_private import WORKER_MODULES, can_watch_jobs, watch_job
 from actors.cluster.remote import remote_class
 from actors.replica import fork_server, stand_in
@@ -93,9 +94,7 @@ class _Starter:
             address = f"zoray-{context.get_job_id()}-{context.get_node_id()}"
             with suppress(OSError):  # it runs already. Otherwise each replica warns that it has none
                 # Ray's modules wait for the first worker: a driver's environment lacks the job's id.
-                server, lifeline = fork_server.start_server(
-                    address, fork_server.LIBRARIES, WORKER_MODULES, wrapper=_IN_BACKGROUND
-                )
+                server, lifeline = fork_server.start_server(address, LIBRARIES, WORKER_MODULES, wrapper=_IN_BACKGROUND)
                 try:
                     keeper = fork_server.python_command(
                         f"{__name__}:wait_for_end", context.gcs_address, context.get_job_id()

@@ -28,8 +28,8 @@ from actors.transport.link import Link, Outcome, RoomTaken, read_outcomes
 from actors.transport.records import End, Pulse, write_request
 from zoray.ledger.store.lock import Term
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.step.codecs.slices import Cut
-from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind
 
 _RESERVE_TIMEOUT = 15.0

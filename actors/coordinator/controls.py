@@ -21,7 +21,7 @@ from actors.storage.scaling import (
 )
 from zoray.run_file.load import with_memory
 from zoray.schema import RunConfig
-from zoray.schema.rules import Grow
+from zoray.schema.batch_schedule import Grow
 
 
 class Controls:

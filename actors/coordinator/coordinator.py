@@ -46,7 +46,7 @@ from zoray.ledger.store.lock import Term
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import with_memory
 from zoray.schema import RunConfig
-from zoray.schema.rules import Grow
+from zoray.schema.batch_schedule import Grow
 
 
 class Coordinator:

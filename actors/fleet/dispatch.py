@@ -12,7 +12,7 @@ from actors.protocol.messages import Failed, Item, Reply
 from actors.protocol.wire import encode_request
 from actors.transport.link import Link, ProcessFailed
 from zoray.errors import shorten
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import Kind
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from actors.protocol.messages import Item
 from actors.transport.link import Link
 from actors.transport.records import ListExamples
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import Kind
 
 _MOST_LISTED = 64

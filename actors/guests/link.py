@@ -27,9 +27,9 @@ from zoray.ledger.store.lock import Term
 from zoray.run.identity import check_header
 from zoray.schema import RunConfig
 from zoray.schema.fixed import fixed_keys
+from zoray.schema.plan import Extent
 from zoray.schema.sites import guest_sites
 from zoray.step.codecs.slices import Cut
-from zoray.step.pacing.pace import Extent
 from zoray.step.recipe import make_recipe
 from zoray.step.records import Kind
 

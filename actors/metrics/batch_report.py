@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from actors.metrics.noise import NoiseWindow, describe_noise, in_examples, useful_size_after
 from actors.metrics.status import Progress, counted
 from zoray.ledger.commits import Pace
-from zoray.schema.rules import StepShape
+from zoray.schema.plan import Plan
 from zoray.step.pacing.pace import Pacing, progress_at
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ def _whole(number: float | None) -> int | None:
     return None if number is None else int(number)
 
 
-def _forwards(shape: StepShape) -> int:
+def _forwards(shape: Plan) -> int:
     """Return how many losses of single examples a step of SPSA computes, or 0 for backprop."""
     of_direction = min(2, shape.perturbed_forwards // shape.pass_width)
     for_curvature = shape.perturbed_forwards - of_direction * shape.pass_width
@@ -301,7 +301,7 @@ def _advice(record: StepRecord, pacing: Pacing, pace: Pace, examples: float) -> 
 # What the commands print.
 
 
-def batch_unit(shape: StepShape) -> tuple[str, int]:
+def batch_unit(shape: Plan) -> tuple[str, int]:
     """Return the unit in which messages give the size of a growing batch, and the number of examples in one unit.
 
     If directions share examples, `shape.examples` would contradict the distinct examples that the status shows.

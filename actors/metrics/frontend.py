@@ -60,7 +60,7 @@ from zoray.ledger.store.lock import Term
 from zoray.run.class_report import ClassReporter
 from zoray.run.folder import RunFolder
 from zoray.schema import RunConfig
-from zoray.schema.rules import Grow
+from zoray.schema.batch_schedule import Grow
 from zoray.system import strict_json
 from zoray.system.release import __version__
 

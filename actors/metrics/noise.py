@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from actors.metrics.status import RECENT, Progress, counted
-from zoray.schema.rules import StepShape
+from zoray.schema.plan import Plan
 from zoray.step.pacing.pace import Pacing
 
 _LEAST_STEPS = 5
@@ -95,7 +95,7 @@ class NoiseWindow:
         if math.isfinite(share) and weight > 0:
             self._samples.append(Sample(min(1.0, max(share, -1 / weight)), weight))
 
-    def columns(self, first: StepShape, data_sets: int, shards: float) -> dict[str, float]:
+    def columns(self, first: Plan, data_sets: int, shards: float) -> dict[str, float]:
         """Return the noise scale of one data set, in examples and in replicas, or nothing while it is not known.
 
         Args:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from zoray.run_file.yaml12 import in_yaml
-from zoray.step.loading.kinds import memory_kind
+from zoray.schema.memory import MEMORY_KINDS
+from zoray.step.loading.kinds import MEMORY_CLASSES, memory_kind
 from zoray.step.loading.step_cost import with_kind
 from zoray.step.pacing.pace import advice_for_more_passes
-from zoray.system.registry import MEMORY_KINDS
 
 if TYPE_CHECKING:
     from actors.metrics.status import Progress
@@ -83,12 +83,12 @@ def _more_passes(config: RunConfig, share: float) -> str | None:
 
 def _other_kind(config: RunConfig, reports: Sequence[Transfers], share: float) -> str | None:
     """Name a kind of `memory` that the run can have, and that would wait less than a replica's `share`."""
-    for name in MEMORY_KINDS[reports[0].kind].alternatives:
+    for name in MEMORY_CLASSES[reports[0].kind].alternatives:
         changed = with_kind(config, name, max(2, len(reports)) if MEMORY_KINDS[name].is_sharded else 1)
         if changed is None:
             continue
         kind = memory_kind(changed)
-        if (reports[0].can_be_cut or not kind.runs_jointly) and 1 - kind.busy_share < share:
+        if (reports[0].can_be_cut or not changed.memory.rules.runs_jointly) and 1 - kind.busy_share < share:
             return kind.benefit.format(f"memory='{in_yaml(changed.memory.model_dump(exclude_unset=True))}'")
     return None
 

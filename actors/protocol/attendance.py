@@ -22,9 +22,9 @@ from actors.protocol.state import State
 from zoray.ledger.commits import Commit, make_commit
 from zoray.ledger.header import Header
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.base import total
 from zoray.spsa.methods.probes import StepUpdate
-from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind, PassResult, Step
 
 _SAID_AFTER = 10.0

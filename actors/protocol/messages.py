@@ -14,9 +14,10 @@ from actors.membership.machine_record import Avoid
 from zoray.errors import ConfigError, ResourceError, ZorayError
 from zoray.ledger.commits import Commit, Pace
 from zoray.ledger.evaluation import Evaluation
-from zoray.schema.rules import Grow
+from zoray.schema.batch_schedule import Grow
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
-from zoray.step.pacing.pace import Extent, Pacing
+from zoray.step.pacing.pace import Pacing
 from zoray.step.records import Kind, PassResult
 
 

@@ -11,8 +11,9 @@ from actors.protocol.messages import Action, Item
 from actors.protocol.tolerance import Tolerance
 from zoray.ledger.commits import Pace
 from zoray.ledger.evaluation import LOSS, Metric
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
-from zoray.step.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
+from zoray.step.pacing.pace import Pacing, Stride, completes_interval, progress_at
 from zoray.step.records import Kind, PassResult, Step
 
 

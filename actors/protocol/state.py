@@ -13,8 +13,9 @@ from actors.protocol.member import Member, Status
 from actors.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Payload
 from actors.protocol.settings import Commits, Settings
 from zoray.ledger.commits import Pace
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
-from zoray.step.pacing.pace import Extent, Stride, progress_at
+from zoray.step.pacing.pace import Stride, progress_at
 from zoray.step.records import Kind
 
 _T = TypeVar("_T")

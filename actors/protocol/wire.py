@@ -37,7 +37,7 @@ from actors.protocol.messages import DigestValue, Failed, Item, Reply
 from zoray.errors import RunError
 from zoray.ledger.commits import HEADER_SIZE, Commit, float32, read_header
 from zoray.ledger.evaluation import NO_CLASS, Evaluation, MetricSums
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import EncodedGradient, Kind, PassResult
 
 _ITEM = struct.Struct("<BII")

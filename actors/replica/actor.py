@@ -31,7 +31,7 @@ from actors.transport.records import HandshakeReply, JoinReply, Position, Proces
 from zoray.errors import RunError
 from zoray.ledger.header import Header
 from zoray.schema import RunConfig
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.user_code.copies import keep_code
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from zoray.ledger.header import Prepared
 from zoray.run.identity import identify, ledger_header
 from zoray.run.interim import has_interim_evaluations
 from zoray.schema import RunConfig
+from zoray.schema.rate_warnings import rate_warnings
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Worker
 from zoray.system.progress import expect_forwards
@@ -84,7 +85,7 @@ def check_replica(
     prepared |= recorded_start(config, replica.model)
     weights = count_weights(replica.model)
     also_trained = task.count_also_trained()
-    of_run = [*config.recipe_rules.warnings(config), *facts.warnings, *redaction.caveats()]
+    of_run = [*rate_warnings(config), *facts.warnings, *redaction.caveats()]
     of_data = redaction.data_warnings([*task.warnings, *(metrics.warnings if metrics else ()), *reasons])
     eval_digest = facts.eval_digest
     if metrics:

@@ -34,18 +34,6 @@ from actors.replica.stand_in import OOM_SCORE, WorkerSetup, connect, is_own
 ADDRESS_VARIABLE = "ZORAY_FORK_SERVER"
 """Environment variable with the address of a server that was started before Ray."""
 
-LIBRARIES = (
-    "actors.cluster.server",
-    "torch",
-    "transformers.modeling_utils",
-    "transformers.models.auto.modeling_auto",
-    "transformers.models.auto.tokenization_auto",
-    "zoray.step.loading.load",
-    "zoray.data.tasks.supervised",
-    "zoray.run.snapshot",
-    "peft",
-)
-"""What a replica imports. Those that are likelier to touch a GPU come later."""
 
 _WHILE_IMPORTING = {
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # `torch.cuda.is_available` then asks NVML before CUDA
@@ -112,7 +100,7 @@ def start_quietly(command: Sequence[str], *files: int) -> subprocess.Popen[bytes
 
 
 @contextmanager
-def server_for_children(with_worker: Sequence[str]) -> Iterator[None]:
+def server_for_children(modules: Sequence[str], with_worker: Sequence[str]) -> Iterator[None]:
     """Run a server during the block, for any Ray that starts in it, unless the environment names one already.
 
     On a system that does not support a server, the block runs without one.
@@ -124,7 +112,7 @@ def server_for_children(with_worker: Sequence[str]) -> Iterator[None]:
         yield
         return
     address = f"zoray-{secrets.token_hex(16)}"
-    server, lifeline = start_server(address, LIBRARIES, with_worker)
+    server, lifeline = start_server(address, modules, with_worker)
     os.environ[ADDRESS_VARIABLE] = address
     try:
         yield

@@ -27,8 +27,9 @@ from zoray.ledger.header import Header
 from zoray.run.identity import check_optimizer
 from zoray.run.retention import kept_by_replica
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.step.engines import make_engine
-from zoray.step.pacing.pace import Extent
+from zoray.step.plan import pass_batches
 from zoray.step.records import Kind, PassResult
 from zoray.system import pulse
 from zoray.system.progress import expect_forwards
@@ -160,7 +161,7 @@ class JoinedReplica:
         if self.config.hides_data or self.config.trainable_rule.is_linear_probe:
             return []
         try:
-            batches = self.worker.recipe.plan.at(extent).batches(self.task, step, part)
+            batches = pass_batches(self.worker.recipe.plan.at(extent), self.task, self.config.seed, step, part)
         except Exception:  # the pass itself reports it
             return []
         ids = (batch.ids.reshape(len(batch.ids), -1)[:, 0] for batch in batches if isinstance(batch, Divisible))

@@ -76,7 +76,7 @@ def load_model_and_data(
     """
     import torch
 
-    from zoray.data.load import check_tokens, load_task
+    from zoray.data.load import check_tokens
     from zoray.data.preparation import Preparation
     from zoray.inference.metrics import metrics_of
     from zoray.model.weights.checks import check_lengths
@@ -87,6 +87,7 @@ def load_model_and_data(
     from zoray.step.loading.check import Reference
     from zoray.step.loading.load import load_placed
     from zoray.step.loading.row_memory import check_row_memory
+    from zoray.step.loading.task import load_task
 
     config = process.config
     torch.set_num_threads(config.threads_per_replica)
@@ -109,12 +110,12 @@ def load_model_and_data(
             tokenizer = load_tokenizer(config.model_keys)
         reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
         preparation = Preparation(tokens, spread(config))
-        open_task = functools.partial(load_task, config, tokenizer, preparation=preparation)
+        read_task = functools.partial(load_task, config, tokenizer, preparation=preparation)
         # The first replica tokenizes for all, while the others load the model. A classifier needs its data first in
         # every replica, because the labels decide the size of its head.
         is_first = process.name == _FIRST_REPLICA or config.task.architecture == "classifier"
         with process.redaction.errors():
-            task = open_task() if is_first else None
+            task = read_task() if is_first else None
             if task is not None and data_digest:
                 check_training_data(config, process.redaction.data_facts(task).digest, data_digest)
         if not data_digest:  # the run has not begun
@@ -124,7 +125,7 @@ def load_model_and_data(
             wait_for_download()
             model, memory = load_placed(config, **labels, reference=reference)
         with process.redaction.errors():
-            task = open_task() if task is None else task
+            task = read_task() if task is None else task
         check_lengths(config.model_keys, model)
         with process.redaction.errors():
             check_tokens(task, model)

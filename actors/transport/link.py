@@ -30,8 +30,8 @@ from zoray.errors import ResourceError, ZorayError
 from zoray.ledger.header import Header
 from zoray.ledger.store.lock import Term
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.step.codecs.slices import Cut
-from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind
 from zoray.system.progress import share_in
 

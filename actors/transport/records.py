@@ -28,7 +28,7 @@ from zoray.ledger.header import Header
 from zoray.run.identity import Identity
 from zoray.schema import RunConfig
 from zoray.schema.memory import MemoryKindName
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 
 Result = TypeVar("Result")
 

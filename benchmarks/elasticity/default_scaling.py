@@ -36,13 +36,14 @@ from launch.runtime.speedup import Fleet, gain_lines
 from tests.support.large_model import write_llama_8b
 from tests.support.simulation.fleets import used_of_spot_hour
 from tests.support.simulation.timed import TimedSimulation, Times
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import RunFile
 from zoray.schema import RunConfig
 from zoray.step.loading.pass_cost import pass_seconds
 from zoray.step.loading.shapes import rough_shapes
 from zoray.step.loading.step_cost import GPUS
+from zoray.step.loading.task import load_task
+from zoray.step.plan import pass_batches
 from zoray.step.recipe import make_recipe
 
 EPOCH = 468
@@ -87,7 +88,7 @@ def cases(data: Path, folder: Path) -> dict[str, Case]:
         assert shapes is not None
 
         def seconds(step: int, part: int) -> float:
-            (batch,) = plan.batches(task, step, part)
+            (batch,) = pass_batches(plan, task, config.seed, step, part)
             return pass_seconds(config, shapes, GPUS["L4"], int(batch["attention_mask"].sum()))
 
         times = [[seconds(step, part) for part in range(len(plan.passes))] for step in range(STEPS)]

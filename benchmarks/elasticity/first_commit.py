@@ -27,12 +27,12 @@ import torch
 
 from benchmarks.support.common import ROOT
 from benchmarks.support.figures import Figure, paired, record
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import RunFile
 from zoray.shards.blocks import transformer_blocks
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 
 CONFIG = ROOT / "configs" / "zero3.yaml"
 

@@ -33,9 +33,10 @@ from zoray.ledger.commits import Pace
 from zoray.ledger.evaluation import Evaluation
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
 from zoray.step.codecs.base import Codec, WrappingCodec
-from zoray.step.pacing.pace import Extent, Pacing, Stride
+from zoray.step.pacing.pace import Pacing, Stride
 from zoray.step.records import PassResult
 from zoray.step.step import Committer, Worker
 

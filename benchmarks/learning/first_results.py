@@ -24,10 +24,10 @@ import torch
 from benchmarks.support.common import ALL_HELD_OUT, MODEL
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.step.loading.load import load_model, make_trainable_file
+from zoray.step.loading.task import load_task
 
 MODELS = {"decoder": "distilbert/distilgpt2", "encoder": "sentence-transformers/all-MiniLM-L6-v2", "smollm2": MODEL}
 

@@ -31,7 +31,6 @@ import torch
 from benchmarks.support.common import MODEL, SUPPORT, commit, peak_memory, reset_peak_memory
 from benchmarks.support.figures import Figure, compared, record
 from tests.support.local_run import LocalRun
-from zoray.data.load import load_task
 from zoray.model.forward.batch import join_batches
 from zoray.model.weights.checkpoint import align, load_checkpoint
 from zoray.model.weights.quiet import quiet
@@ -39,6 +38,7 @@ from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
 from zoray.step.loading.load import load_model, make_batches
+from zoray.step.loading.task import load_task
 from zoray.system.devices import trim_heap
 
 RANK = 8

@@ -29,11 +29,11 @@ from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.learning_tasks import LORA, lora_steps
 from tests.support.local_run import LocalRun
-from zoray.data.load import load_task
 from zoray.model.forward.batch import Batch
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 from zoray.step.trainables.linear_probe import head_inputs
 
 TASKS: dict[str, dict[str, Any]] = {

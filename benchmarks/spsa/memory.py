@@ -22,10 +22,10 @@ from benchmarks.support.common import MODEL, SUPPORT, peak_memory, reset_peak_me
 from benchmarks.support.figures import Figure, paired, record
 from tests.support.local_run import LocalRun
 from zoray.data.examples import sample_ids
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 
 STEPS = 2
 TRAINABLES = {"full": ["method=curvature"], "head": ["task.examples=4"], "subspace": []}

@@ -21,15 +21,15 @@ import torch
 from benchmarks.support.figures import current_origin
 from benchmarks.support.mezo import KeptDirection
 from tests.support.local_run import LocalRun
-from zoray.data.load import load_task
 from zoray.ledger.evaluation import Evaluation
 from zoray.model.forward.batch import Batch
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.prefix_tree import TreeLoss
 from zoray.model.weights.source import load_tokenizer
 from zoray.schema import RunConfig
+from zoray.schema.plan import SharedBatchPlan
 from zoray.step.loading.load import load_model
-from zoray.step.plan import SharedBatchPlan
+from zoray.step.loading.task import load_task
 
 MEZO_BATCH_SIZE = 16
 MEZO_EPSILON = 1e-3

@@ -13,11 +13,11 @@ from launch.terminal.console import size
 from zoray.errors import ConfigError
 from zoray.run_file.yaml12 import in_yaml
 from zoray.schema import RunConfig
-from zoray.step.loading.kinds import memory_kind
+from zoray.schema.memory import MEMORY_KINDS
+from zoray.step.loading.kinds import MEMORY_CLASSES, memory_kind
 from zoray.step.loading.memory_plan import Needs, needs
 from zoray.step.loading.shapes import ModelShapes, Shapes
 from zoray.step.loading.step_cost import GPU_FLOPS, with_kind
-from zoray.system.registry import MEMORY_KINDS
 
 Fits = Callable[[RunConfig, Needs], object]
 """Whether a process of a replica fits on the machine that is planned for."""
@@ -92,7 +92,7 @@ def print_kinds(costs: list[KindCost]) -> None:
         table.add_column(heading, justify="right", no_wrap=True)
     for cost in costs:
         sizes = [cost.host_bytes, *([cost.device_bytes] if on_gpus else []), cost.step_bytes]
-        unused = MEMORY_KINDS[str(cost.memory["kind"])].unused_links
+        unused = MEMORY_CLASSES[str(cost.memory["kind"])].unused_links
         times = ("unused" if link in unused else _time(seconds) for link, seconds in cost.step_seconds.items())
         table.add_row(in_yaml(cost.memory), str(cost.replicas), *map(size, sizes), *times)
     console = Console(highlight=False, markup=False, width=120)

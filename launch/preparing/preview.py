@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain, groupby, islice
 from statistics import median
@@ -238,7 +238,7 @@ class _Preview:
 
         if not count:
             return []
-        keys = replace(self._config.data_keys, reward_objective=lambda task: None)  # nothing is scored
+        keys = self._config.data_keys
         task = Reward(keys, self._tokenizer)
         tools = Tools(keys, task)
         try:

@@ -18,16 +18,17 @@ from typing import Any
 from launch.program.pickling import Pickled, own_folder, pickle_objects, starts_run
 from zoray.errors import ConfigError, shorten
 from zoray.run_file.no_secrets import refuse_secrets_in_code
+from zoray.schema.tasks import TASKS
 from zoray.schema.tasks.base import TaskSection
+from zoray.step.recipe import LOSS_CLASSES, OPTIMIZER_CLASSES
 from zoray.system.deleting import Proof, remove_file
-from zoray.system.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray.user_code.copies import imported_files, imports_of
 from zoray.user_code.functions import has_module
 from zoray.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
 from zoray.user_code.restored import Original, is_plain
 from zoray.user_code.second_import import repeated_calls
 
-_CLASS_KEYS = {"optimizer": OPTIMIZERS, "loss": LOSSES, "task.kind": TASKS}
+_CLASS_KEYS: dict[str, Mapping[str, type]] = {"optimizer": OPTIMIZER_CLASSES, "loss": LOSS_CLASSES, "task.kind": TASKS}
 """Keys whose class has a pickle of its own, because commands load it without the run's functions."""
 
 _IDENTIFIER = re.compile(r"[A-Za-z_]\w*", re.ASCII)
@@ -54,9 +55,9 @@ class Code:
         name = str(getattr(value, "__name__", ""))
         is_offered = module != "__main__" and getattr(sys.modules.get(module), name, None) is value
         if is_offered and own_folder(module) is None and getattr(sys.modules[module], "__spec__", None):
-            registry: Mapping[str, Any] = _CLASS_KEYS.get(key, {})
-            if entry := next((entry for entry in registry if registry[entry] is value), None):
-                return str(entry)
+            classes = _CLASS_KEYS.get(key, {})
+            if entry := next((entry for entry in classes if classes[entry] is value), None):
+                return entry
             self.keys[f"{module}:{name}"] = key
             return f"{module}:{name}"
         if not (is_offered and own_folder(module)):

@@ -18,7 +18,6 @@ from transformers import AutoConfig
 from launch.results.stored import require_model
 from launch.terminal.console import plain_console
 from zoray.data.base import Task
-from zoray.data.load import load_task
 from zoray.errors import DataError, ModelError, RunError
 from zoray.ledger.commits import make_commit
 from zoray.ledger.evaluation import Evaluation
@@ -41,6 +40,7 @@ from zoray.schema import RunConfig
 from zoray.schema.trainables import BIAS_AND_NORM
 from zoray.schema.traits import InheritedConfig
 from zoray.step.loading.load import load_model, make_batches
+from zoray.step.loading.task import load_task
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Worker
 from zoray.system import files as stores

@@ -15,7 +15,6 @@ from launch.results.host_memory import require_room
 from launch.terminal.console import plain_console
 from launch.watching.log import open_ledger
 from zoray.data.base import Task
-from zoray.data.load import load_task
 from zoray.data.parts.with_run import RunTokens
 from zoray.data.preparation import Preparation
 from zoray.errors import DataError, LedgerError, ModelError, ResourceError, RunError
@@ -43,6 +42,7 @@ from zoray.shards.disk import loading_to_disk
 from zoray.step.loading.adapter import adapter_replica
 from zoray.step.loading.drawn_adapters import as_drawn
 from zoray.step.loading.load import load_model, make_replica
+from zoray.step.loading.task import load_task
 from zoray.system.files import exists
 from zoray.system.progress import printing_progress
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from actors.cluster.preloaded import LIBRARIES
 from actors.cluster.ray_private import (
     WORKER_MODULES,
     demand_token,
@@ -79,7 +80,7 @@ def importing_ahead() -> Iterator[None]:
     """Import the libraries of replicas in the background, if `connect` will start a Ray during the block."""
     has_ray = os.environ.get("RAY_ADDRESS") or ("ray" in sys.modules and sys.modules["ray"].is_initialized())
     _set_environment()
-    with nullcontext() if has_ray else server_for_children(WORKER_MODULES):
+    with nullcontext() if has_ray else server_for_children(LIBRARIES, WORKER_MODULES):
         yield
 
 

@@ -10,8 +10,8 @@ from zoray.errors import ConfigError
 from zoray.ledger.evaluation import LOSS, Metric
 from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import RunFolder
+from zoray.schema.engines import ENGINES
 from zoray.system.files import StoreError, local_copy
-from zoray.system.registry import ENGINES, LOSSES
 from zoray.user_code.functions import NeedsCode, without_code
 from zoray.user_code.pickles import STUB, Entry, read_stub, stub_path
 
@@ -87,7 +87,9 @@ def replaying(run: str, output_dir: str, trust: bool, salvages: bool = False) ->
     Raises:
         ConfigError: The run has such a class, and is not trusted.
     """
+    from zoray.schema.backprop import LOSSES, LossRules
     from zoray.step.gradients.losses import Loss
+    from zoray.step.recipe import LOSS_CLASSES
 
     folder = RunFolder.find(run, output_dir, salvages)
     keys = stored_keys(folder)
@@ -99,23 +101,18 @@ def replaying(run: str, output_dir: str, trust: bool, salvages: bool = False) ->
     if not _entry(keys.get("loss"), task):
         yield
         return
-    own_keys = [key for part in LOSSES.values() for key in part.keys if key in keys]
+    own_keys = tuple(key for part in LOSSES.values() for key in part.keys if key in keys)
 
     class NotLoaded(Loss[Any]):
-        keys = tuple(own_keys)
-
-        @classmethod
-        def check(cls, config: object) -> None:
-            pass
-
         def compute(self, forward: object, batch: object) -> Any:
             raise NotImplementedError
 
-    LOSSES[keys["loss"]] = NotLoaded
+    LOSSES[keys["loss"]] = LossRules(own_keys, 1.0, check=lambda config: None)
+    LOSS_CLASSES[keys["loss"]] = NotLoaded
     try:
         yield
     finally:
-        del LOSSES[keys["loss"]]
+        del LOSSES[keys["loss"]], LOSS_CLASSES[keys["loss"]]
 
 
 def _entry(name: object, task: object) -> Entry | None:

@@ -23,7 +23,7 @@ from zoray.run_file.load import with_memory
 from zoray.run_file.uploads import JOB_CONFIG
 from zoray.run_file.yaml12 import in_yaml
 from zoray.schema import RunConfig
-from zoray.schema.rules import StepShape
+from zoray.schema.plan import Plan
 from zoray.step.pacing.history import recorded_schedule
 from zoray.step.pacing.pace import Pacing, pace_before, progress_at
 
@@ -60,7 +60,7 @@ def describe_plan(config: RunConfig) -> Iterator[str]:
         yield f"A pass keeps its size, and so its memory. With another batch, the run {length}."
 
 
-def _passes(step: StepShape) -> str:
+def _passes(step: Plan) -> str:
     return counted(len(step.passes), "pass")
 
 

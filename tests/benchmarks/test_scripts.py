@@ -13,6 +13,7 @@ from unittest.mock import patch
 import psutil
 import pytest
 
+from actors.cluster.preloaded import LIBRARIES
 from actors.replica.fork_server import server_for_children
 from tests.support.bucket import machine, seaweed
 from tests.support.commands import PYTHON
@@ -113,7 +114,7 @@ def tree(tmp_path_factory):
     with patch.dict(os.environ):
         os.environ.update(make_tree(folder))
         os.environ.pop("ZORAY_FORK_SERVER", None)
-        with server_for_children(with_worker=()):
+        with server_for_children(LIBRARIES, with_worker=()):
             yield folder
 
 

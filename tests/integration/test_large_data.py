@@ -15,10 +15,10 @@ from launch.results.evaluate import evaluation
 from tests.support.commands import ZORAY
 from tests.support.guests import guest, without_own_replica
 from tests.support.ray_runs import after
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import dump
+from zoray.step.loading.task import load_task
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from launch.stored.summary import stored_status
 from launch.terminal.view import facts
 from tests.support.ray_recipes import ADAMW
 from tests.support.ray_runs import after, assert_same_result, grow_to, kill
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.privacy.key import make_key
+from zoray.step.loading.task import load_task
 
 pytestmark = pytest.mark.slow
 

@@ -33,6 +33,7 @@ from zoray.errors import (
 )
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder
+from zoray.step.plan import pass_batches
 from zoray.step.records import Kind
 
 pytestmark = pytest.mark.slow
@@ -80,8 +81,8 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
     from transformers import AutoModelForCausalLM
 
     import zoray
-    from zoray.data.load import load_task
     from zoray.model.weights.source import load_tokenizer
+    from zoray.step.loading.task import load_task
 
     config = inputs.config(
         method="mezo", learning_rate=1e-4, lr_scheduler_type="constant", max_steps=4, directions=16, replicas=2
@@ -92,7 +93,7 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
 
     def batch(step: int, direction: int) -> Any:
         part, place = divmod(direction, config.directions_per_pass)
-        return config.plan.batches(task, step, part)[place]
+        return pass_batches(config.plan, task, config.seed, step, part)[place]
 
     plain = None
     for step in range(4):

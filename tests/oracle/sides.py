@@ -15,11 +15,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from launch.program.rows import write_rows
 from tests.oracle.rows import Row
 from zoray.data.encoders import make_encoder
-from zoray.data.load import load_task
 from zoray.data.source import find_files
 from zoray.errors import ZorayError
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 
 SOURCES = ("jsonl", "list", "dataset", "parquet")
 """The ways in which Zoray gets rows: a file, or what a program has in memory."""

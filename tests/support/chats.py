@@ -9,8 +9,8 @@ from typing import Any
 from transformers import AutoTokenizer
 
 from tests.support.paths import MODEL
-from zoray.data.load import load_task
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 
 EOS = "<|endoftext|>"
 TOKENIZER: Any = AutoTokenizer.from_pretrained(MODEL)

@@ -2,9 +2,9 @@
 
 from tests.support.chats import EOS
 from zoray.data.encoders import make_encoder
-from zoray.data.load import load_task
 from zoray.data.source import find_files
 from zoray.model.weights.source import load_tokenizer
+from zoray.step.loading.task import load_task
 
 CHAT = {"messages": [{"role": "user", "content": "Day?"}, {"role": "assistant", "content": "Monday."}]}
 

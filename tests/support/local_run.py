@@ -81,9 +81,9 @@ class LocalRun:
         device: str = "cpu",
         trainable_file: bytes | None = None,
     ) -> None:
-        from zoray.data.load import load_task
         from zoray.model.weights.source import load_tokenizer
         from zoray.step.loading.load import load_model, make_batches, make_replica, make_trainable_file
+        from zoray.step.loading.task import load_task
 
         self.config = config
         self._configs = site_configs(config)

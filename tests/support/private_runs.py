@@ -11,7 +11,6 @@ import torch
 
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
-from zoray.data.load import load_task
 from zoray.model.forward.batch import Batch
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
@@ -19,6 +18,7 @@ from zoray.run_file.yaml12 import dump_yaml
 from zoray.schema import RunConfig
 from zoray.step.gradients.curator import Curator
 from zoray.step.gradients.private import gradient_alone
+from zoray.step.loading.task import load_task
 
 
 def notes(numbers: Iterable[int]) -> list[dict[str, Any]]:

@@ -11,7 +11,6 @@ from torch import nn
 from tests.support.configs import with_traits
 from tests.support.local_run import run_steps
 from tests.support.run_builder import write_config
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
@@ -19,6 +18,7 @@ from zoray.schema.replica_keys import LoadCheckKeys
 from zoray.schema.traits import Trait
 from zoray.step.loading.check import Reference
 from zoray.step.loading.load import MakeMemory, load_placed, make_batches, make_replica
+from zoray.step.loading.task import load_task
 from zoray.step.pacing.pace import Pacing
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Committer, Worker

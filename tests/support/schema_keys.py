@@ -4,7 +4,8 @@ from zoray.schema import RunConfig
 from zoray.schema.memory import MemoryConfig, QuantizationConfig
 from zoray.schema.privacy import PrivacyConfig
 from zoray.schema.sites import SiteConfig
-from zoray.system.registry import TASKS, TRAINABLES
+from zoray.schema.tasks import TASKS
+from zoray.schema.trainables import TRAINABLES
 
 
 def declared_keys():

@@ -10,13 +10,15 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from zoray.data.base import Task, Unopened
-from zoray.data.encoders import is_built_in
+from zoray.data.encoders import class_of, is_built_in
 from zoray.data.examples import fingerprint
 from zoray.data.parts.users import used_by
 from zoray.data.parts.with_run import RunTokens
 from zoray.data.preparation import Preparation, preparing
 from zoray.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray.data.prompting import template_inputs
+from zoray.data.tasks.reward import Reward
+from zoray.data.tasks.supervised import CausalLM, Choices, Classification, Generation
 from zoray.errors import ModelError
 from zoray.model.weights.source import find, model_file
 from zoray.privacy.account import check_rows
@@ -25,13 +27,25 @@ from zoray.privacy.key import explained, read_key
 from zoray.privacy.site_budgets import SiteFiles, check_first_run
 from zoray.schema import RunConfig
 from zoray.schema.fixed import fixed_keys
+from zoray.schema.tasks.base import TaskSection
+from zoray.schema.tasks.reward import RewardTask
+from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 from zoray.schema.traits import Trait
 from zoray.spsa.directions import shape_of
 from zoray.system.release import FORMAT, __version__
-from zoray.user_code.functions import class_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+_IMPLEMENTATIONS: dict[type, type] = {
+    TaskSection: CausalLM,
+    ClassificationTask: Classification,
+    LabelWordsTask: Choices,
+    MultipleChoiceTask: Choices,
+    GenerationTask: Generation,
+    RewardTask: Reward,
+}
+"""The `Task` of each section that names no `implementation`."""
 
 _TOKEN_TRAITS = frozenset({Trait.DOUBLE_BOS, Trait.SEPARATE_CHOICES, Trait.SPACED_ANSWERS})
 """The traits that encoders read."""
@@ -39,7 +53,7 @@ _TOKEN_TRAITS = frozenset({Trait.DOUBLE_BOS, Trait.SEPARATE_CHOICES, Trait.SPACE
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json")
 
 
-def load_task(
+def open_task(
     config: RunConfig,
     tokenizer: PreTrainedTokenizerBase,
     *,
@@ -47,6 +61,8 @@ def load_task(
     preparation: Preparation | None = None,
 ) -> Task:
     """Open the task of a configuration. Its data are tokenized unless this machine or the run has the tokens.
+
+    To train on it or to evaluate, call `zoray.step.loading.task.load_task`, which adds the objective of rewards or DPO.
 
     Args:
         for_training: Whether others may see the outcome. If not, a private site's key is neither needed nor bound.
@@ -62,7 +78,7 @@ def load_task(
     keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
     run = preparation.run.run if preparation and preparation.run else None
     with preparing(None if config.hides_data else preparation), used_by(run):
-        task: Task = class_of(section.implementation)(keys, tokenizer)
+        task: Task = class_of(section, section.implementation, _IMPLEMENTATIONS)(keys, tokenizer)
         if rows is not None and isinstance(task.train_split, PrivateSplit):
             task.train_split.known_rows = rows
         return task
@@ -72,7 +88,7 @@ def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: R
     """Return a task that has no examples, and serves only for `job_of_form`."""
     assert not config.hides_data
     try:
-        return load_task(config, tokenizer, preparation=Preparation(run, is_worker=True))
+        return open_task(config, tokenizer, preparation=Preparation(run, is_worker=True))
     except Unopened as unopened:
         return unopened.task
 

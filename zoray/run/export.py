@@ -114,7 +114,8 @@ class Export:
     @property
     def merges_adapter(self) -> bool:
         """Return whether an adapter is added to the weights, which `--adapter` would write as it is."""
-        return self._trainable.is_adapter and not self._trainable.trains_scales and not self._adapter
+        rules = self._keys.trainable_rule
+        return rules.is_adapter and not rules.trains_scales and not self._adapter
 
     def write(self, model: Any, folder: Path) -> None:
         """Save the trained model into a folder. The model is changed, and of no use afterwards.
@@ -144,7 +145,7 @@ class Export:
                 drop_format(model)
                 _restore_settings(model, self._keys)
                 self._weights = _digests(_weights_of(model))
-                if self._trainable.trains_scales:
+                if self._keys.trainable_rule.trains_scales:
                     use_checkpoint_dtype(model, self._keys)
                 self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)

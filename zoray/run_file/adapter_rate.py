@@ -7,9 +7,9 @@ from typing import Any
 
 from zoray.errors import ModelError
 from zoray.schema import RunConfig
+from zoray.schema.backprop import loss_rules
+from zoray.schema.defaults import default_warmup
 from zoray.schema.trainables import TrainableLora
-from zoray.step.optimizers.adamw import default_warmup
-from zoray.step.recipe import loss_class
 
 _CONTINUED = 0.2
 """Share of the full rate for a continued adapter. It comes without moments, so Adam's first steps are full ones."""
@@ -21,7 +21,7 @@ _ON_EMBEDDINGS = 0.1
 def defaults_for_adapter(config: RunConfig) -> dict[str, Any]:
     """Return the learning rate and the warmup that suit a run's adapter. `config` has the usual defaults."""
     share = _ON_EMBEDDINGS if _adapts_embeddings(config) else _CONTINUED if config.from_adapter else 1.0
-    factor = share / loss_class(vars(config)).rate_factor  # rewards and preferences have a lower rate already
+    factor = share / loss_rules(vars(config)).rate_factor  # rewards and preferences have a lower rate already
     defaults = {"learning_rate": float(f"{config.peak_rate * factor:.2g}")} if factor < 1 and share < 1 else {}
     warmup = default_warmup(config) if config.from_adapter else 0
     return defaults | ({"warmup_steps": warmup} if warmup else {})

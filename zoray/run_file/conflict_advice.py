@@ -12,9 +12,9 @@ from pydantic import ValidationError
 from zoray.run_file.recipe_choice import ADAMW, CALIBRATED, recipe_of
 from zoray.run_file.yaml12 import Document
 from zoray.schema.conflicts import CONFLICTS
-from zoray.schema.defaults import unused_keys
 from zoray.schema.features import Feature
 from zoray.schema.run import RunConfig
+from zoray.schema.unused_keys import unused_keys
 
 _Change = Mapping[str, object]
 """New values of keys. None removes a key."""

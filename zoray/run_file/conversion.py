@@ -21,8 +21,8 @@ from zoray.run_file.other_trainers.table import RULES, VALUE_RULES, advise, foll
 from zoray.run_file.other_trainers.zeroth_order import rule_in_context
 from zoray.run_file.validation_errors import is_ours
 from zoray.run_file.yaml12 import Document, Keys, read_document
+from zoray.schema.backprop import OPTIMIZERS
 from zoray.schema.run import RunConfig
-from zoray.system.registry import OPTIMIZERS
 from zoray.user_code.functions import has_module
 
 _FIRST = ("model", "revision", "task", "optimizer", "loss", "trainable")

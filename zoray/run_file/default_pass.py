@@ -15,7 +15,8 @@ from typing import Any
 from zoray.errors import ConfigError, DataError, ModelError
 from zoray.run_file.row_length import leaves_data
 from zoray.schema import RunConfig
-from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS, divides_groups
+from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
+from zoray.schema.plan_choice import divides_groups
 from zoray.schema.section import listed
 from zoray.step.loading.pass_cost import cpu_of, seconds_by_link
 from zoray.step.loading.shapes import ModelShapes, rough_shapes

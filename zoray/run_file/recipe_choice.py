@@ -1,7 +1,7 @@
 """The three recipes that Zoray offers, and the words that tell a user what a run file has chosen.
 
 A recipe is one line of a run file. It chooses the method, the trainable, and the defaults that suit them. A file
-with no such line and no `method` has the first recipe. `zoray.step.recipe` builds the stages of a step.
+with no such line and no `method` has the first recipe. `zoray.schema.defaults` has the table of each.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,18 +21,18 @@ from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
 from zoray.run_file.row_length import fill_in_length
 from zoray.run_file.yaml12 import Keys
-from zoray.schema.defaults import rules_for
+from zoray.schema.defaults import adamw_after_probe, adamw_rate, loss_for_pairs, step_for_classes
 from zoray.schema.head_start import head_start
 from zoray.schema.privacy import hiding_key
 from zoray.schema.reward_keys import SCORING_KEYS, imply_distillation, imply_kind
 from zoray.schema.run import RunConfig
 from zoray.schema.section import Paths, listed
 from zoray.schema.sites import AT_SITES
+from zoray.schema.tasks import TASKS
 from zoray.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray.schema.traits import InheritedConfig, Trait
 from zoray.system.files import File, exists
 from zoray.system.progress import printing_progress
-from zoray.system.registry import TASKS
 from zoray.user_code.functions import has_module
 
 _log = logging.getLogger(__name__)
@@ -129,7 +130,7 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task |= _from_labels(data, was_read=bool(inferred))
     if added := [f"task.{name}: {value!r}" for name, value in task.items() if name not in given]:
         _log.warning("recognized: %s", ", ".join(added))
-    if "choices" in task and (loss := rules_for(data).loss_for_pairs(data)):
+    if "choices" in task and (loss := loss_for_pairs(data)):
         _choose_loss_for_pairs(data, loss, is_recognized="choices" not in given)
 
 
@@ -275,7 +276,7 @@ def _head_of(data: dict[str, Any]) -> _Head | None:
         from zoray.data.class_labels.label_counts import MAX_CLASSES
         from zoray.model.weights.heads import checkpoint_classes, choose_head
 
-        step_for = config.trainable_rule.step_for_classes
+        step_for = partial(step_for_classes, config)
         needs_classes = any(data.get(key) is None for key in step_for(MAX_CLASSES))
         if data.get("learning_rate") is not None and not needs_classes:
             return None  # a complete file needs no network
@@ -337,11 +338,12 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
             # The schema cannot know of a checkpoint's own head, which has the defaults of any head without a probe.
             config = RunConfig.model_validate(data | {"inherited": InheritedConfig(traits=[Trait.SEEDED_HEAD])})
             data["learning_rate"] = config.learning_rate
-        if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
+        needs_rate = config.learning_rate is None and config.recipe_rules.backpropagates
+        if needs_rate and (rate := adamw_rate(config, hidden_size())):
             data["learning_rate"] = rate
             pair = {}
             if head is not None and head.is_new:
-                pair = config.recipe_rules.defaults_after_probe(RunConfig.model_validate(data))
+                pair = adamw_after_probe(RunConfig.model_validate(data))
             from zoray.run_file.adapter_rate import defaults_for_adapter
 
             pair |= defaults_for_adapter(RunConfig.model_validate(data | pair))
@@ -350,7 +352,7 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
             warmup = f" with warmup_steps {pair['warmup_steps']}" if "warmup_steps" in pair else ""
             rate = data["learning_rate"]
             _log.warning("learning_rate is not given: %g%s is the default for this model", rate, warmup)
-        elif config.method == "grouped" and config.trainable_rule.overfits_by_repeating:
+        elif config.method == "grouped" and config.trainable_name == "calibrated" and config.task.classifies:
             _lower_rate_for_repeats(data, config)
 
 

@@ -132,7 +132,7 @@ def keys_for_cluster(config: RunConfig) -> dict[str, Any]:
 
 def _is_measurable(task: TaskSection) -> bool:
     """Return whether rows alone tell the length. An episode grows as it runs, and a user's `Task` may encode anyhow."""
-    return str(task.implementation).startswith("zoray.") and not getattr(task, "has_turns", False)
+    return task.implementation is None and not getattr(task, "has_turns", False)
 
 
 def _split_long_batches(data: dict[str, Any], config: RunConfig, length: int) -> None:

@@ -9,7 +9,6 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
 from zoray.data.readers.missing_column import IN_ONE_COLUMN
@@ -20,6 +19,7 @@ from zoray.run_file.other_trainers.table import RULES, VALUE_RULES, advise, rule
 from zoray.run_file.other_trainers.zeroth_order import rule_in_context
 from zoray.run_file.recognize import KINDS
 from zoray.run_file.yaml12 import Document, Keys
+from zoray.schema.backprop import OPTIMIZERS
 from zoray.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray.schema.memory import MemoryConfig, QuantizationConfig
 from zoray.schema.names import meant
@@ -27,10 +27,9 @@ from zoray.schema.privacy import PrivacyConfig
 from zoray.schema.reward_keys import GRPO_RUN_KEYS, GRPO_TASK_KEYS
 from zoray.schema.run import RunConfig
 from zoray.schema.sites import SiteConfig
-from zoray.schema.tasks import section_of, task_tag
+from zoray.schema.tasks import TASKS, section_of, task_tag
 from zoray.schema.templates import TEMPLATES
-from zoray.schema.trainables import CORE, LoraConfig, SubspaceConfig
-from zoray.system.registry import OPTIMIZERS, TASKS, TRAINABLES
+from zoray.schema.trainables import CORE, TRAINABLES, LoraConfig, SubspaceConfig
 
 SCHEDULED_KEYS = f"Write a single value: only {' and '.join(LARGEST_SIZES)} take a schedule."
 """Advice for a schedule in any other key."""
@@ -316,7 +315,7 @@ def _keys_of(section: list[str], source: GivenKeys) -> list[str]:
     with_settings = {name: kind.section for name, kind in TRAINABLES.items() if kind.section}
     if section == ["trainable"]:
         return list(with_settings)
-    models: dict[str, type[BaseModel]] = {
+    models: dict[str, Any] = {
         "memory": MemoryConfig,
         "privacy": PrivacyConfig,
         "quantization": QuantizationConfig,

@@ -11,16 +11,19 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from fractions import Fraction
 from itertools import pairwise
-from typing import Any, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from pydantic_core import PydanticCustomError
 
 from zoray.ledger.commits import MAX_DIRECTIONS
 from zoray.schema.names import meant
-from zoray.schema.rules import Grow, StepShape
+from zoray.schema.plan import Plan
 from zoray.schema.section import invalid
 
-LARGEST_SIZES = {"batch_size": StepShape.largest_size, "directions": MAX_DIRECTIONS}
+Grow = Literal["replicas", "noise"]
+"""What a growing batch follows."""
+
+LARGEST_SIZES = {"batch_size": Plan.largest_size, "directions": MAX_DIRECTIONS}
 """The keys that take a schedule, each with the limit of its sizes."""
 
 STEP = re.compile(r"[0-9](_?[0-9]){0,9}")
@@ -112,7 +115,7 @@ def read_grow(value: object) -> object:
     return value
 
 
-def check_growth(grow: Grow | None, max_batch_size: int | None, plan: Callable[[], StepShape], estimator: str) -> None:
+def check_growth(grow: Grow | None, max_batch_size: int | None, plan: Callable[[], Plan], estimator: str) -> None:
     """Raise `invalid` unless `grow` and `max_batch_size` fit the run's first step."""
     if grow is None and max_batch_size is None:
         return

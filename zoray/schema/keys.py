@@ -9,13 +9,12 @@ from typing import Annotated, Literal
 from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
 from zoray.ledger.commits import MAX_DIRECTIONS
-from zoray.schema.batch_schedule import LARGEST_SIZES, first_size, read_grow
+from zoray.schema.batch_schedule import LARGEST_SIZES, Grow, first_size, read_grow
+from zoray.schema.estimators import EstimatorName
 from zoray.schema.memory import MemoryConfig, QuantizationConfig
 from zoray.schema.privacy import PrivacyConfig
-from zoray.schema.rules import EstimatorName, Grow
 from zoray.schema.section import Section, invalid, key, refuse_credentials
 from zoray.schema.sites import MAX_SITES, SiteConfig, checked_sites
-from zoray.schema.spsa import RATE
 from zoray.schema.tasks import TaskConfig
 from zoray.schema.tasks.base import FUNCTION
 from zoray.schema.trainables import TrainableConfig
@@ -182,7 +181,7 @@ class TopLevelKeys(Section):
     learning_rate: float | None = key(
         None,
         "Its meaning depends on the method, and each recipe has a default. With `adamw` it is torch's, and the "
-        f"default follows from the model's hidden size (docs/recipes.md). `calibrated` and `find_rate` have {RATE}, "
+        "default follows from the model's hidden size (docs/recipes.md). `calibrated` and `find_rate` have 0.014, "
         "and less in a run with more steps than a step has directions (docs/methods.md). `mezo` and `fzoo` need one, "
         "which `zoray tune` finds. `curvature` has 0.1. `subspace` has 0.01 up to 20 steps and less in longer runs; "
         "with rewards, 0.02. With `muon` it is the size of a step relative to the weights (docs/methods.md).",
@@ -350,8 +349,7 @@ class TopLevelKeys(Section):
         "It decides the default size of a pass. Default: any.",
         min_length=1,
     )
-    # The default is not validated, since that imports the class of its kind, which is built on this module.
-    memory: MemoryConfig = key(MemoryConfig.model_construct(), "Where a replica keeps its weights.")
+    memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
     coordinator_node: Literal["head", "worker"] = key(
         "head",
         "Where the coordinator runs on a cluster. `worker`: on another machine that sees the run's folder, if there is "

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self
 
 from pydantic import model_validator
 
 from zoray.schema.section import Section, invalid, key
-from zoray.system.registry import MEMORY_KINDS
-
-if TYPE_CHECKING:
-    MemoryKindName = str
-else:
-    MemoryKindName = Literal[*MEMORY_KINDS]
 
 
 class QuantizationConfig(Section):
@@ -29,8 +23,8 @@ class QuantizationConfig(Section):
         return self
 
 
-class MemoryRules:
-    """What a kind of `memory` means for the rest of a run. `zoray.step.loading.kinds` adds what a replica needs.
+class MemoryRules(NamedTuple):
+    """What a kind of `memory` means for the rest of a run. `zoray.step.loading.kinds` has what a replica needs.
 
     Attributes:
         is_whole: Whether all weights stay on one device, so that nothing travels inside a replica.
@@ -41,12 +35,26 @@ class MemoryRules:
         moves: What travels inside a replica, in messages.
     """
 
-    is_whole: ClassVar[bool] = False
-    is_sharded: ClassVar[bool] = False
-    is_streamed: ClassVar[bool] = False
-    runs_jointly: ClassVar[bool] = False
-    can_offload: ClassVar[bool] = False
-    moves: ClassVar[str] = "weights"
+    is_whole: bool = False
+    is_sharded: bool = False
+    is_streamed: bool = False
+    runs_jointly: bool = False
+    can_offload: bool = False
+    moves: str = "weights"
+
+
+MEMORY_KINDS = {
+    "resident": MemoryRules(is_whole=True),
+    "zero3": MemoryRules(is_sharded=True, can_offload=True),
+    "streamed": MemoryRules(is_streamed=True, can_offload=True),
+    "pipeline": MemoryRules(is_sharded=True, runs_jointly=True, moves="activations"),
+}
+"""The values of `memory.kind`."""
+
+if TYPE_CHECKING:
+    MemoryKindName = str
+else:
+    MemoryKindName = Literal[*MEMORY_KINDS]
 
 
 class MemoryConfig(Section):
@@ -73,10 +81,8 @@ class MemoryConfig(Section):
     )
 
     @property
-    def rules(self) -> type[MemoryRules]:
-        """Return the class of `kind`."""
-        rules: type[MemoryRules] = MEMORY_KINDS[self.kind]
-        return rules
+    def rules(self) -> MemoryRules:
+        return MEMORY_KINDS[self.kind]
 
     @property
     def is_sharded(self) -> bool:

@@ -11,7 +11,6 @@ from typing import Any
 
 from zoray.errors import ConfigError
 from zoray.schema.section import invalid
-from zoray.system.registry import Registry
 from zoray.user_code.functions import import_name
 
 _PUBLIC_BASES = {"optimizer": "zoray.SlopeOptimizer", "loss": "zoray.Loss", "task.kind": "zoray.TaskSection"}
@@ -20,19 +19,19 @@ _SAME_WORD = 0.75
 """Least similarity of a word and its typo: one letter in four is wrong, or two are swapped."""
 
 
-def find_part(registry: Registry, name: object, key: str, base: type, task: Any) -> Any:
-    """Return the class that a key names: an entry of the registry, or the user's `package.module:Class`.
+def find_part(parts: Mapping[str, Any], name: object, key: str, base: type, task: Any) -> Any:
+    """Return what a key names: an entry of `parts`, or the user's `package.module:Class`.
 
     Args:
         base: Class from which the user's must derive.
         task: The section `task`, validated or not. Its `functions_dir` may have the user's module.
     """
     name = str(name)
-    if name in registry:
-        return registry[name]
+    if name in parts:
+        return parts[name]
     if not re.fullmatch(r"[\w.]+:\w+", name):
-        close = meant(name, registry)
-        advice = f"Use {', '.join(registry)}, or a class of your own: package.module:Class."
+        close = meant(name, parts)
+        advice = f"Use {', '.join(parts)}, or a class of your own: package.module:Class."
         raise invalid(key, f"There is no {key} {name!r}.", f"Did you mean {close}?" if close else advice)
     folder = task.get("functions_dir") if isinstance(task, Mapping) else getattr(task, "functions_dir", None)
     try:

@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 
 from zoray.schema.keys import TopLevelKeys
-from zoray.schema.spsa import GROUP
+from zoray.schema.plan_choice import GROUP, divides_groups
 from zoray.schema.trainables import TrainableCalibrated
-from zoray.schema.traits import Trait
 from zoray.spsa.methods import METHODS
 
 PASS_SIZE_KEYS = {"backprop": "per_pass_batch_size", "spsa": "directions_per_pass"}
@@ -33,13 +32,6 @@ _BUSY_SHARDS = 16
 def pass_for_keys(config: TopLevelKeys) -> dict[str, int]:
     """Return the key and the size of a pass, if that differs from the one which the run has from other defaults."""
     return _sampling_pass(config) if config.task.generates else _sharded_pass(config)
-
-
-def divides_groups(config: TopLevelKeys) -> bool:
-    """Return whether `GROUP` directions share a batch even if passes are smaller. Otherwise each pass has its own."""
-    is_recipe = isinstance(config.trainable, TrainableCalibrated) or config.find_rate
-    is_inherited = config.inherited is not None and Trait.BATCH_FOR_EACH_PASS in config.inherited.traits
-    return config.estimator == "spsa" and config.method == "grouped" and is_recipe and not is_inherited
 
 
 def _sharded_pass(config: TopLevelKeys) -> dict[str, int]:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any, Self
+from typing import Self
 
+from zoray.schema.engines import EngineRules
+from zoray.schema.estimators import RecipeRules
 from zoray.schema.memory import MemoryConfig, QuantizationConfig
+from zoray.schema.plan import Plan
 from zoray.schema.privacy import PrivacyConfig
-from zoray.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray.schema.tasks.base import TaskSection
-from zoray.schema.trainables import TrainableConfig
+from zoray.schema.trainables import TrainableConfig, TrainableRules
 from zoray.schema.traits import Trait
 
 
@@ -56,7 +58,7 @@ class ModelKeys(SourceKeys):
     task: TaskSection
     trainable: TrainableConfig
     trainable_name: str
-    trainable_rule: TrainableRules[object]
+    trainable_rule: TrainableRules
 
 
 @dataclass(frozen=True)
@@ -67,14 +69,14 @@ class TrainableKeys(ModelKeys):
     backprop_blocks: int | None
     privacy: PrivacyConfig | None
     hides_data: bool
-    engine_rule: EngineRules[object]
+    engine_rule: EngineRules
 
 
 @dataclass(frozen=True)
 class EngineKeys(ModelKeys):
     """What an engine needs to load the model and to start its server."""
 
-    engine_rule: EngineRules[object]
+    engine_rule: EngineRules
     gpus_per_replica: float
     threads_per_replica: int
     directions_per_pass: int
@@ -95,17 +97,15 @@ class DataKeys(Keys):
     traits: frozenset[Trait]
     model: str
     model_keys: ModelKeys
-    trainable_rule: TrainableRules[object]
+    trainable_rule: TrainableRules
     privacy: PrivacyConfig | None
     site: str | None
     hides_data: bool
     objective: str
     loss: str | None
-    loss_objective: Any
-    reward_objective: Callable[[Any], Any]
-    recipe_rules: type[RecipeRules[Any]]
+    recipe_rules: RecipeRules
     seed: int
-    plan: StepShape
+    plan: Plan
     per_direction_batch_size: int
     directions_per_pass: int
     rows_read: int

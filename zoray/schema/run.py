@@ -15,6 +15,7 @@ from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from zoray.errors import ConfigError
 from zoray.schema import replica_keys
+from zoray.schema.backprop import loss_rules, optimizer_rules
 from zoray.schema.batch_schedule import (
     BatchSchedule,
     Span,
@@ -24,24 +25,31 @@ from zoray.schema.batch_schedule import (
     with_first_sizes,
 )
 from zoray.schema.conflicts import check_conflicts
-from zoray.schema.defaults import unused_keys, with_defaults, without_unused
+from zoray.schema.defaults import with_defaults
+from zoray.schema.engines import ENGINES, EngineRules
+from zoray.schema.estimators import ESTIMATORS, RecipeRules
+from zoray.schema.features import ADAMW
 from zoray.schema.keys import TopLevelKeys
 from zoray.schema.pass_size import pass_for_keys
+from zoray.schema.plan import Plan
+from zoray.schema.plan_choice import choose_plan
 from zoray.schema.privacy import hiding_key
 from zoray.schema.reward_keys import in_their_places
-from zoray.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray.schema.section import invalid, listed
 from zoray.schema.sites import with_site_files
-from zoray.schema.trainables import trainable_name
+from zoray.schema.trainables import TRAINABLES, TrainableRules, trainable_name
 from zoray.schema.traits import Trait
+from zoray.schema.unused_keys import unused_keys, without_unused
 from zoray.spsa.methods import METHODS
 from zoray.spsa.methods.base import Method, learning_rate
 from zoray.spsa.methods.descent import GroupedAtFoundRate
-from zoray.system.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray.user_code.functions import models_of
 
 _LENGTH_TOLERANCE = 0.02
 """Share by which a run may be longer or shorter than was asked, without a warning."""
+
+CRITICAL_DIRECTIONS = 256
+"""Directions at which a step learns half of what any number could. A run cannot measure it; a benchmark has."""
 
 _COMPILED_FROM = 2000
 """Least `max_steps` at which passes are compiled on GPUs."""
@@ -80,8 +88,7 @@ class RunConfig(TopLevelKeys):
 
     @property
     def method_rule(self) -> Method:
-        method: Method = METHODS[self.method]
-        return GroupedAtFoundRate() if self.find_rate and self.method == "grouped" else method
+        return GroupedAtFoundRate() if self.find_rate and self.method == "grouped" else METHODS[self.method]
 
     @property
     def update_rule(self) -> str:
@@ -89,30 +96,27 @@ class RunConfig(TopLevelKeys):
         return self.optimizer if self.recipe_rules.backpropagates else self.method
 
     @property
-    def recipe_rules(self) -> type[RecipeRules[RunConfig]]:
-        """Return the class that reads the keys of `estimator`."""
-        rules: type[RecipeRules] = ESTIMATORS[self.estimator]
-        return rules
+    def recipe_rules(self) -> RecipeRules:
+        return ESTIMATORS[self.estimator]
 
     @property
-    def plan(self) -> StepShape:
+    def plan(self) -> Plan:
         """Return the sizes of a step and of its passes."""
-        return self.recipe_rules.plan(self)
+        return choose_plan(self)
 
     @property
     def trainable_name(self) -> str:
-        """Return the kind of trainable: an entry of `zoray.system.registry.TRAINABLES`."""
+        """Return the kind of trainable: an entry of `zoray.schema.trainables.TRAINABLES`."""
         return trainable_name(self.trainable, classifies=self.task.classifies)
 
     @property
-    def trainable_rule(self) -> TrainableRules[RunConfig]:
-        rules: TrainableRules = TRAINABLES[self.trainable_name].for_run(self)
-        return rules
+    def trainable_rule(self) -> TrainableRules:
+        return TRAINABLES[self.trainable_name].with_settings(self.trainable)
 
     @property
-    def engine_rule(self) -> EngineRules[RunConfig]:
-        rules: EngineRules = ENGINES[self.task.engine_name].for_run(self)
-        return rules
+    def engine_rule(self) -> EngineRules:
+        rules = ENGINES[self.task.engine_name]
+        return rules._replace(is_external=False) if self.recipe_rules.backpropagates else rules
 
     @property
     def unused_keys(self) -> frozenset[str]:
@@ -174,7 +178,7 @@ class RunConfig(TopLevelKeys):
     def compiled(self) -> bool:
         """Return whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
         gains = self.max_steps >= _COMPILED_FROM and self.trainable_rule.compiles and self.task.has_targets
-        return self.gpus_per_replica > 0 and self.recipe_rules.compiles(self) and gains
+        return self.gpus_per_replica > 0 and self.estimator == "spsa" and gains
 
     @property
     def checked_share(self) -> float:
@@ -216,13 +220,13 @@ class RunConfig(TopLevelKeys):
         return hiding_key(vars(self)) is not None
 
     @property
-    def loss_objective(self) -> Any:
-        """Return the `Objective` that the run's loss puts in place of a multiple choice's own, or None."""
-        return self.recipe_rules.objective(self)
-
-    def reward_objective(self, task: Any) -> Any:
-        """Return the `Objective` that the run's recipe builds for its reward task."""
-        return self.recipe_rules.reward_objective(self, task)
+    def assumed_noise_scale(self) -> float:
+        """Return the size of a step with as much noise as signal, as far as it is known before the run."""
+        if self.recipe_rules.backpropagates or self.privacy:
+            return math.inf  # backprop measures it, and the noise of privacy outweighs that of the directions
+        if self.trainable_rule.is_linear_probe:
+            return 0.0  # curvature limits its steps, so one of any size counts as one
+        return math.inf if Trait.LINEAR_PROGRESS in self.traits else CRITICAL_DIRECTIONS
 
     @property
     def device(self) -> str:
@@ -299,7 +303,7 @@ class RunConfig(TopLevelKeys):
         """
         plan = self.plan
         is_measured = self.recipe_rules.backpropagates
-        noise_scale = self.recipe_rules.assumed_noise_scale(self)
+        noise_scale = self.assumed_noise_scale
 
         def worth(size: int) -> Fraction:
             if size != plan.size and self.counts_examples:
@@ -378,9 +382,10 @@ class RunConfig(TopLevelKeys):
         if self.objective == "f1" and self.task.has_targets:
             self.task.check(self)  # first: if the task has no such objective, no other optimizer or trainable helps
         check_conflicts(self)
-        self.engine_rule.check()
-        self.trainable_rule.check()
-        self.recipe_rules.check(self)
+        if self.recipe_rules.backpropagates:
+            _check_backprop(self)
+        else:
+            _check_spsa(self)
         self.task.check(self)
         check_growth(self.grow, self.max_batch_size, lambda: self.plan, self.estimator)
         return self
@@ -414,3 +419,42 @@ class RunConfig(TopLevelKeys):
         config = validate(value)
         sized = pass_for_keys(config) if isinstance(value, dict) else {}
         return validate(value | sized) if any(value.get(key) is None for key in sized) else config
+
+
+def _check_spsa(config: RunConfig) -> None:
+    """Refuse a schedule that a linear probe cannot follow, and a method that lacks something it needs."""
+    for step, directions in config.later_sizes if config.trainable_rule.is_linear_probe else ():
+        if directions < config.directions:
+            what = f"A linear probe has the same examples in all steps, and step {step} would leave some out."
+            raise invalid(f"directions.{step}", what, f"Give it at least the {config.directions} directions of step 0.")
+    method = config.method_rule
+    if config.learning_rate is None and method.default_learning_rate is None:
+        what = f"The best learning rate of method {config.method} depends on the model, and none is given."
+        advice = "Give one; `zoray tune` finds it."
+        if config.privacy:
+            advice = "Give one that `zoray tune` has found on public data. Or set optimizer to adamw."
+        raise invalid("learning_rate", what, advice)
+    for step, directions in ((0, config.directions), *config.later_sizes):
+        if directions < method.min_directions:
+            what = f"Method {config.method} compares the directions of a step."
+            raise invalid(f"directions.{step}", what, f"Use at least {method.min_directions} directions.")
+
+
+def _check_backprop(config: RunConfig) -> None:
+    """Refuse what the loss or the optimizer cannot train, and a robust mean of too few passes."""
+    loss_rules(vars(config)).check(config)
+    if optimizer_rules(vars(config)).is_elementwise:
+        check_conflicts(config, ADAMW)
+    if config.aggregation == "mean":
+        return
+    if len(config.passes) < 3:
+        what = f"aggregation {config.aggregation} needs 3 passes or more, and a step has {len(config.passes)}."
+        raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
+    # The last entry of a schedule may be the rest of the epochs, in one small step.
+    plan = config.plan
+    *earlier, last = config.spans()
+    for span in earlier if config.counts_examples and last.steps == 1 else [*earlier, last]:
+        if (passes := len(plan.resized(span.size).passes)) < 3:
+            what = f"aggregation {config.aggregation} needs 3 passes or more, and step {span.first} has {passes}."
+            advice = f"Raise its batch_size to {2 * plan.pass_width + 1} or more, or lower per_pass_batch_size."
+            raise invalid(f"batch_size.{span.first}", what, advice)

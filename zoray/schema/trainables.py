@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import PlainSerializer, PlainValidator, TypeAdapter
 
 from zoray.schema.section import Section, invalid, key
-from zoray.system.registry import TRAINABLES
 
 CORE = "core"
 """The name that means `head` in a classification, and `subspace` with other tasks or with settings."""
@@ -94,6 +93,63 @@ class TrainableCore(Section):
     core: SubspaceConfig = key(..., "The same as `subspace`.", fixed=True)
 
 
+class TrainableRules(NamedTuple):
+    """What a kind of trainable means for the rest of a run. `zoray.step.trainables` has what a replica needs.
+
+    Attributes:
+        section: Class of `trainable: {NAME: {...}}`, whose only field is NAME; None if there are no settings.
+        is_adapter: Whether the base weights are frozen, which quantization and `zoray export --adapter` need.
+        has_file: Whether the first replica computes something from the data, which the run keeps as core.safetensors.
+        is_linear_probe: Whether all steps share their examples, which the frozen model reads once, and the output is
+            a logit for each label.
+        compiles: Whether long runs on GPUs gain from compiled passes.
+        takes_seq2seq: Whether it works with encoder-decoder models.
+        chooses_spsa: Whether naming it is enough to train by SPSA, with a method from `zoray.schema.defaults`.
+        trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
+        trains_scales: Whether it changes the scales of 4-bit weights, which stay packed from checkpoint to export.
+        takes_head_start: Whether a new classification head starts from a linear probe (`schema.head_start`).
+        lora_rank: The largest rank of the trained weights as a LoRA adapter, or None if they have no such form.
+        files: The files that replicas read besides the model and the data.
+    """
+
+    section: type[Section] | None = None
+    is_adapter: bool = False
+    has_file: bool = False
+    is_linear_probe: bool = False
+    compiles: bool = True
+    takes_seq2seq: bool = True
+    chooses_spsa: bool = False
+    trains_tokens: bool = False
+    trains_scales: bool = False
+    takes_head_start: bool = False
+    lora_rank: int | None = None
+    files: tuple[str, ...] = ()
+
+    def with_settings(self, trainable: object) -> TrainableRules:
+        """Return the rules with the `lora_rank` and the `files` of a validated value of `trainable`."""
+        settings = next(iter(vars(trainable).values())) if isinstance(trainable, Section) else None
+        if isinstance(settings, SubspaceConfig):
+            return self._replace(lora_rank=MAX_SUBSPACE_RANK, files=(settings.file,) if settings.file else ())
+        return self._replace(lora_rank=settings.r) if isinstance(settings, LoraConfig | CalibratedConfig) else self
+
+
+TRAINABLES = {
+    "full": TrainableRules(trains_tokens=True, takes_head_start=True),
+    "lora": TrainableRules(TrainableLora, is_adapter=True, trains_tokens=True, takes_head_start=True),
+    "calibrated": TrainableRules(
+        TrainableCalibrated, is_adapter=True, has_file=True, chooses_spsa=True, takes_head_start=True
+    ),
+    "head": TrainableRules(
+        is_adapter=True, has_file=True, is_linear_probe=True, compiles=False, takes_seq2seq=False, chooses_spsa=True
+    ),
+    "subspace": TrainableRules(
+        TrainableSubspace, is_adapter=True, has_file=True, compiles=False, takes_seq2seq=False, chooses_spsa=True
+    ),
+    "scales": TrainableRules(is_adapter=True, compiles=False, trains_scales=True, takes_head_start=True),
+}
+"""The values of `trainable`. Any other text selects weights, as `full` does."""
+
+
 def trainable_name(value: Any, *, classifies: bool) -> str:
     """Return the entry of `TRAINABLES` that a value of `trainable` means.
 
@@ -117,6 +173,7 @@ def _parse(value: Any) -> Any:
     if isinstance(value, dict):
         name = trainable_name(value, classifies=False)
         section = TrainableCore if CORE in value else TRAINABLES[name].section
+        assert section is not None
         return section.model_validate(value)
     pattern = _TEXT.validate_python(value, strict=True)
     advice = f"Use {', '.join(TRAINABLES)}, {BIAS_AND_NORM}, or a regular expression for names of parameters."

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -20,10 +19,10 @@ from zoray.data.examples import sample_ids
 from zoray.model.forward.batch import Batch, Divisible, in_parts, join_batches, upload_batch
 from zoray.model.weights.outputs import moved
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.shards.lockstep import Lockstep
 from zoray.shards.process_group import Shards
-from zoray.step.pacing.pace import Extent
-from zoray.step.plan import Plan
+from zoray.step.plan import first_batch, pass_batches
 
 _BATCHES_PER_SWEEP = 16
 """Number of eval batches whose features are computed with one transfer of streamed or sharded weights."""
@@ -36,15 +35,15 @@ class Batches:
         self._config = config
         self.task = task
         self.device = device
-        self._plan = cast(Plan, config.plan)
+        self._plan = config.plan
 
     def first(self) -> Batch:
         """Return the batch of a replica's self-check."""
-        return dict(self._on_device(self._plan.first_batch(self.task)))
+        return dict(self._on_device(first_batch(self._plan, self.task, self._config.seed)))
 
     def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return the batches of a pass. A batch that several directions share is the same object for all of them."""
-        batches = self._plan.at(extent).batches(self.task, step, number)
+        batches = pass_batches(self._plan.at(extent), self.task, self._config.seed, step, number)
         placed = {id(batch): self._on_device(batch) for batch in batches}
         return [placed[id(batch)] for batch in batches]
 

@@ -22,10 +22,10 @@ from zoray.errors import ConfigError
 from zoray.ledger.commits import Commit
 from zoray.ledger.evaluation import Evaluation
 from zoray.ledger.header import Prepared
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
 from zoray.step.gradients.base import Data
 from zoray.step.optimizers.base import GradientOptimizer
-from zoray.step.pacing.pace import Extent
 from zoray.step.recipe import Recipe, plain_recipe
 from zoray.step.records import Kind, PassResult, Step, Work
 

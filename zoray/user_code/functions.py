@@ -22,7 +22,6 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
 from operator import attrgetter
 from pathlib import Path
-from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
@@ -248,11 +247,6 @@ def import_name(name: str, where: str, folder: str | None) -> Any:
 def _is_dependency(missing: str | None, name: str) -> bool:
     """Return whether a missing module is outside of the package that `package.module:name` names."""
     return missing is not None and missing.partition(".")[0] not in (_PACKAGE, re.split("[.:]", name)[0])
-
-
-def class_of(named: str | type) -> Any:
-    """Return the class that another one names as `package.module:Class`, or holds itself."""
-    return resolve_name(named) if isinstance(named, str) else named
 
 
 class NeedsCode(BaseException):

@@ -45,12 +45,13 @@ from zoray.model.replica import Replica
 from zoray.model.weights.bnb import quantized_layers
 from zoray.run.snapshot import load_newest
 from zoray.run_file.load import load as load_config
+from zoray.schema.plan import HybridPlan
 from zoray.shards.arrival import noting_progress
 from zoray.shards.blocks import transformer_blocks
 from zoray.shards.partitioning import partitioned_loading
 from zoray.shards.process_group import join_process_group, peer_failed
 from zoray.shards.zero3 import Zero3
-from zoray.step.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
+from zoray.step.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer
 from zoray.step.gradients.spsa import Spsa
 from zoray.step.loading.load import load_model, load_placed, make_batches, make_replica, make_trainable_file
 from zoray.step.optimizers.muon import Muon

@@ -21,7 +21,6 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from tests.support.local_run import run_steps
-from zoray.data.load import load_task
 from zoray.errors import ModelError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
@@ -31,6 +30,7 @@ from zoray.shards.process_group import join_process_group
 from zoray.shards.zero3 import Zero3
 from zoray.step.loading.check import Reference
 from zoray.step.loading.load import load_placed, make_batches, make_replica
+from zoray.step.loading.task import load_task
 from zoray.step.pacing.pace import Pacing
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Committer, Worker

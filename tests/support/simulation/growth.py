@@ -17,11 +17,12 @@ from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.simulator import Simulation
 from zoray.ledger.commits import HASH_SIZE, Commit
 from zoray.ledger.evaluation import Evaluation
-from zoray.schema.rules import Grow
+from zoray.schema.batch_schedule import Grow
+from zoray.schema.plan import Extent
 from zoray.spsa.methods.base import Method
 from zoray.spsa.methods.probes import ProbeResult
 from zoray.step.codecs.scalars import ScalarCodec
-from zoray.step.pacing.pace import Extent, Pacing
+from zoray.step.pacing.pace import Pacing
 from zoray.step.records import Kind, PassResult, Step
 from zoray.step.step import Committer
 

@@ -13,17 +13,17 @@ from actors.protocol.settings import Settings
 from tests.support.simulation.disk import empty_ledger
 from zoray.ledger.commits import HASH_SIZE, Commit
 from zoray.ledger.evaluation import Evaluation
+from zoray.schema.plan import DirectionPlan, Extent
 from zoray.spsa.methods import METHODS
 from zoray.spsa.methods.base import Method
 from zoray.spsa.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
 from zoray.step.codecs.scalars import ScalarCodec
+from zoray.step.gradients.spsa import Spsa
 from zoray.step.optimizers.base import MethodOptimizer
-from zoray.step.pacing.pace import Extent
 from zoray.step.recipe import Recipe
 from zoray.step.records import Kind, PassResult
 from zoray.step.rollouts.source import Examples
 from zoray.step.step import Committer
-from zoray.system.registry import ESTIMATOR_VARIANTS
 
 START = 1.5
 """The base model."""
@@ -31,9 +31,9 @@ START = 1.5
 
 def spsa(directions: int, directions_per_pass: int = 1, method: str = "mezo") -> Committer:
     """Return the committer of an SPSA run."""
-    variant = ESTIMATOR_VARIANTS[METHODS[method].estimator]
-    plan = variant.plan_class(directions, directions_per_pass, curvature=variant.spsa.curvature)
-    return Committer(Recipe(plan, Examples(), variant.spsa, ScalarCodec(directions), MethodOptimizer(METHODS[method])))
+    curvature = METHODS[method].estimator == "two_sided_with_curvature"
+    plan = DirectionPlan(directions, directions_per_pass, curvature=curvature)
+    return Committer(Recipe(plan, Examples(), Spsa(), ScalarCodec(directions), MethodOptimizer(METHODS[method])))
 
 
 def apply(weight: float, commit: Commit) -> float:

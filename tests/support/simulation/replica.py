@@ -24,7 +24,7 @@ from tests.support.simulation.identity import handshake_reply
 from tests.support.simulation.model import START, apply, digest
 from zoray.errors import ResourceError
 from zoray.ledger.commits import Commit
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import NO_SLOPE, Kind
 
 if TYPE_CHECKING:

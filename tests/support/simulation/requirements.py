@@ -16,7 +16,7 @@ from actors.protocol.state import State
 from actors.transport.link import Link
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.model import digest
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import Kind
 
 if TYPE_CHECKING:

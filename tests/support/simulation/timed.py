@@ -10,7 +10,7 @@ from actors.metrics.status import Progress
 from actors.protocol.messages import Item, Payload
 from tests.support.simulation.fleets import FleetSimulation
 from tests.support.simulation.growth import GrowingProblem
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import Kind
 
 Times = Sequence[Sequence[float]]

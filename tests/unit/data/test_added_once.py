@@ -15,10 +15,10 @@ from tests.support.configs import inheriting
 from tests.support.paths import ROOT
 from zoray.data.chat.messages import prompt_chat
 from zoray.data.chat.template import ChatTemplate
-from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.schema import RunConfig
 from zoray.schema.traits import Trait
+from zoray.step.loading.task import load_task
 
 MODEL = str(ROOT / "tests" / "model")
 CHATML = (

@@ -12,10 +12,10 @@ from tests.support.advice import Problem, loaded, ways_out
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.tiny_models import make_model
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.yaml12 import parse
+from zoray.step.loading.task import load_task
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ValidationError
 from tests.support.configs import inheriting
 from tests.support.paths import ROOT
 from zoray.data import dependencies
-from zoray.data.load import load_task
+from zoray.data.load import open_task
 from zoray.data.parts import contents
 from zoray.errors import ZorayError
 from zoray.model.weights.source import load_tokenizer
@@ -174,10 +174,8 @@ def outcome(config, cache="warm", **options):
     """Return all that a task takes from the caches, or its error. Without `cache`, they are empty."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("ZORAY_CACHE", os.path.abspath(cache or tempfile.mkdtemp(dir=".")))
-        # Scorers read no cache, and start processes.
-        patch.setattr(RunConfig, "reward_objective", lambda _, task: task.objective)
         try:
-            task = load_task(config, tokenizer_with(**options), for_training=False)
+            task = open_task(config, tokenizer_with(**options), for_training=False)
         except ZorayError as error:
             return str(error)
     return task.digest, task.eval_digest, task.warnings, task.prompting, task.id2label

@@ -20,12 +20,12 @@ from tests.support.run_builder import build_run
 from zoray.config import load
 from zoray.data.chat.messages import prompt_chat
 from zoray.data.encoders import make_encoder
-from zoray.data.load import load_task
 from zoray.data.tokens import trained_mask
 from zoray.errors import ConfigError, DataError, ModelError
 from zoray.inference.generation import Sampling
 from zoray.run_file.load import dump
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)
 TOKENIZER.add_tokens(TOKENS, special_tokens=True)

@@ -7,9 +7,9 @@ import pytest
 from launch.preparing.preview import preview
 from tests.support.paths import MODEL
 from zoray.data.encoders.useless_rows import counting_empty
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
+from zoray.step.loading.task import load_task
 
 
 def test_the_warning_has_the_number_and_the_first_row(tmp_path, capsys):

@@ -13,12 +13,12 @@ from launch.cli import app
 from launch.policy.uploads import local_matches
 from tests.support.paths import ROOT
 from tests.support.without_ray import without_ray
-from zoray.data.load import load_task
 from zoray.data.source import find_files
 from zoray.errors import ConfigError, DataError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema.fixed import fixed_keys
+from zoray.step.loading.task import load_task
 
 ROWS = [{"text": f"the film number {number}", "label": number % 2} for number in range(200)]
 FIRST_HELD_OUT = {"row": [3, 6, 16, 19, 21], "prompt": [4, 10, 11, 26, 34]}

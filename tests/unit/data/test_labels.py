@@ -7,9 +7,9 @@ import pytest
 from tests.support.data_files import write_labels
 from zoray.data.class_labels.classes import read_classes
 from zoray.data.labels import number_of_label
-from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 
 COMPOSED, DECOMPOSED = "n\xe9gatif", "ne\u0301gatif"
 SENTIMENT = ["POSITIVE", "NEGATIVE"]

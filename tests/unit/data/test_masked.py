@@ -24,7 +24,6 @@ from tests.support.local_run import LocalRun
 from tests.support.run_builder import BuiltRun, build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray.data.base import Task
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, ModelError, RunError
 from zoray.model.forward.batch import IGNORED, cut_rows, predicts_label
 from zoray.model.forward.self_check.loss import find_loss
@@ -32,6 +31,7 @@ from zoray.model.weights.source import load_tokenizer
 from zoray.privacy.key import make_key
 from zoray.run_file.load import load
 from zoray.run_file.yaml12 import dump_yaml
+from zoray.step.loading.task import load_task
 
 VOCABULARY = 400
 PROMPT = "{text} is <mask> film"

@@ -14,12 +14,12 @@ from tests.support.paths import MODEL
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES
 from zoray.data.class_labels.classes import read_classes
-from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.model.forward.batch import pad_to_bucket
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 
 SETS = [[0], [0, 1], [1, 2], []]
 TABLE = "text,label\nthe film,a\ngood good,a#b\nend,c#b\na,\n"

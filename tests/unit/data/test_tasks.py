@@ -20,18 +20,19 @@ from zoray.data import examples as sampling
 from zoray.data.base import Task
 from zoray.data.encoders.supervised import CausalEncoder
 from zoray.data.examples import open_examples
-from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.model.forward.batch import IGNORED
 from zoray.schema import RunConfig
 from zoray.schema.tasks.supervised import CausalLMTask
+from zoray.step.loading.task import load_task
+from zoray.step.plan import pass_batches
 
 TEXTS = ["the quick brown fox", "a dull film", "one byte per gradient", "the ledger is the run", "a good film"]
 
 
 def batch_for(task: Task, run: RunConfig, step: int, direction: int) -> Any:
     part, index = divmod(direction, run.directions_per_pass)
-    return run.plan.batches(task, step, part)[index]
+    return pass_batches(run.plan, task, run.seed, step, part)[index]
 
 
 def refused(call: Callable[[], Any]) -> str:

@@ -20,7 +20,7 @@ from tests.support.chats import TOKENIZER
 from tests.support.paths import MODEL
 from zoray.data import examples, parallel
 from zoray.data.base import Task
-from zoray.data.load import load_task, task_of_worker
+from zoray.data.load import task_of_worker
 from zoray.data.parts import with_run
 from zoray.data.parts.with_run import RunTokens
 from zoray.data.preparation import Preparation
@@ -29,6 +29,7 @@ from zoray.errors import DataError
 from zoray.run.folder import RunFolder
 from zoray.schema import RunConfig
 from zoray.schema.prompt import ENVIRONMENT, render
+from zoray.step.loading.task import load_task
 from zoray.system.progress import progress
 
 PAIRS = {"kind": "causal_lm", "prompt": "{question}", "text_column": "text"}

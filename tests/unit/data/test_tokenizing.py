@@ -15,8 +15,8 @@ from tests.support.chats import PLAIN, TOKENIZER, assistant, opened, user
 from tests.support.configs import task_config
 from tests.support.data_files import jsonl
 from zoray.data import parallel
-from zoray.data.load import load_task
 from zoray.errors import DataError
+from zoray.step.loading.task import load_task
 
 CHATS = {"kind": "causal_lm", "text_column": "messages"}
 

@@ -12,9 +12,9 @@ from launch.results.evaluate import evaluate, show_answers
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.run_builder import build_run
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.run_file.load import load
+from zoray.step.loading.task import load_task
 
 MODEL = str(ROOT / "tests" / "model")
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL)

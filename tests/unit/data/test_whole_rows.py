@@ -14,7 +14,6 @@ from tests.support.chats import assistant, user
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.without_ray import without_ray
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
@@ -23,6 +22,7 @@ from zoray.run_file.row_length import context_of, keys_for_cluster, leaving_remo
 from zoray.step.loading.activations import pass_bytes
 from zoray.step.loading.row_memory import check_row_memory
 from zoray.step.loading.shapes import shapes_of
+from zoray.step.loading.task import load_task
 
 pytestmark = pytest.mark.slow
 

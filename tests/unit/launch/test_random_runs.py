@@ -14,8 +14,8 @@ from launch.training.train import resume, train
 from tests.support.four_bits import BITSANDBYTES
 from tests.support.random_runs import NEW_TOKENS, Draw, draw, write_run
 from tests.support.without_ray import end_shards, without_ray
-from zoray.data.load import load_task
 from zoray.run.folder import RunFolder
+from zoray.step.loading.task import load_task
 
 KINDS = {
     "spsa on shards": lambda run: run.store == "zero3" and run.keys.get("trainable") == "calibrated",

@@ -20,12 +20,12 @@ from zoray.errors import LedgerError
 from zoray.ledger.commits import HEADER_SIZE, Commit, make_commit
 from zoray.ledger.disk import Files
 from zoray.ledger.log import Ledger
+from zoray.schema.plan import DirectionPlan
 from zoray.step.pacing.history import PaceCheck, recorded_schedule
 from zoray.step.pacing.pace import Pacing
-from zoray.step.plan import DirectionPlan
 
 UNSYNCED = Files(fsync=lambda fd: None)
-PACING = Pacing(DirectionPlan(seed=0, directions=8, directions_per_pass=4, batch_size=2), 10_000, grow="replicas")
+PACING = Pacing(DirectionPlan(directions=8, directions_per_pass=4, batch_size=2), 10_000, grow="replicas")
 GROWN = [1] * 20 + [50] * 30 + [3] * 30 + [1] * 5 + [25] * 15
 """Number of workers in each step."""
 

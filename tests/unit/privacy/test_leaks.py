@@ -42,12 +42,12 @@ from tests.support.journal import record
 from tests.support.paths import ROOT
 from tests.support.simulation.model import spsa
 from tests.support.tiny_models import SENTENCES
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.model.weights.source import load_tokenizer
 from zoray.privacy.key import make_key
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import load
+from zoray.step.loading.task import load_task
 from zoray.step.records import Kind
 
 MODEL = str(ROOT / "tests" / "model")

@@ -15,7 +15,6 @@ from actors.transport.records import HandshakeReply
 from launch.cli import app
 from launch.runtime.preflight import check_inputs
 from tests.support.private_runs import configure, curator_of, notes, write_rows
-from zoray.data.load import load_task
 from zoray.errors import ConfigError
 from zoray.model.weights.source import load_tokenizer
 from zoray.privacy.accounting import BudgetTerms, spent
@@ -23,6 +22,7 @@ from zoray.privacy.key import make_key
 from zoray.privacy.randomness import Secret
 from zoray.run.identity import Identity
 from zoray.schema import RunConfig
+from zoray.step.loading.task import load_task
 from zoray.system.release import FORMAT
 
 OLD_KEY = bytes(range(32))

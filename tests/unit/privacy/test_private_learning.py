@@ -25,6 +25,7 @@ from zoray.errors import ConfigError
 from zoray.privacy.randomness import Secret
 from zoray.schema import RunConfig
 from zoray.schema.fixed import fixed_keys
+from zoray.schema.rate_warnings import rate_warnings
 from zoray.schema.traits import Trait
 from zoray.step.gradients.curator import RADIUS, clipped_sum, with_noise
 from zoray.step.loading.load import load_model, make_trainable_file
@@ -52,7 +53,7 @@ def configure(task: dict[str, Any] | None = None, **keys: Any) -> RunConfig:
 )
 def test_a_probe_warns_of_a_rate_for_lora(keys: dict[str, Any], warns: bool) -> None:
     config = configure(**keys)
-    assert any("learning_rate" in text for text in config.recipe_rules.warnings(config)) == warns
+    assert any("learning_rate" in text for text in rate_warnings(config)) == warns
 
 
 def test_the_noise_is_drawn_while_the_gradients_are_computed() -> None:

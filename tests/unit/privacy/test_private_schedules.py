@@ -12,8 +12,8 @@ from tests.support.private_runs import configure, curator_of, notes, write_rows
 from zoray.errors import ConfigError
 from zoray.privacy.key import make_key
 from zoray.privacy.randomness import Secret
+from zoray.schema.plan import Extent
 from zoray.step.gradients.curator import terms_of
-from zoray.step.pacing.pace import Extent
 
 SCHEDULE = {"batch_size": {0: 8, 2: 32}, "max_steps": 13}
 SIZES = [8, 8, 32, 32, 24]

@@ -11,12 +11,12 @@ from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.paths import MODEL
 from tests.support.private_runs import configure, curator_of, notes, write_rows
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.model.weights.source import load_tokenizer
 from zoray.privacy.key import make_key
+from zoray.schema.tasks import TASKS
 from zoray.schema.traits import Trait
-from zoray.system.registry import TASKS
+from zoray.step.loading.task import load_task
 
 SITE = "north"
 

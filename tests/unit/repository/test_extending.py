@@ -35,14 +35,14 @@ print(json.dumps([name for name in before if not before[name].equal(after[name])
 
 def follow_the_page(copy: Path) -> None:
     page = (ROOT / "docs" / "design.md").read_text()
-    for title, code in re.findall(r'```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
+    for text, title, code in re.findall(r'(.*?)```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
         if title.endswith(".py"):
             (copy / title).write_text(code)
             continue
-        registry = copy / "zoray" / ("spsa/methods/__init__.py" if title == "METHODS" else "system/registry.py")
-        imports = re.findall(r"`(from zoray\.spsa\.methods\S+ import \w+)`", page) if title == "METHODS" else []
-        (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
-        registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
+        table = copy / re.search(r"In `(\S+\.py)`", text)[1]
+        imports = re.findall(r"`(from zoray\S+ import \w+)`", text)
+        (opening,) = re.findall(rf"^{title}\b.*\n", table.read_text(), re.MULTILINE)
+        table.write_text(table.read_text().replace(opening, "\n".join([*imports, opening + code])))
 
 
 @pytest.mark.release

@@ -28,9 +28,9 @@ from zoray.run.folder import RunFolder
 from zoray.run.identity import identify
 from zoray.run.kept_inputs import keep_inputs
 from zoray.run_file.load import load
+from zoray.schema.trainables import TRAINABLES
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model
-from zoray.system.registry import TRAINABLES
 
 pytestmark = pytest.mark.slow
 

@@ -10,10 +10,11 @@ from launch.cli import app
 from tests.support.paths import MODEL
 from tests.support.tiny_models import make_model
 from zoray.config import load
-from zoray.data.load import load_task
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import dump
 from zoray.schema.fixed import changed
+from zoray.step.loading.task import load_task
+from zoray.step.plan import pass_batches
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +80,10 @@ def test_the_runs_passes_are_within_the_limit_and_the_plan_has_them(write, tmp_p
     path = write([3000])
     config = load(path)
     task = load_task(config, load_tokenizer(config.model_keys))
-    sizes = [config.plan.batches(task, 0, part)[0]["input_ids"].numel() for part in range(len(config.passes))]
+    sizes = [
+        pass_batches(config.plan, task, config.seed, 0, part)[0]["input_ids"].numel()
+        for part in range(len(config.passes))
+    ]
     assert sizes == [4096] * 8
     model = make_model("llama", tmp_path, max_position_embeddings=2048)
     planned = CliRunner().invoke(

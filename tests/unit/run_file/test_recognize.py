@@ -16,10 +16,10 @@ from tests.support.chat_templates import ROLE_IN_BRACKETS
 from tests.support.chats import EOS, SHAREGPT, TWO_TURNS, assistant
 from tests.support.paths import MODEL
 from zoray.config import load
-from zoray.data.load import load_task
 from zoray.errors import ConfigError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import dump
+from zoray.step.loading.task import load_task
 
 ASKED = f"[user]\nDay?{EOS}[assistant]\n"
 

@@ -22,7 +22,7 @@ from zoray.ledger.commits import Pace
 from zoray.run_file.load import RunFile, dump, with_memory
 from zoray.schema import RunConfig
 from zoray.schema.fixed import as_settled, changed, fixed_keys
-from zoray.step.plan import ExamplePlan
+from zoray.schema.plan import ExamplePlan
 
 HEAD = f"model: {MODEL}\ntask: {{kind: causal_lm, train: texts.jsonl, prompt: the, max_length: 64}}\nmax_steps: 400\n"
 SPSA = "find_rate: true\n"

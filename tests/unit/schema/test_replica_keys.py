@@ -14,11 +14,12 @@ from tests.support.run_builder import write_config
 from zoray.model.weights.checkpoint import load_checkpoint
 from zoray.run_file.load import load
 from zoray.schema.replica_keys import LoadCheckKeys
+from zoray.schema.trainables import TRAINABLES, TrainableRules
 from zoray.step.batches import Batches
 from zoray.step.loading.check import Reference
 from zoray.step.loading.load import load_placed, make_replica
+from zoray.step.trainables import TRAINABLE_CLASSES
 from zoray.step.trainables.base import Trainable
-from zoray.system.registry import TRAINABLES
 
 
 @pytest.mark.slow
@@ -43,7 +44,8 @@ class NamedByTheRun(Trainable):
 
 
 def test_a_trainable_of_the_user_reads_any_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(TRAINABLES.data, "named", NamedByTheRun)
+    monkeypatch.setitem(TRAINABLES, "named", TrainableRules())
+    monkeypatch.setitem(TRAINABLE_CLASSES, "named", NamedByTheRun)
     run = LocalRun(load(write_config(tmp_path, trainable="named", run_name="attn", max_steps=1)))
     before = run.replica.digest()
     list(run.steps())

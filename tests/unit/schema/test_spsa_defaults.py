@@ -14,7 +14,8 @@ from zoray.config import load
 from zoray.run_file.load import dump
 from zoray.schema import RunConfig
 from zoray.schema.fixed import changed
-from zoray.schema.spsa import CRITICAL_DIRECTIONS
+from zoray.schema.rate_warnings import rate_warnings
+from zoray.schema.run import CRITICAL_DIRECTIONS
 from zoray.spsa.methods.base import Slopes
 from zoray.step.pacing.pace import Pacing
 from zoray.step.recipe import make_recipe
@@ -31,7 +32,7 @@ def configured(**keys):
 
 def warnings(**keys):
     config = configured(**keys)
-    return " ".join(config.recipe_rules.warnings(config))
+    return " ".join(rate_warnings(config))
 
 
 @pytest.mark.parametrize("keys", [{}, {"estimator": "spsa"}, {"trainable": "full"}, {"epsilon": 1}])

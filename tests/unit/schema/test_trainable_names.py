@@ -7,6 +7,7 @@ from zoray.errors import ConfigError
 from zoray.run_file.load import dump
 from zoray.schema import RunConfig
 from zoray.schema.fixed import fixed_keys
+from zoray.step.trainables import make_trainable
 
 TEXT = "{kind: causal_lm, train: t}"
 CLASSES = "{kind: classification, train: t}"
@@ -53,7 +54,7 @@ def test_both_spellings_are_the_same_run(config, name, task):
 @pytest.mark.parametrize("in_file", ["core", "subspace", "{core: {bases: inputs}}", "{subspace: {bases: inputs}}"])
 @pytest.mark.parametrize("name", ["core", "subspace"])
 def test_an_override_may_have_the_other_spelling(config, in_file, name):
-    settings = config(in_file, TEXT, f"trainable.{name}.numbers=9").trainable_rule.settings
+    settings = make_trainable(config(in_file, TEXT, f"trainable.{name}.numbers=9")).settings
     assert (settings.numbers, settings.bases) == (9, "inputs" if "inputs" in in_file else "gradient")
 
 

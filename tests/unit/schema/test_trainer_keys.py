@@ -17,7 +17,8 @@ from zoray.config import load
 from zoray.errors import ConfigError
 from zoray.run_file.load import dump
 from zoray.schema.fixed import changed, fixed_keys
-from zoray.step.plan import _dealt
+from zoray.schema.plan import _dealt
+from zoray.schema.rate_warnings import rate_warnings
 
 
 @pytest.fixture
@@ -132,7 +133,7 @@ def test_all_keys_of_other_trainers_get_their_advice_at_once(configure):
 )
 def test_a_rate_of_adamw_on_sketches_gets_a_warning(keys, warned, configure):
     config = configure(f"max_steps=3 {keys}")
-    assert ("0.022" in "".join(config.recipe_rules.warnings(config))) == warned
+    assert ("0.022" in "".join(rate_warnings(config))) == warned
 
 
 def test_balanced_passes_have_each_example_once():

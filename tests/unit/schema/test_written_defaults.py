@@ -16,8 +16,8 @@ from zoray.errors import ConfigError
 from zoray.run_file.load import from_document
 from zoray.run_file.yaml12 import Document
 from zoray.schema import RunConfig
-from zoray.schema.defaults import unused_keys
 from zoray.schema.fixed import fixed_keys
+from zoray.schema.unused_keys import unused_keys
 
 RECIPES = {
     "adamw": {"optimizer": "adamw"},

@@ -16,8 +16,8 @@ from zoray.errors import RunError
 from zoray.ledger.evaluation import Evaluation
 from zoray.model.replica import Replica
 from zoray.run_file.load import load
+from zoray.schema.plan import Extent
 from zoray.shards.streamed import Streamed
-from zoray.step.pacing.pace import Extent
 from zoray.step.records import Kind
 
 

@@ -13,11 +13,11 @@ from launch.runtime.preflight import check_inputs
 from tests.support.paths import ROOT
 from tests.support.sandbox import skip_without_sandbox
 from zoray import rewards
-from zoray.data.load import load_task
 from zoray.errors import ConfigError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema.fixed import fixed_keys
+from zoray.step.loading.task import load_task
 from zoray.step.rollouts.reward_function import RewardFunction
 from zoray.system import sandbox as _sandbox
 

@@ -48,7 +48,7 @@ class Reward(Task[RewardTask]):
     - `input_ids`, `labels`: the prompt again, only for the self-check of the fast paths.
 
     Attributes:
-        objective: The `Rewarded` that the run's recipe has built, with a player and the scorers.
+        objective: The `Rewarded` that `load_task` gives it, with a player and the scorers.
     """
 
     objective: Any
@@ -64,7 +64,6 @@ class Reward(Task[RewardTask]):
         temperature = task.temperature if samples_here else 0.0
         ends = self.prompting["stop_tokens"] if self.prompting else []
         self.generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends)
-        self.objective = config.reward_objective(self)
 
     @cached_property
     def columns(self) -> list[str]:

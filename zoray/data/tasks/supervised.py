@@ -124,8 +124,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         self.train_split.check_label_words(self._train.count("words"), self._train.count("start"))
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
-        of_loss = config.loss_objective
-        self._learns_right_choice = multiple_choice and config.objective == "loss" and of_loss is None
+        self._is_choice_on_loss = multiple_choice and config.objective == "loss"
         score = score_of(config.objective, config.task.functions_dir)
         # A linear probe returns a logit for each word, as a classifier does.
         own = Objective(score) if trainable.is_linear_probe else Candidates(multiple_choice, score)
@@ -134,7 +133,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
             rows = self._train.column("correct").view(self.train_size, -1).sum(0).tolist()
             weights = class_weights(config, numbers_of_words(self.settings), rows)
             own.class_weights = torch.tensor(weights, dtype=torch.float64)
-        self.objective = of_loss or own
+        self.objective = self._own_objective = own
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
         """Return a row for each choice, or for the right one alone."""
@@ -145,7 +144,8 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         tokens = [torch.split(row, sizes.tolist()) for row, sizes in zip(joined, lengths, strict=True)]
         # Every example of the data set must have one distinguishing token for each of its choices.
         by_first_token = examples.count("words") == examples.count("start")
-        only_right = by_first_token or (training and self._learns_right_choice)
+        learns_right_choice = self._is_choice_on_loss and self.objective is self._own_objective  # DPO brings another
+        only_right = by_first_token or (training and learns_right_choice)
         if only_right:
             rows = [(i, int(flags.argmax())) for i, flags in enumerate(correct)]
         else:

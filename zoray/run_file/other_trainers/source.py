@@ -13,12 +13,12 @@ from typing import Any, Literal, NamedTuple
 
 from zoray.run_file.recognize import from_keys
 from zoray.run_file.yaml12 import Keys, in_yaml
-from zoray.schema.defaults import has_spsa_trainable, unused_keys
+from zoray.schema.backprop import OPTIMIZERS
 from zoray.schema.reward_keys import SCORING_KEYS
 from zoray.schema.tasks import section_of
 from zoray.schema.tasks.base import TaskSection
 from zoray.schema.templates import TEMPLATES
-from zoray.system.registry import OPTIMIZERS
+from zoray.schema.unused_keys import has_spsa_trainable, unused_keys
 
 Effect = Literal["same", "differs", "to do", "refused"]
 """Whether the run learns the same, learns something else, needs more from the user, or cannot be had at all."""

@@ -20,7 +20,7 @@ from zoray.run_file.other_trainers.source import (
     mapping,
 )
 from zoray.run_file.yaml12 import Keys
-from zoray.schema.defaults import has_spsa_trainable
+from zoray.schema.unused_keys import has_spsa_trainable
 from zoray.spsa.methods import METHODS
 
 _DIRECTIONS = {"mezo": 1, "fzoo": 8}

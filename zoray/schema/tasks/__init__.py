@@ -20,7 +20,16 @@ from zoray.schema.tasks.supervised import (
     MultipleChoiceTask,
 )
 from zoray.schema.templates import TEMPLATES
-from zoray.system.registry import TASKS
+
+TASKS: dict[str, type[TaskSection]] = {
+    "causal_lm": CausalLMTask,
+    "classification": ClassificationTask,
+    "prompted": LabelWordsTask,
+    "multiple_choice": MultipleChoiceTask,
+    "generation": GenerationTask,
+    "reward": RewardTask,
+}
+"""The values of `task.kind`. `prompted` is no kind of its own: it stands for a classification with a prompt."""
 
 
 def task_tag(value: Any) -> str | None:
@@ -59,6 +68,13 @@ def section_of(value: Any) -> type[TaskSection]:
         return TaskSection
     section: type[TaskSection] = find_part(TASKS, tag, "task.kind", TaskSection, value)
     return section
+
+
+def count_label_words(task: Any) -> int:
+    """Return the number of label words of a task, whose keys need not be checked yet."""
+    task = with_template(task)
+    words = task.get("label_words") if isinstance(task, dict) else getattr(task, "label_words", None)
+    return len(words) if isinstance(words, dict | list) else 0
 
 
 def _parse(value: Any) -> TaskSection:

@@ -9,8 +9,9 @@ from typing import Any, ClassVar, Literal, Protocol, Self
 from pydantic import ValidationError, ValidationInfo, field_validator, model_validator
 
 from zoray.ledger.evaluation import LOSS, Metric
+from zoray.schema.engines import EngineRules
+from zoray.schema.estimators import RecipeRules
 from zoray.schema.prompt import columns, optional_columns, syntax_error
-from zoray.schema.rules import EngineRules, RecipeRules
 from zoray.schema.section import Section, check_paths, invalid, key
 from zoray.schema.templates import TEMPLATES
 from zoray.spsa.methods.base import Method
@@ -68,11 +69,11 @@ class RunKeys(Protocol):
         """Return the name of the run's estimator."""
 
     @property
-    def recipe_rules(self) -> type[RecipeRules[Any]]:
-        """Return the class that reads the keys of `estimator`."""
+    def recipe_rules(self) -> RecipeRules:
+        """Return the rules of the run's estimator."""
 
     @property
-    def engine_rule(self) -> EngineRules[Any]:
+    def engine_rule(self) -> EngineRules:
         """Return the rules of what runs the model."""
 
     @property
@@ -99,11 +100,11 @@ class RunKeys(Protocol):
 class TaskSection(Section):
     """The keys of every task."""
 
-    encoder: ClassVar[str | type] = "zoray.data.encoders.base:Encoder"
-    """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts quickly."""
+    encoder: ClassVar[str | type | None] = None
+    """A class of the user's that turns rows into tokens. It should not import torch, so that `preview` is quick."""
 
-    implementation: ClassVar[str | type] = "zoray.data.tasks.supervised:CausalLM"
-    """The `zoray.Task` that makes batches and has the objective."""
+    implementation: ClassVar[str | type | None] = None
+    """A `zoray.Task` of the user's that makes batches and has the objective."""
 
     metric: ClassVar[Metric] = LOSS
 
@@ -216,7 +217,7 @@ class TaskSection(Section):
 
     @property
     def engine_name(self) -> str:
-        """Return what runs the model: an entry of `zoray.system.registry.ENGINES`."""
+        """Return what runs the model: an entry of `zoray.schema.engines.ENGINES`."""
         return "transformers"
 
     @property
@@ -256,11 +257,6 @@ class TaskSection(Section):
         They win over the trainable's own.
         """
         return {}
-
-    @classmethod
-    def for_backprop(cls, given: dict[str, Any]) -> dict[str, Any]:
-        """Return a run's unchecked keys, with this task's defaults for `estimator: backprop`."""
-        return given
 
     @classmethod
     def default_loss(cls, given: Mapping[str, Any]) -> str:

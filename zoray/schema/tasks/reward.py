@@ -14,31 +14,13 @@ from pydantic import (
 )
 
 from zoray.ledger.evaluation import REWARD
-from zoray.schema.rules import EngineName
+from zoray.schema.engines import EngineName
 from zoray.schema.section import invalid, key, listed
 from zoray.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, RunKeys, require_room
 from zoray.schema.tasks.chat import Template, Variables, template_key, variables_key
 from zoray.system.sandbox import require_sandbox
 from zoray.user_code.functions import is_model, models_of, short_name
 from zoray.user_code.toolbox import Toolbox
-
-_DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
-"""SPSA's defaults. Generation costs little more for many rows than for few, so a pass has many directions."""
-
-_GROUPS = {"samples": 8, "temperature": 1.0}
-_BATCHES = {"batch_size": 4, "per_pass_batch_size": 2}
-"""The defaults of a policy gradient, with `_GROUPS`."""
-
-_ADAMW = {"adam_beta1": 0.5}
-"""A short momentum: the policy changes its own gradient, and a long one overshoots toward the first rewards."""
-
-_DEFAULTS_BY_TRAINABLE = {
-    "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
-    "calibrated": {"epsilon": 1e-2, "directions": 16, "per_direction_batch_size": 2},
-    "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
-    "scales": {"epsilon": 3e-2, "learning_rate": 6e-2},
-}
-"""Sizes that change some completions, or all slopes would be 0. Three times LoRA's epsilon breaks them all."""
 
 _EPISODE_LENGTH = 2048
 """Default `max_length` of an episode, with all its turns and replies."""
@@ -66,8 +48,6 @@ class RewardTask(PromptTask):
     `prompts` is another name of `train`.
     """
 
-    encoder = "zoray.data.encoders.reward:RewardEncoder"
-    implementation = "zoray.data.tasks.reward:Reward"
     metric = REWARD
     has_targets = False
     generates = True
@@ -181,21 +161,8 @@ class RewardTask(PromptTask):
         return Toolbox(tuple(self.tools), self.environment, self.functions_dir)
 
     @classmethod
-    def for_backprop(cls, given: dict[str, Any]) -> dict[str, Any]:
-        """Return a run's unchecked keys, with the defaults of a policy gradient."""
-        defaults = _BATCHES | _ADAMW if given.get("optimizer") == "adamw" else _BATCHES
-        missing = {name: value for name, value in defaults.items() if given.get(name) is None}
-        task = given["task"]
-        return given | missing | {"task": _GROUPS | task if isinstance(task, dict) else task}
-
-    @classmethod
     def default_loss(cls, given: Mapping[str, Any]) -> str:
         return "policy_gradient"
-
-    @classmethod
-    def defaults(cls, trainable: str) -> dict[str, Any]:
-        """Default to evolution strategies, with larger perturbations than a loss needs."""
-        return {**_DEFAULTS, **_DEFAULTS_BY_TRAINABLE.get(trainable, {})}
 
     def check(self, config: RunKeys) -> None:
         """Refuse a run in which nothing scores the completions."""

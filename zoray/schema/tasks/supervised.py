@@ -25,7 +25,6 @@ from zoray.schema.tasks.class_weight import ClassWeight, class_weight_key
 class CausalLMTask(TaskSection):
     """Causal language modeling. Without a prompt, documents are packed into sequences of `max_length` tokens."""
 
-    encoder = "zoray.data.encoders.supervised:CausalEncoder"
     can_answer = True
 
     kind: Literal["causal_lm"] = key(..., "What kind of task.", fixed=True)
@@ -51,11 +50,6 @@ class CausalLMTask(TaskSection):
     def optional_columns(self) -> frozenset[str]:
         return optional_columns(self.prompt or "")
 
-    @classmethod
-    def defaults(cls, trainable: str) -> dict[str, Any]:
-        """Give calibrated adapters more directions on fewer examples: each example has many labeled tokens."""
-        return {"directions": 64, "per_direction_batch_size": 1} if trainable == "calibrated" else {}
-
     def check(self, config: RunKeys) -> None:
         """Refuse the objective `accuracy`."""
         super().check(config)
@@ -67,7 +61,6 @@ class CausalLMTask(TaskSection):
 class ClassificationTask(TaskSection):
     """Sequence classification of a text, or a pair of texts, with a new head."""
 
-    implementation = "zoray.data.tasks.supervised:Classification"
     classifies = True
 
     kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)
@@ -132,8 +125,6 @@ class ClassificationTask(TaskSection):
 class LabelWordsTask(PromptTask):
     """Classification by the label word that a language model finds most likely after a prompt."""
 
-    encoder = "zoray.data.encoders.choices:ChoicesEncoder"
-    implementation = "zoray.data.tasks.supervised:Choices"
     classifies = True
 
     kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)
@@ -186,8 +177,6 @@ class MultipleChoiceTask(PromptTask):
     """The most likely of the choices that come with each row; trained on the right one, as MeZO does."""
 
     given: ClassVar[frozenset[str]] = frozenset({"choice"})
-    encoder = "zoray.data.encoders.choices:ChoicesEncoder"
-    implementation = "zoray.data.tasks.supervised:Choices"
     can_answer = True
 
     kind: Literal["multiple_choice"] = key(..., "What kind of task.", fixed=True)
@@ -229,8 +218,6 @@ class MultipleChoiceTask(PromptTask):
 class GenerationTask(PromptTask):
     """Text that a causal language model generates after a prompt; trained on the first right answer."""
 
-    encoder = "zoray.data.encoders.supervised:GenerationEncoder"
-    implementation = "zoray.data.tasks.supervised:Generation"
     generates = True
     can_answer = True
 

@@ -17,14 +17,13 @@ from __future__ import annotations
 from zoray.spsa.methods.base import Method as Method
 from zoray.spsa.methods.curvature import Curvature
 from zoray.spsa.methods.descent import BoldDriver, Evolution, Fzoo, Grouped, Mezo
-from zoray.system.registry import Registry
 
-METHODS = Registry(
-    curvature=Curvature(),
-    mezo=Mezo(),
-    fzoo=Fzoo(),
-    bold_driver=BoldDriver(),
-    evolution=Evolution(),
-    grouped=Grouped(),
-)
+METHODS: dict[str, Method] = {
+    "curvature": Curvature(),
+    "mezo": Mezo(),
+    "fzoo": Fzoo(),
+    "bold_driver": BoldDriver(),
+    "evolution": Evolution(),
+    "grouped": Grouped(),
+}
 """The values of the configuration's key `method`."""

@@ -46,7 +46,7 @@ class Method(ABC):
     The update is theta <- theta - learning_rate / K * sum_k c_k z_k.
 
     Attributes:
-        estimator: Name of the variant of SPSA that measures its slopes, in `registry.ESTIMATOR_VARIANTS`.
+        estimator: How its slopes are measured: `two_sided`, `two_sided_with_curvature`, `one_sided` or `grouped`.
         repeats_batches: Whether it compares the losses of steps, which must then all have the same examples.
         default_learning_rate: None if the user must choose one.
         rate_range: Lowest and highest learning rate that can suit a run on all weights, or None if unknown.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import cast
-
 from zoray.schema import RunConfig
 from zoray.step.engines.base import Engine
+from zoray.step.engines.vllm import Vllm, VllmBesideTorch
 
 
 def make_engine(config: RunConfig) -> Engine:
     """Return the engine that the configuration selects."""
-    return cast(Engine, config.engine_rule)
+    if config.task.engine_name == "vllm":
+        return Vllm(config) if config.engine_rule.is_external else VllmBesideTorch(config)
+    return Engine(config)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from zoray.schema import RunConfig
 from zoray.schema.replica_keys import EngineKeys
-from zoray.schema.rules import EngineRules
 
 if TYPE_CHECKING:
     import psutil
@@ -19,15 +17,11 @@ if TYPE_CHECKING:
     from zoray.step.rollouts.player import Sampler
 
 
-class Engine(EngineRules[RunConfig]):
-    """Runs the model with `transformers`, in the replica's own process.
+class Engine:
+    """Runs the model with `transformers`, in the replica's own process."""
 
-    `config` has all keys, for `check`. What an engine loads or starts gets only `_keys`.
-    """
-
-    @cached_property
-    def _keys(self) -> EngineKeys:
-        return EngineKeys.of(self.config)
+    def __init__(self, config: RunConfig) -> None:
+        self._keys = EngineKeys.of(config)
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
         """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""

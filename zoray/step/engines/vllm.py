@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from zoray.schema import RunConfig
 from zoray.step.engines.base import Engine
 
 if TYPE_CHECKING:
@@ -34,9 +33,6 @@ if TYPE_CHECKING:
 class _WithServer(Engine):
     """What both ways to use vLLM have in common."""
 
-    title = "vLLM"
-    has_server = True
-
     def processes(self) -> list[psutil.Process]:
         from zoray.step.engines.vllm_server import engine_processes
 
@@ -45,13 +41,6 @@ class _WithServer(Engine):
 
 class Vllm(_WithServer):
     """Leaves the base weights and all forward passes to vLLM."""
-
-    is_external = True
-
-    @classmethod
-    def for_run(cls, config: RunConfig) -> Engine:
-        """Return this engine, or `VllmBesideTorch` if the run needs backward passes."""
-        return VllmBesideTorch(config) if config.recipe_rules.backpropagates else cls(config)
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
         """Return the model with placeholders for its weights."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, Self, TypeVar
 
 from zoray.ledger.header import Prepared
-from zoray.step.pacing.pace import Extent
+from zoray.schema.plan import Extent
 from zoray.step.records import Work
 from zoray.step.rollouts.source import Samples, Source
 

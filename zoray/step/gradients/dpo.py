@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
 from zoray.schema import RunConfig
-from zoray.schema.conflicts import check_conflicts
-from zoray.schema.features import DPO
+from zoray.schema.backprop import LOSSES
 from zoray.step.gradients.losses import Loss, PassLoss
 from zoray.step.rollouts.source import Compared, WithReference
 
@@ -24,19 +23,14 @@ class Dpo(Loss[Compared]):
 
     beta: float = 0.1
 
-    keys = ("beta",)
-    rate_factor = 0.5
+    keys = LOSSES["dpo"].keys
+    rate_factor = LOSSES["dpo"].rate_factor
+    check = staticmethod(LOSSES["dpo"].check)
     shares_prompts = True
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
         return cls() if config.beta is None else cls(config.beta)
-
-    @classmethod
-    def check(cls, config: RunConfig) -> None:
-        """Refuse a run without pairs of answers, or without a reference."""
-        check_conflicts(config, DPO)
-        super().check(config)
 
     def objective(self) -> Preferences:
         """Evaluate with the DPO loss too."""

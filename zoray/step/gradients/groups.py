@@ -22,36 +22,11 @@ from zoray.spsa.methods.base import mean, mean_square
 from zoray.spsa.methods.probes import MeanLoss, ProbeResult, one_sided_probe
 from zoray.step.codecs.scalars import ScalarCodec
 from zoray.step.gradients.spsa import Spsa
-from zoray.step.plan import DirectionPlan, step_batches
 from zoray.step.records import PassResult
 
 if TYPE_CHECKING:
-    from zoray.data.base import Task
     from zoray.model.forward.batch import Batch
     from zoray.model.replica import Replica
-
-
-@dataclass(frozen=True)
-class GroupPlan(DirectionPlan):
-    """A plan in which the directions of a group share one batch. A group is `passes_per_group` consecutive passes."""
-
-    passes_per_group: int = field(default=1, kw_only=True)
-
-    @property
-    def distinct_examples(self) -> int:
-        return math.ceil(len(self.passes) / self.passes_per_group) * self.batch_size
-
-    @property
-    def perturbed_forwards(self) -> int:
-        """Return the number of losses in a pass: one for each direction, or two if the pass has a single direction."""
-        return max(2, self.pass_width)
-
-    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """Return the group's batch, once for each direction. Examples are sorted by length; pass 0 has the longest."""
-        examples = task.longest_first(self.of_step(task, self.seed, step))
-        group = part // self.passes_per_group
-        places = range(group * self.batch_size, (group + 1) * self.batch_size)
-        return step_batches(task, examples, [places], step) * len(self.passes[part])
 
 
 @dataclass(frozen=True)

@@ -20,37 +20,17 @@ from zoray.step.gradients.backprop import Backprop
 from zoray.step.gradients.base import Data, Estimator
 from zoray.step.gradients.spsa import Spsa
 from zoray.step.optimizers.base import MethodOptimizer, Optimizer
-from zoray.step.plan import ExamplePlan
 from zoray.step.records import Gradient, PassResult, Step, StepGradient, Values, Work
 from zoray.step.rollouts.source import Samples, Source
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from zoray.data.base import Task
     from zoray.model.forward.batch import Batch
     from zoray.model.forward.loss import RowLosses
     from zoray.model.replica import Replica
 
 Probes = list[ProbeResult]
-
-
-class HybridPlan(ExamplePlan):
-    """The passes of backprop. Pass number k also has direction k."""
-
-    first_width = None
-
-    def runs_alone(self, part: int) -> bool:
-        """Return whether the pass measures the curvature."""
-        return part == 0
-
-    @property
-    def first_rows(self) -> int:
-        return self.rows
-
-    def first_batch(self, task: Task) -> Batch:
-        """Return a whole pass: the self-check of perturbed forwards compares rows."""
-        return self.batches(task, 0, 0)[0]
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Generic, NamedTuple, Self, cast
 from typing_extensions import TypeVar
 
 from zoray.schema import RunConfig
-from zoray.schema.conflicts import check_conflicts
-from zoray.schema.features import LOSS_ON_TARGETS
+from zoray.schema.backprop import LOSSES, LossClass
 from zoray.step.rollouts.source import Examples, Source
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ class PassLoss(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Loss(ABC, Generic[_Samples]):
+class Loss(LossClass, ABC, Generic[_Samples]):
     """Base class of losses. A loss works with every optimizer.
 
     A subclass writes `compute`, and may override the other methods. It must keep nothing between passes: any replica
@@ -89,7 +88,7 @@ class Loss(ABC, Generic[_Samples]):
     @classmethod
     def check(cls, config: RunConfig) -> None:
         """Raise `ValueError` if a run cannot use this loss. By default, refuse a task without labeled targets."""
-        check_conflicts(config, LOSS_ON_TARGETS)
+        LOSSES["likelihood"].check(config)
 
     def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
         """Return the batch for `compute`, by default unchanged. The model may run here, without gradients."""

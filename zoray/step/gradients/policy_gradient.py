@@ -14,8 +14,7 @@ from statistics import fmean, pstdev
 from typing import TYPE_CHECKING, Self, cast
 
 from zoray.schema import RunConfig
-from zoray.schema.conflicts import check_conflicts
-from zoray.schema.features import DISTILLATION, KL_TERM, POLICY_GRADIENT
+from zoray.schema.backprop import LOSSES
 from zoray.schema.tasks.reward import RewardTask
 from zoray.step.gradients.losses import Loss, PassLoss
 from zoray.step.records import PassResult
@@ -45,8 +44,9 @@ class PolicyGradient(Loss[Rollouts]):
     scale_rewards: str = "none"
     mask_truncated_completions: bool = False
 
-    keys = ("beta", "scale_rewards", "mask_truncated_completions")
-    rate_factor = 1 / 10
+    keys = LOSSES["policy_gradient"].keys
+    rate_factor = LOSSES["policy_gradient"].rate_factor
+    check = staticmethod(LOSSES["policy_gradient"].check)
     shares_prompts = True
 
     @classmethod
@@ -55,15 +55,6 @@ class PolicyGradient(Loss[Rollouts]):
         scale = config.scale_rewards
         masks = config.mask_truncated_completions
         return cls(task.samples, task.temperature, config.beta or 0.0, scale, masks)
-
-    @classmethod
-    def check(cls, config: RunConfig) -> None:
-        """Refuse a run without rewards or without groups, and keys that contradict each other."""
-        if config.teacher:
-            check_conflicts(config, DISTILLATION)
-        check_conflicts(config, POLICY_GRADIENT)
-        if config.beta:
-            check_conflicts(config, KL_TERM)
 
     def source(self) -> Groups:
         floor = _SMALLEST_DEVIATION if self.scale_rewards == "group" else None

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 from zoray.errors import NumericsError
 from zoray.ledger.header import Prepared
 from zoray.schema import RunConfig
+from zoray.schema.plan import DirectionPlan
 from zoray.spsa.methods.probes import ProbeResult
 from zoray.step.codecs.base import Codec, Combined, WrappingCodec, is_size
 from zoray.step.gradients.backprop import Backprop
 from zoray.step.gradients.base import Data, Estimator, Measured
 from zoray.step.gradients.losses import Likelihood
 from zoray.step.gradients.spsa import Spsa
-from zoray.step.plan import DirectionPlan, ExamplePlan, Plan
 from zoray.step.records import NO_SLOPE, EncodedGradient, Gradient, PassResult, Work
 from zoray.step.rollouts.source import Samples, Source
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
-    from zoray.data.base import Task
     from zoray.model.backward.per_example import PerExample
     from zoray.model.forward.batch import Batch
     from zoray.model.forward.loss import RowLosses
@@ -48,64 +47,6 @@ _PROBE_ROWS = 128
 
 _DONE = PassResult((), 0.0, 0.0)
 """The message of a pass that has computed a part."""
-
-
-def private_plan(plan: ExamplePlan | DirectionPlan, config: RunConfig) -> Plan:
-    """Return the same plan for a private run, in which a secret selects the examples."""
-    assert config.privacy is not None
-    kind = PrivateDirectionPlan if isinstance(plan, DirectionPlan) else PrivateExamplePlan
-    return kind(**vars(plan), parts=config.privacy.parts)
-
-
-@dataclass(frozen=True, kw_only=True)
-class _PrivatePlan(Plan):
-    """Passes whose examples depend on a secret. Each part may have any of the step's."""
-
-    parts: int = 1
-
-    more_passes = "raise privacy.parts, the number of replicas that share a private step"
-
-    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """Return none: the estimator samples."""
-        return []
-
-    def runs_alone(self, part: int) -> bool:
-        """Return True: the number of a part's forwards depends on the sample."""
-        return True
-
-    def _passes(self, size: int) -> list[range]:
-        return [range(size)] if self.parts == 1 else [*[range(size)] * self.parts, range(size, size)]
-
-
-@dataclass(frozen=True)
-class PrivateExamplePlan(_PrivatePlan, ExamplePlan):
-    """One secret sample, of which `pass_size` examples run at a time."""
-
-    @property
-    def passes(self) -> list[range]:
-        return self._passes(self.batch_size)
-
-
-@dataclass(frozen=True)
-class PrivateDirectionPlan(_PrivatePlan, DirectionPlan):
-    """All directions on one secret sample."""
-
-    @property
-    def passes(self) -> list[range]:
-        return self._passes(self.directions)
-
-    @property
-    def distinct_examples(self) -> int:
-        """Return the expected size of the sample."""
-        return self.batch_size
-
-    @property
-    def rows(self) -> int:
-        """Return the rows of evaluations and of the self-check. A pass runs one example at a time."""
-        return min(4, self.batch_size)
-
-    def first_batch(self, task: Task) -> Batch:
-        return task.batch(task.first(0, self.rows))
 
 
 class PrivateSum(NamedTuple, Generic[Measured]):

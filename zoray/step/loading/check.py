@@ -22,7 +22,7 @@ from zoray.shards.base import is_partitioned, own_part
 from zoray.shards.blocks import listed_modules
 from zoray.spsa.update.digest import tensor_digest
 from zoray.step.rollouts.source import without_adapter
-from zoray.step.trainables import make_trainable
+from zoray.step.trainables import TRAINABLE_CLASSES
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -92,7 +92,7 @@ class Reference:
     def _compare_outputs(self, replica: Replica, expected: torch.Tensor) -> list[str]:
         batch = moved(self._batch, self._device)
         allowed = tolerance(expected, self._config.dtype)
-        model = make_trainable(self._config).inner_model(replica.model)
+        model = TRAINABLE_CLASSES[self._config.trainable_name].inner_model(replica.model)
         # A linear probe's loss takes cached features, and cannot be compared with the recorded logits.
         losses = replica.loss_function(batch) if model is replica.model else None
         as_base = without_adapter(model) if self._config.adapter_keys else nullcontext()

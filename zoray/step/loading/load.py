@@ -126,7 +126,7 @@ def load_placed(
             stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
     make = kind.make_store(model)
-    return model, make if kind.is_whole else _made_once(make)
+    return model, make if config.memory.rules.is_whole else _made_once(make)
 
 
 def _made_once(make: MakeMemory) -> MakeMemory:
@@ -149,7 +149,7 @@ def _placings(kind: MemoryKind, stored_as: str | None) -> Iterator[AbstractConte
     So all stores hold the same bits.
     """
     yield noting_progress()
-    if stored_as == BITSANDBYTES and not kind.is_whole:
+    if stored_as == BITSANDBYTES and not kind.config.memory.rules.is_whole:
         yield reserving_nothing()
         yield scales_as_parameters()
     yield from kind.placings(stored_as)

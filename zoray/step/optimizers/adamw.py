@@ -10,17 +10,14 @@ from __future__ import annotations
 import logging
 import math
 from abc import abstractmethod
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from zoray.errors import ConfigError, NumericsError
 from zoray.ledger.commits import SLOPE_BLOCK, float32, make_commit
 from zoray.schema import RunConfig
-from zoray.schema.conflicts import check_conflicts
-from zoray.schema.defaults import noise_factor
-from zoray.schema.features import ADAMW
+from zoray.schema.backprop import ELEMENTWISE, OPTIMIZERS
 from zoray.shards.optimizer_state import OptimizerState
 from zoray.spsa.methods.base import total
 from zoray.spsa.methods.probes import StepUpdate
@@ -38,29 +35,6 @@ if TYPE_CHECKING:
     from zoray.shards.base import WeightStore
     from zoray.spsa.directions import Layout
 
-
-_LORA = {"r": 2, "lora_alpha": 16, "target_modules": "all-linear"}
-
-_RATE_TIMES_WIDTH = 1.73
-"""Default learning rate times hidden size. A step changes a layer's output in proportion to its number of inputs."""
-
-_HIGHEST_DEFAULT_RATE = 4e-3
-
-_WITH_A_HEAD = 0.3
-"""Multiplier of the default learning rate for a classifier. At the full rate, RoBERTa collapses to a single class."""
-
-_AFTER_A_PROBE = 0.5
-"""Multiplier of the default learning rate for a classifier whose head starts from a linear probe, with a warmup."""
-
-_WARMUP_SHARE = 0.2
-_LONGEST_WARMUP = 20
-"""Default warmup of a run that starts from trained weights: a share of its steps, and the most steps.
-
-Adam's first steps move every weight by the whole rate, and a linear probe's logits magnify that.
-"""
-
-_STEPS_AT_FULL_RATE = 300
-"""Number of steps beyond which the default rate falls with the fourth root of the run's length."""
 
 _LARGEST_COMMIT = 2**28
 
@@ -112,7 +86,7 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     max_grad_norm: float = 1.0
     seed: int = 0
 
-    keys: ClassVar[tuple[str, ...]] = ("slope_bits", "max_grad_norm")
+    keys, is_elementwise, fast_passes = ELEMENTWISE
     moments: ClassVar[tuple[str, ...]] = ()
 
     @abstractmethod
@@ -145,40 +119,6 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
         return cls(config.slope_bits, config.max_grad_norm, config.seed)
-
-    @classmethod
-    def trainable(cls, given: Any) -> Any:
-        """Return the run file's `trainable` with defaults filled in: LoRA of rank 2 on all linear layers."""
-        if given in (None, "lora"):
-            return {"lora": dict(_LORA)}
-        if isinstance(given, dict) and isinstance(given.get("lora"), dict):
-            return given | {"lora": _LORA | given["lora"]}
-        return given
-
-    @classmethod
-    def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
-        """Return the default learning rate for the model's width and the run's length, to two significant digits."""
-        if hidden_size is None:
-            return None
-        rate = min(_HIGHEST_DEFAULT_RATE, _RATE_TIMES_WIDTH / hidden_size)
-        if getattr(given.get("task"), "architecture", None) == "classifier":
-            rate *= _WITH_A_HEAD
-        rate *= math.sqrt(noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE))
-        return float(f"{rate:.2g}")
-
-    @classmethod
-    def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
-        """Return a higher rate with a warmup, unless the rate is constant, or the run has a warmup of its own."""
-        warmup = default_warmup(config)
-        if not warmup:
-            return {}
-        rate = config.peak_rate * _AFTER_A_PROBE / _WITH_A_HEAD
-        return {"learning_rate": float(f"{rate:.2g}"), "warmup_steps": warmup}
-
-    @classmethod
-    def check(cls, config: RunConfig) -> None:
-        """Refuse to train all weights."""
-        check_conflicts(config, ADAMW)
 
     def describe(self, budget: int) -> str:
         return f"{type(self).__name__} on {self.bits}-bit slopes"
@@ -249,7 +189,7 @@ class AdamW(SlopeOptimizer):
     beta2: float = 0.999
     epsilon: float = 1e-8
 
-    keys = (*SlopeOptimizer.keys, "adam_beta1", "adam_beta2", "adam_epsilon")
+    keys = OPTIMIZERS["adamw"].keys
     moments = ("first", "second")
 
     @classmethod
@@ -275,14 +215,6 @@ class AdamW(SlopeOptimizer):
     def repeated_share(self, steps: int) -> float:
         """Return beta1 + beta1^2 + ..., with a term for each step."""
         return total([exact.power(self.beta1, exponent) for exponent in range(1, steps + 1)])
-
-
-def default_warmup(config: RunConfig) -> int:
-    """Return the warmup of a run that starts from trained weights: 0 if its rate is constant, or it names its own."""
-    has_warmup = not config.model_fields_set.isdisjoint(("warmup_steps", "warmup_ratio"))
-    if has_warmup or config.lr_scheduler_type.startswith("constant"):
-        return 0
-    return min(_LONGEST_WARMUP, int(_WARMUP_SHARE * config.max_steps))
 
 
 def check_commit_size(weights: int, bits: int) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
+from typing import TYPE_CHECKING, ClassVar, Generic, Self
 
 from zoray.schema import RunConfig
+from zoray.schema.backprop import OptimizerClass
 from zoray.shards.optimizer_state import OptimizerState
 from zoray.spsa.methods.base import Method
 from zoray.spsa.methods.probes import ProbeResult, StepUpdate, decide_commit
@@ -75,48 +75,17 @@ class MethodOptimizer(Optimizer[list[ProbeResult]]):
         )
 
 
-class GradientOptimizer(Optimizer[StepGradient[Values]]):
-    """An optimizer of backward passes, as the key `optimizer` names one. It chooses the codec that it needs.
+class GradientOptimizer(Optimizer[StepGradient[Values]], OptimizerClass):
+    """An optimizer of backward passes, as the key `optimizer` names one. It chooses the codec that it needs."""
 
-    Attributes:
-        keys: Keys of the run file that belong to this optimizer alone.
-        fast_passes: Whether passes may pack rows and fuse adapters, which changes the last bits of a gradient.
-    """
-
-    keys: ClassVar[tuple[str, ...]] = ()
-    fast_passes: ClassVar[bool] = True
+    keys: ClassVar[tuple[str, ...]]
+    is_elementwise: ClassVar[bool]
+    fast_passes: ClassVar[bool]
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
         """Return the optimizer of a run. By default, it has no settings."""
         return cls()
-
-    @classmethod
-    def trainable(cls, given: Any) -> Any:
-        """Return the run file's value of `trainable` with this optimizer's defaults. It is None if there is none."""
-        return given
-
-    @classmethod
-    @abstractmethod
-    def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
-        """Return the default learning rate for a run's keys, which are not checked yet.
-
-        If that is None, it is called again with the checked keys and the model's hidden size.
-        """
-
-    @classmethod
-    def check(cls, config: RunConfig) -> None:
-        """Raise `invalid` for a run that this optimizer cannot train."""
-
-    @classmethod
-    def defaults_after_probe(cls, config: RunConfig) -> dict[str, Any]:
-        """Return other defaults for a run whose head starts from a linear probe. `config` has the usual ones."""
-        return {}
-
-    @classmethod
-    def warnings(cls, config: RunConfig) -> list[str]:
-        """Return a sentence for each key that is valid, and probably not meant."""
-        return []
 
     @abstractmethod
     def describe(self, budget: int) -> str:

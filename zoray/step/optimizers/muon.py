@@ -11,30 +11,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from zoray.errors import NumericsError
 from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks, SketchUpdate, float32, make_commit
-from zoray.schema import RunConfig
-from zoray.schema.defaults import noise_factor
+from zoray.schema.backprop import OPTIMIZERS
 from zoray.spsa.methods.probes import StepUpdate
 from zoray.step.codecs.base import Aggregation, GradientCodec, StepScale
 from zoray.step.codecs.sketches import Floats, SketchCodec, SummedSketches, spans_of
 from zoray.step.optimizers.base import GradientOptimizer
 from zoray.step.records import Step, StepGradient
-
-_RATE = 0.022
-"""The default learning rate. With SmolLM2-135M, 0.014 learns less of E2E in 30 steps, and as much of TREC in 60."""
-
-_STEPS_AT_FULL_RATE = 60
-"""Number of steps beyond which the rate falls. Most of a step is a random walk, which grows as rate * sqrt(steps)."""
-
-_FAR_BELOW = 10
-"""Factor below the default at which a rate was probably chosen for AdamW."""
 
 _ITERATIONS = 5
 
@@ -57,25 +46,7 @@ class Muon(GradientOptimizer[SummedSketches]):
         True
     """
 
-    keys = ("bytes_per_step", "lower_blocks")
-    fast_passes = False
-
-    @classmethod
-    def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float:
-        """Return the rate for the run's length, to two digits. It is relative to the weights, so it suits any model."""
-        rate = _RATE * noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE)
-        return float(f"{rate:.2g}")
-
-    @classmethod
-    def warnings(cls, config: RunConfig) -> list[str]:
-        """Warn of a rate with which next to nothing is learned."""
-        default = cls.default_rate(vars(config))
-        if config.loss != "likelihood" or not 0 < config.peak_rate * _FAR_BELOW <= default:
-            return []
-        return [
-            f"learning_rate {config.peak_rate:g} is far below the default of {default:g}. It is not AdamW's rate: with "
-            "sketches it is relative to the weights. Leave the key out, or set optimizer to adamw."
-        ]
+    keys, is_elementwise, fast_passes = OPTIMIZERS["muon"]
 
     def describe(self, budget: int) -> str:
         return f"up to {budget:,} bytes a commit"

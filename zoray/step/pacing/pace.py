@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from zoray.ledger.commits import Pace, float32
-from zoray.schema.rules import Grow, StepShape
+from zoray.schema.batch_schedule import Grow
+from zoray.schema.plan import Extent, Plan
 
 if TYPE_CHECKING:
     from zoray.ledger.log import Ledger
@@ -40,18 +41,6 @@ _STEPS_OF_A_RUN = 150
 _YIELD_OF_EPOCHS = 0.8
 _YIELD_OF_PROGRESS = 0.5
 """Least ratio of a step's gain to its growth. A run of epochs learns that much less; any other reads more examples."""
-
-
-class Extent(NamedTuple):
-    """The size of a step, and its place in the data.
-
-    Attributes:
-        size: Its `batch_size` or `directions`. It is 0 behind the run's last step.
-        first: Number of examples that earlier steps have read.
-    """
-
-    size: int
-    first: int
 
 
 class Limit(NamedTuple):
@@ -144,7 +133,7 @@ class Pacing:
         useful_size: What `within_noise` gives for the noise scale that the run has measured, or 0 before it has.
     """
 
-    first: StepShape
+    first: Plan
     max_steps: int
     later_sizes: tuple[tuple[int, int], ...] = ()
     grow: Grow | None = None
@@ -163,7 +152,7 @@ class Pacing:
             grow=config.grow,
             max_batch_size=config.max_batch_size,
             counts_examples=config.counts_examples,
-            assumed_noise_scale=config.recipe_rules.assumed_noise_scale(config),
+            assumed_noise_scale=config.assumed_noise_scale,
         )
 
     def stride(self, step: int, last: Pace | None, workers: int = 1, reached: int = 0) -> Stride:

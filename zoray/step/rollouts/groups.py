@@ -173,7 +173,7 @@ class Groups(Source[Rollouts]):
 
 
 def _rewarded(replica: Replica) -> Rewarded:
-    """Return the objective that `zoray.step.recipe` has built for the replica's task."""
+    """Return the objective that `load_task` has built for the replica's task."""
     from zoray.step.rollouts.rewards import Rewarded
 
     if not isinstance(replica.objective, Rewarded):

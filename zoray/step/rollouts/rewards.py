@@ -28,7 +28,7 @@ from zoray.user_code.functions import SOURCE
 
 
 class Rewarded(Objective):
-    """Lets a player sample episodes, and scorers score them. `zoray.step.recipe` builds both."""
+    """Lets a player sample episodes, and scorers score them. `load_task` builds both."""
 
     needs_logits = False
     generates = True

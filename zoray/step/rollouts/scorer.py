@@ -1,4 +1,4 @@
-"""The interface of a scorer. The registry's `SCORERS` lists them, and docs/design.md shows how to add one."""
+"""The interface of a scorer. `zoray.step.loading.reward_objective` lists them; docs/design.md adds one."""
 
 from __future__ import annotations
 

@@ -1,24 +1,30 @@
 """What a run trains. Each kind is one class that selects its parameters, makes its batches, and exports the result.
 
-| `trainable` | class | trains |
-|---|---|---|
-| `full`, `bias_and_norm`, a pattern | `weights.Weights` | the model's own weights |
-| `lora` | `lora.Lora` | low-rank adapters |
-| `calibrated` | `calibrated.Calibrated` | low-rank adapters whose A comes from the layers' inputs |
-| `head` | `head.Head` | a linear probe |
-| `subspace` | `subspace.Subspace` | small matrices between fixed bases |
-| `scales` | `scales.Scales` | the scales of 4-bit weights |
+`base` has the interface. The other modules without an entry in `TRAINABLE_CLASSES` are parts of those classes.
 """
 
 from __future__ import annotations
 
-from typing import cast
-
 from zoray.schema import RunConfig
-from zoray.schema.replica_keys import ModelKeys
 from zoray.step.trainables.base import Trainable
+from zoray.step.trainables.calibrated import Calibrated
+from zoray.step.trainables.head import Head
+from zoray.step.trainables.lora import Lora
+from zoray.step.trainables.scales import Scales
+from zoray.step.trainables.subspace import Subspace
+from zoray.step.trainables.weights import Weights
+
+TRAINABLE_CLASSES: dict[str, type[Trainable]] = {
+    "full": Weights,  # the model's own weights; also for `bias_and_norm` and a pattern
+    "lora": Lora,  # low-rank adapters
+    "calibrated": Calibrated,  # low-rank adapters whose A comes from the layers' inputs
+    "head": Head,  # a linear probe
+    "subspace": Subspace,  # small matrices between fixed bases
+    "scales": Scales,  # the scales of 4-bit weights
+}
+"""The class of each entry of `zoray.schema.trainables.TRAINABLES`."""
 
 
-def make_trainable(config: RunConfig | ModelKeys) -> Trainable:
-    """Return the configuration's rule for which weights are trained."""
-    return cast(Trainable, config.trainable_rule)
+def make_trainable(config: RunConfig) -> Trainable:
+    """Return what selects, attaches and exports a run's trained weights."""
+    return TRAINABLE_CLASSES[config.trainable_name].for_run(config)

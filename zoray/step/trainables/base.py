@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from zoray.errors import RunError
 from zoray.schema import RunConfig
 from zoray.schema.replica_keys import TrainableKeys
-from zoray.schema.rules import TrainableRules
 
 if TYPE_CHECKING:
     import torch
@@ -26,11 +25,11 @@ Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
 """A function that runs a model on a batch."""
 
 
-class Trainable(TrainableRules[RunConfig]):
+class Trainable:
     """What a replica and `zoray export` do with the trained parameters. Only `select` must be written.
 
     A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.
-    `config` has all keys, for `check` and for a user's subclass. Zoray's own kinds read only `_keys` on a replica.
+    `config` has all keys, for a user's subclass. Zoray's own kinds read only `_keys` on a replica.
 
     Attributes:
         needs_store: Whether `make_file` runs the model in any weight store. `attach` must then add nothing to a block.
@@ -39,6 +38,14 @@ class Trainable(TrainableRules[RunConfig]):
 
     needs_store: ClassVar[bool] = False
     store: Sweeps | None = None
+
+    def __init__(self, config: RunConfig) -> None:
+        self.config = config
+
+    @classmethod
+    def for_run(cls, config: RunConfig) -> Trainable:
+        """Return the trainable, in the form that the run's other keys need."""
+        return cls(config)
 
     @cached_property
     def _keys(self) -> TrainableKeys:
@@ -75,7 +82,8 @@ class Trainable(TrainableRules[RunConfig]):
 
         return Batches(self.config, task, device)
 
-    def inner_model(self, model: nn.Module) -> nn.Module:
+    @staticmethod
+    def inner_model(model: nn.Module) -> nn.Module:
         """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""
         return model
 
@@ -92,7 +100,7 @@ class Trainable(TrainableRules[RunConfig]):
 
     def check_adapter_export(self, run: str) -> None:
         """Raise RunError if `zoray export --adapter` cannot work for the run of this name."""
-        if not self.is_adapter:
+        if not self._keys.trainable_rule.is_adapter:
             raise RunError(f"{run} has no adapter.", where="--adapter", advice="leave --adapter out")
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
@@ -108,9 +116,6 @@ class Trainable(TrainableRules[RunConfig]):
 
 class WithTokenRows(Trainable):
     """A trainable that also trains the rows of new tokens, where it leaves the embeddings or the head frozen."""
-
-    trains_tokens = True
-    takes_head_start = True
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         from zoray.step.trainables.new_tokens import make_token_file

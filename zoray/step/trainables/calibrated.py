@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import ConfigError, RunError, reason, shorten
-from zoray.schema.defaults import rules_for
-from zoray.schema.spsa import GROUPED, RATE, directions_of, rate_for_length
-from zoray.schema.tasks import section_of, with_template
-from zoray.schema.tasks.supervised import ClassificationTask
+from zoray.schema.tasks import count_label_words
 from zoray.schema.trainables import CalibratedConfig, LoraConfig, TrainableCalibrated
-from zoray.schema.traits import Trait
 from zoray.step.trainables.base import Trainable
 from zoray.step.trainables.lora import Continuing, add_adapters
 
@@ -30,17 +25,6 @@ _LORA_ALPHA = 16
 _FLOAT16_SCALING = 64
 """In float16, A is divided by this and `lora_alpha` multiplied. Otherwise A x would overflow."""
 
-_DIRECTIONS_PER_WORD = 16
-_MOST_DIRECTIONS = 128
-"""Default size of a step with more than two label words or classes. Each is one more contrast to learn."""
-
-_AFTER_A_PROBE = 0.125
-"""Multiplier of the default rate if the head starts from a linear probe, which leaves little to gain and much to lose.
-
-A step's noise then outweighs its gain, so the best rate grows in proportion to the directions.
-"""
-
-_RATE_WITH_REWARDS = 2e-2
 
 _EXAMPLES = 128
 _COMPLETIONS = 32
@@ -50,58 +34,16 @@ _COMPLETIONS = 32
 class Calibrated(Trainable):
     """LoRA on the output projections of the upper blocks. SPSA trains B alone, and a backward pass both factors."""
 
-    section = TrainableCalibrated
-    is_adapter = True
-    has_file = True
     needs_store = True
-    takes_head_start = True
-    chooses_spsa = True
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Calibrated:
         return _OnSavedAdapter(config) if config.from_adapter else cls(config)
 
-    @classmethod
-    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return SPSA's defaults: steps of a fixed length, with the learning rate rounded to two digits."""
-        if rules_for(given).backpropagates:
-            return {}
-        task = section_of(given.get("task"))
-        defaults = GROUPED | task.defaults("calibrated")
-        rate = RATE if task.has_targets else _RATE_WITH_REWARDS
-        words = _count_label_words(given.get("task"))
-        if words > 2:
-            for_words = min(_DIRECTIONS_PER_WORD * words, _MOST_DIRECTIONS)
-            if _fits_max_batch_size(for_words, {**defaults, **given}):
-                defaults["directions"] = for_words
-            # Between the usual size and that for the words, the rate grows so that a step adds as much noise.
-            directions = min(directions_of(given, defaults), for_words)
-            rate *= math.sqrt(max(1.0, directions / GROUPED["directions"]))
-        if task is ClassificationTask and Trait.SEEDED_HEAD not in dict(given.get("inherited") or {}).get("traits", ()):
-            directions = min(directions_of(given, defaults), _MOST_DIRECTIONS)
-            rate *= _AFTER_A_PROBE * max(1.0, directions / GROUPED["directions"])
-        rate = rate_for_length(rate, given.get("max_steps"), directions_of(given, defaults))
-        return {**defaults, "learning_rate": rate}
-
-    def step_for_classes(self, classes: int) -> dict[str, Any]:
-        """Return as many directions as for that number of label words."""
-        directions = min(_DIRECTIONS_PER_WORD * classes, _MOST_DIRECTIONS)
-        is_grouped = self._is_for_spsa and self.config.method == GROUPED["method"]
-        fits = _fits_max_batch_size(directions, vars(self.config))
-        return {"directions": directions} if is_grouped and fits and classes > 2 else {}
-
-    @property
-    def overfits_by_repeating(self) -> bool:
-        return self._discriminates
-
     @property
     def settings(self) -> CalibratedConfig:
         assert isinstance(self.config.trainable, TrainableCalibrated)
         return self.config.trainable.calibrated
-
-    @property
-    def lora_rank(self) -> int:
-        return self.settings.r
 
     @property
     def starts_from_seed(self) -> bool:
@@ -202,7 +144,7 @@ class Calibrated(Trainable):
     def _default_examples(self, task: Task) -> int:
         if not self._discriminates:
             return _EXAMPLES if task.settings.has_targets else _COMPLETIONS
-        classes = task.num_labels or _count_label_words(task.settings)
+        classes = task.num_labels or count_label_words(task.settings)
         return _EXAMPLES * max(1, classes - 1)
 
     @property
@@ -267,17 +209,3 @@ class _OnSavedAdapter(Continuing, Calibrated):
 
         join_adapters(model)
         return super().save_adapter(model, folder, revision)
-
-
-def _fits_max_batch_size(directions: int, given: Mapping[str, Any]) -> bool:
-    """Return whether `max_batch_size` allows a step with this many directions. The keys need not be checked yet."""
-    limit = given.get("max_batch_size")
-    batch_size = given["per_direction_batch_size"]
-    return not (isinstance(limit, int) and isinstance(batch_size, int)) or directions * batch_size <= limit
-
-
-def _count_label_words(task: Any) -> int:
-    """Return the number of label words of a task, whose keys need not be checked yet."""
-    task = with_template(task)
-    words = task.get("label_words") if isinstance(task, dict) else getattr(task, "label_words", None)
-    return len(words) if isinstance(words, dict | list) else 0

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray.errors import RunError
 from zoray.schema import RunConfig
-from zoray.schema.section import invalid
 from zoray.step.trainables.base import Logits, Trainable
 
 if TYPE_CHECKING:
@@ -21,53 +20,15 @@ if TYPE_CHECKING:
     from zoray.shards.sweeps import Sweeps
     from zoray.step.batches import Batches
 
-_DEFAULTS = {
-    "method": "bold_driver",
-    "directions": 256,
-    "directions_per_pass": 32,
-    "per_direction_batch_size": 256,
-    "epsilon": 1e-3,
-    "max_steps": 100,
-}
-"""A probe learns from passes x `per_direction_batch_size` examples: 2,048."""
-
-_WIDE_PASSES = {"directions": 512, "directions_per_pass": 64}
-"""With these, TREC's loss ends within 0.1 % of its optimum, and with half of them within 1 %."""
-
-
-def _defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return wide passes, unless one of their keys has another value: their ratio decides the number of examples."""
-    is_wide = all(given.get(key) in (None, value) for key, value in _WIDE_PASSES.items())
-    return _DEFAULTS | (_WIDE_PASSES if is_wide else {})
-
 
 class Head(Trainable):
     """A linear probe: one small trained matrix beside the frozen model's head."""
 
-    is_adapter = True
-    has_file = True
-    is_linear_probe = True
     needs_store = True
-    compiles = False
-    takes_seq2seq = False
-    chooses_spsa = True
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
         return cls(config) if config.privacy is None else _PrivateHead(config)
-
-    @classmethod
-    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
-        return _defaults(given) if given.get("privacy") is None else {}
-
-    def check(self) -> None:
-        """Refuse a schedule that lowers the number of directions."""
-        first = self.config.directions
-        for step, directions in self.config.later_sizes:
-            if directions < first:
-                what = f"A linear probe has the same examples in all steps, and step {step} would leave some out."
-                raise invalid(f"directions.{step}", what, f"Give it at least the {first} directions of step 0.")
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Freeze everything. The probe comes with `attach`, when there are data."""
@@ -105,7 +66,8 @@ class Head(Trainable):
             return StoredFeatures(self.config, task, device, model.examples, model.read_all)
         return CachedFeatures(self.config, task, device, model.read)
 
-    def inner_model(self, model: Any) -> nn.Module:
+    @staticmethod
+    def inner_model(model: Any) -> nn.Module:
         frozen: nn.Module = model.model
         return frozen
 
@@ -137,9 +99,6 @@ class Head(Trainable):
 
 class _PrivateHead(Head):
     """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
-
-    def check(self) -> None:
-        """Accept any schedule: each step samples its own examples."""
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         """Return the scale of the features of fixed texts."""

@@ -25,9 +25,6 @@ _PEFT_TASKS = {"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "
 class Lora(WithTokenRows):
     """LoRA adapters, and a new classification head."""
 
-    section = TrainableLora
-    is_adapter = True
-
     @classmethod
     def for_run(cls, config: RunConfig) -> Lora:
         return _ContinuedLora(config) if config.from_adapter else cls(config)
@@ -36,10 +33,6 @@ class Lora(WithTokenRows):
     def settings(self) -> LoraConfig:
         assert isinstance(self.config.trainable, TrainableLora)
         return self.config.trainable.lora
-
-    @property
-    def lora_rank(self) -> int:
-        return self.settings.r
 
     @property
     def starts_from_seed(self) -> bool:

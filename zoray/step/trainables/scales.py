@@ -7,7 +7,7 @@ has the arithmetic, and `zoray.model.weights.scales` the checkpoint and the expo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import ModelError, RunError
@@ -18,32 +18,9 @@ if TYPE_CHECKING:
 
     from zoray.data.base import Task
 
-_EPSILON = 1e-2
-"""With SmolLM2-135M, it moves the difference of two label words' logits by about 0.1."""
-
-_EPSILON_IN_16_BITS = 3e-2
-
-_EVOLUTION_RATE = 6e-2
-"""The best of three rates in a linearized simulation of 50 steps on SST-2. `curvature` does as well at its own."""
-
 
 class Scales(Trainable):
     """A relative change of each scale in the language model, and a new classification head."""
-
-    is_adapter = True
-    trains_scales = True
-    takes_head_start = True
-    compiles = False
-
-    @classmethod
-    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return SPSA's sizes. They are relative to a scale, and so larger than those for a weight."""
-        defaults: dict[str, Any] = {}
-        if given["dtype"] != "auto":  # otherwise `RunConfig.with_dtype` asks again, once a replica has chosen one
-            defaults["epsilon"] = _EPSILON if given["dtype"] == "float32" else _EPSILON_IN_16_BITS
-        if given.get("method") == "evolution":
-            return {**defaults, "method": "evolution", "learning_rate": _EVOLUTION_RATE}
-        return defaults
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Give the quantized layers their changes, which start at 0.

@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import ConfigError, reason
-from zoray.schema.defaults import noise_factor
-from zoray.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig, TrainableSubspace
+from zoray.schema.trainables import SubspaceConfig
 from zoray.step.trainables.base import Trainable
 from zoray.system.files import local_copy
 
@@ -19,33 +18,8 @@ if TYPE_CHECKING:
     from zoray.data.base import Task
 
 
-_RATE = 1e-2
-"""The rate for any model: the bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1."""
-
-_STEPS = 100
-
-_STEPS_AT_FULL_RATE = 20
-"""Most steps of a run with `_RATE`. Longer runs get a lower rate, because the noise of their steps adds up.
-
-The best rates in a simulation: 0.01 for 20 steps, 0.004 for 100, 0.0025 for 400.
-"""
-
-
 class Subspace(Trainable):
     """Subspace adapters: a few hundred trained parameters, between fixed bases."""
-
-    section = TrainableSubspace
-    is_adapter = True
-    chooses_spsa = True
-    has_file = True
-    compiles = False
-    takes_seq2seq = False
-
-    @classmethod
-    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Default to steps of a fixed length, with the learning rate rounded to one significant digit."""
-        rate = _RATE * noise_factor(given.get("max_steps") or _STEPS, _STEPS_AT_FULL_RATE)
-        return {"method": "evolution", "learning_rate": float(f"{rate:.1g}"), "max_steps": _STEPS}
 
     @property
     def settings(self) -> SubspaceConfig:
@@ -53,15 +27,6 @@ class Subspace(Trainable):
         (settings,) = vars(self.config.trainable).values()
         assert isinstance(settings, SubspaceConfig)
         return settings
-
-    @property
-    def lora_rank(self) -> int:
-        return MAX_SUBSPACE_RANK
-
-    @property
-    def files(self) -> list[str]:
-        """Return the bases of another run."""
-        return [self.settings.file] if self.settings.file else []
 
     @property
     def starts_from_seed(self) -> bool:

@@ -122,10 +122,5 @@ def test_a_failure_waits_for_the_next_scrape_only_if_the_run_is_scraped(tmp_path
 @pytest.mark.slow
 def test_the_coordinator_does_not_import_torch() -> None:
     """That takes seconds of a run's start, in a process without weights."""
-    code = (
-        "import sys, actors.coordinator.coordinator\n"
-        "from zoray.system.registry import MEMORY_KINDS\n"
-        "kinds = [MEMORY_KINDS[name] for name in MEMORY_KINDS]\n"
-        "sys.exit('torch' in sys.modules)"
-    )
+    code = "import sys, actors.coordinator.coordinator, zoray.step.loading.kinds\nsys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -23,9 +23,8 @@ from launch.terminal.view import facts, line
 from tests.support.journal import CONFIG, record
 from tests.support.simulation.model import spsa
 from zoray.run.folder import RunFolder
-from zoray.step.gradients.groups import GroupPlan
+from zoray.schema.plan import DirectionPlan, ExamplePlan, GroupPlan
 from zoray.step.pacing.pace import Pacing, progress_at
-from zoray.step.plan import DirectionPlan, ExamplePlan
 from zoray.step.records import Kind
 
 FIRST = ExamplePlan(batch_size=4, pass_size=2)

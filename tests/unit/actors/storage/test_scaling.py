@@ -16,7 +16,7 @@ from zoray.errors import ConfigError
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder
 from zoray.schema import RunConfig
-from zoray.step.plan import DirectionPlan
+from zoray.schema.plan import DirectionPlan
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 600}
 STEP = {"method": "curvature", "directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}

@@ -27,10 +27,10 @@ from zoray.model.weights.confined import with_confined_models
 from zoray.run.folder import RunFolder, StorageError
 from zoray.run_file.load import _PATHS, dump
 from zoray.schema import RunConfig
+from zoray.schema.tasks import TASKS
 from zoray.system import file_clients, files
 from zoray.system.deleting import Proof
 from zoray.system.files import cache_root
-from zoray.system.registry import TASKS
 from zoray.user_code.pickles import PYTHON, write_stub
 
 SITES = {"sites": {"north": None}}

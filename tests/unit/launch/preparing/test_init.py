@@ -13,10 +13,10 @@ import pytest
 from launch.preparing.init import EXAMPLES, init
 from launch.runtime.preflight import check_inputs
 from tests.support.paths import ROOT
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, RunError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
+from zoray.step.loading.task import load_task
 
 TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}{{ eos_token }}{% endfor %}"

@@ -8,9 +8,8 @@ from actors.metrics.batch_report import batch_facts
 from launch.terminal.outcome import outcome
 from tests.support.journal import journal_of, record
 from zoray.ledger.evaluation import LOSS, REWARD, Evaluation
-from zoray.step.gradients.groups import GroupPlan
+from zoray.schema.plan import DirectionPlan, ExamplePlan, GroupPlan, SharedBatchPlan
 from zoray.step.pacing.pace import Pacing
-from zoray.step.plan import DirectionPlan, ExamplePlan, SharedBatchPlan
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from safetensors.torch import load, save_file
 
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import make_model
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, ModelError
 from zoray.model.weights.diagnosis import cause_in_model
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load as load_config
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 from zoray.user_code.functions import import_name
 
 WEIGHTS = "model.safetensors"

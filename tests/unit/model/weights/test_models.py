@@ -13,7 +13,7 @@ import transformers
 from torch import nn
 
 from tests.support.configs import model_config
-from zoray.data.load import check_tokens, load_task
+from zoray.data.load import check_tokens
 from zoray.errors import ConfigError, ModelError, ZorayError
 from zoray.model.replica import Replica
 from zoray.model.weights.checkpoint import align, meta_model
@@ -21,6 +21,7 @@ from zoray.model.weights.checks import check_lengths, max_positions
 from zoray.model.weights.source import load_tokenizer, needs_download
 from zoray.schema import RunConfig
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 from zoray.step.trainables.weights import select
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}

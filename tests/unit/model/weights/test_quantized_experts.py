@@ -16,7 +16,6 @@ from launch.results.verify import verify
 from tests.support.configs import with_traits
 from tests.support.families import TOKEN_IDS, exported, load_plain, logits, make_family
 from tests.support.run_builder import build_run, write_config
-from zoray.data.load import load_task
 from zoray.model.forward import experts
 from zoray.model.forward.experts import Format
 from zoray.model.forward.packed_weights import packed_parameters, unpack_parameters
@@ -29,6 +28,7 @@ from zoray.schema.traits import Trait
 from zoray.step.batches import Batches
 from zoray.step.loading.check import Reference
 from zoray.step.loading.load import load_model, load_placed, make_replica
+from zoray.step.loading.task import load_task
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 BATCH = {"input_ids": TOKEN_IDS, "attention_mask": torch.ones_like(TOKEN_IDS), "labels": TOKEN_IDS}

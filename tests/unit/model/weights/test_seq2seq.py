@@ -17,7 +17,6 @@ from tests.support.configs import inheriting, model_config
 from tests.support.replicas import start_replica
 from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray.data.load import load_task
 from zoray.data.tokens import encode_pairs
 from zoray.errors import ConfigError
 from zoray.model.replica import Replica
@@ -25,6 +24,7 @@ from zoray.model.weights.seq2seq import generate
 from zoray.model.weights.source import load_tokenizer
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 
 PAIRS = [(text, " ".join(text.split()[1 : 3 + number % 3])) for number, text in enumerate(SENTENCES)]
 LABEL_WORDS = {"prompt": "{text}", "label_words": {"bad": "dull", "good": "warm"}}

@@ -18,7 +18,6 @@ from transformers import AutoModelForCausalLM
 from benchmarks.support.quantized import ROOT, write_model, write_python
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray.data.load import load_task
 from zoray.errors import ModelError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
@@ -26,6 +25,7 @@ from zoray.schema import RunConfig
 from zoray.step.engines.dequantizing import QuantizedLinear, dequantize, load_quantized
 from zoray.step.engines.vllm_prober import split_across_devices
 from zoray.step.loading.load import load_model, make_trainable_file
+from zoray.step.loading.task import load_task
 from zoray.step.trainables.subspace_layers import add_subspaces, subspaces_of
 
 SIZES = {

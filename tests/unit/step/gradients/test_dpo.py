@@ -9,9 +9,9 @@ from tests.support.local_run import LocalRun
 from tests.support.policy_gradient import distance, gradient, plain_gradient, samples_of
 from tests.support.preferences import configure_pairs, rows_in
 from tests.support.prompts import TOKENIZER
-from zoray.data.load import load_task
 from zoray.errors import ConfigError
 from zoray.run_file.load import dump, load
+from zoray.step.loading.task import load_task
 
 TEMPLATE = (
     "{% for m in messages %}{{ m.role + ':\n' + m.content + eos_token }}{% endfor %}"

@@ -21,8 +21,8 @@ from zoray.ledger.commits import Commit, Pace
 from zoray.run_file.load import load
 from zoray.run_file.yaml12 import dump_yaml
 from zoray.schema import RunConfig
+from zoray.schema.plan import Extent
 from zoray.step.loading.memory_plan import ledger_bytes
-from zoray.step.pacing.pace import Extent
 from zoray.step.step import Worker
 
 pytestmark = pytest.mark.slow

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from zoray.schema.plan import ExamplePlan
 from zoray.step.pacing.pace import Pacing
-from zoray.step.plan import ExamplePlan
 
 PACING = Pacing(ExamplePlan(batch_size=16, pass_size=4), 1500, grow="replicas", useful_size=10**6)
 

@@ -31,13 +31,13 @@ from tests.support.reward_functions import (
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from tests.support.sandbox import allow_code
 from zoray import rewards
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 from zoray.model.weights.generator import Completion
 from zoray.schema import RunConfig
 from zoray.step.engines.vllm_prober import VllmProber
 from zoray.step.engines.vllm_server import VllmServer
 from zoray.step.loading.load import load_model, make_batches
+from zoray.step.loading.task import load_task
 from zoray.user_code.rewards import RewardProcess, rate
 
 SCHEMA = {"type": "object", "properties": {"age": {"type": "integer"}}, "required": ["age"]}

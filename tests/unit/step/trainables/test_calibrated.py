@@ -21,13 +21,13 @@ from launch.results.verify import verify
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
-from zoray.data.load import load_task
 from zoray.errors import DataError, RunError
 from zoray.model.weights.generator import Completion
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
 from zoray.step.loading.load import load_model, load_placed, make_replica, make_trainable_file
+from zoray.step.loading.task import load_task
 from zoray.step.trainables import calibration
 from zoray.step.trainables.calibrated_layers import output_projections
 from zoray.step.trainables.discriminants import class_directions, input_directions

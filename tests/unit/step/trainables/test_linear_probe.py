@@ -20,13 +20,13 @@ from launch.results.verify import verify
 from tests.support.configs import inheriting
 from tests.support.run_builder import BuiltRun, build_run
 from zoray.data.encoders.choices import prompt_with_examples
-from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 from zoray.ledger.log import Ledger
 from zoray.model.weights.source import load_tokenizer
 from zoray.schema import RunConfig
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model, make_trainable_file
+from zoray.step.loading.task import load_task
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
 KINDS = ["gpt2", "llama", "qwen3"]

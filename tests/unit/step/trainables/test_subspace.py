@@ -18,7 +18,6 @@ from launch.results.verify import verify
 from tests.support.architectures import MODELS, MORE_MODELS
 from tests.support.run_builder import BuiltRun, build_run, write_config
 from tests.support.tiny_models import make_model
-from zoray.data.load import load_task
 from zoray.data.tasks.reward import Reward
 from zoray.errors import ConfigError, DataError
 from zoray.model.replica import Replica
@@ -27,6 +26,7 @@ from zoray.run_file.load import load
 from zoray.schema import RunConfig
 from zoray.schema.trainables import SubspaceConfig
 from zoray.step.loading.load import load_model
+from zoray.step.loading.task import load_task
 from zoray.step.trainables.subspace_bases import allocate_ranks, count_basis_examples, find_bases
 from zoray.step.trainables.subspace_layers import add_subspaces, subspaces_of
 

@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray.schema import RunConfig
-from zoray.schema.memory import MemoryRules
 from zoray.step.loading.shapes import BYTES_PER_NUMBER, Shapes, main_blocks, parameter_bytes
 from zoray.step.loading.step_cost import GPU_FLOPS, LINKS, computing_seconds
 
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 MakeMemory = Callable[["nn.Module", "Directions"], "WeightStore"]
 
 
-class MemoryKind(MemoryRules, ABC):
+class MemoryKind(ABC):
     """Where the replicas of one run keep their weights.
 
     Attributes:
@@ -42,7 +41,7 @@ class MemoryKind(MemoryRules, ABC):
 
     # Checks
 
-    def check_model(self, model: Any) -> None:
+    def check_model(self, model: Any) -> None:  # noqa: B027 (it is optional)
         """Raise `ConfigError` or `ModelError` if the structure of a `meta_model` rules this kind out."""
 
     # Loading, in this order. With shards, all processes call each method, after `join_process_group`.
@@ -80,7 +79,7 @@ class MemoryKind(MemoryRules, ABC):
 
         nn.Module.to(model, self.config.device)  # transformers' own `to` refuses some quantized models
 
-    def complete(self, model: nn.Module) -> None:
+    def complete(self, model: nn.Module) -> None:  # noqa: B027 (it is optional)
         """Give a loaded model the modules that it lacks, before it gets adapters."""
 
     @abstractmethod

@@ -39,9 +39,6 @@ _LOOPBACK = 3e9
 class PipelineKind(MemoryKind):
     """Shards that run each pass together, one after the other."""
 
-    is_sharded = True
-    runs_jointly = True
-    moves = "activations"
     unused_links = ("NVLink",)
     alternatives = ("zero3", "resident")
     benefit = "With {}, no weights would travel"

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 class ResidentKind(MemoryKind):
     """One process, and no transfers."""
 
-    is_whole = True
     benefit = "With {}, no weights would travel, but they must fit on one device"
 
     def make_store(self, model: nn.Module) -> MakeMemory:

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 class StreamedKind(MemoryKind):
     """One process, whose weights come from its own host."""
 
-    is_streamed = True
-    can_offload = True
     alternatives = ("pipeline", "zero3", "resident")
     benefit = "With {}, no weights would cross the network, but each machine must have room for them"
 

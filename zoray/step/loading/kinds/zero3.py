@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 class Zero3Kind(MemoryKind):
     """Shards that each run passes of their own, on DeepSpeed's ZeRO-3."""
 
-    is_sharded = True
-    can_offload = True
     packages = ("deepspeed",)
     alternatives = ("pipeline", "streamed", "resident")
     benefit = "With {} on a fast link, such as NVLink, shards would wait less"
