@@ -25,12 +25,15 @@ class Dpo(Loss[Compared]):
 
     keys = LOSSES["dpo"].keys
     rate_factor = LOSSES["dpo"].rate_factor
-    check = staticmethod(LOSSES["dpo"].check)
     shares_prompts = True
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
         return cls() if config.beta is None else cls(config.beta)
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        LOSSES["dpo"].check(config)
 
     def objective(self) -> Preferences:
         """Evaluate with the DPO loss too."""

@@ -46,7 +46,6 @@ class PolicyGradient(Loss[Rollouts]):
 
     keys = LOSSES["policy_gradient"].keys
     rate_factor = LOSSES["policy_gradient"].rate_factor
-    check = staticmethod(LOSSES["policy_gradient"].check)
     shares_prompts = True
 
     @classmethod
@@ -55,6 +54,10 @@ class PolicyGradient(Loss[Rollouts]):
         scale = config.scale_rewards
         masks = config.mask_truncated_completions
         return cls(task.samples, task.temperature, config.beta or 0.0, scale, masks)
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        LOSSES["policy_gradient"].check(config)
 
     def source(self) -> Groups:
         floor = _SMALLEST_DEVIATION if self.scale_rewards == "group" else None
