@@ -13,9 +13,8 @@ import yaml
 from actors.protocol.wire import _encode_pass
 from tests.support.manual import DOCS, README, sections, table_rows
 from zoray.run_file.yaml12 import parse
-from zoray.schema import RunConfig
+from zoray.schema import RunConfig, defaults
 from zoray.step.loading.memory_plan import commit_bytes
-from zoray.step.optimizers import adamw
 from zoray.step.records import PassResult
 
 ADAMW = {"optimizer": "adamw"}
@@ -113,6 +112,6 @@ def test_the_bytes_that_the_readme_gives_for_each_recipe(tmp_path: Path) -> None
 
 def test_the_rule_for_the_rate_of_adamw() -> None:
     text = prose("recipes.md")
-    assert f"{adamw._RATE_TIMES_WIDTH} / hidden size, at most {adamw._HIGHEST_DEFAULT_RATE}." in text
-    assert f"({adamw._STEPS_AT_FULL_RATE} / `max_steps`)" in text
-    assert f"head, it is multiplied by {adamw._WITH_A_HEAD}." in text
+    assert f"{defaults._RATE_TIMES_WIDTH} / hidden size, at most {defaults._HIGHEST_DEFAULT_RATE}." in text
+    assert f"({defaults._STEPS_AT_FULL_RATE} / `max_steps`)" in text
+    assert f"head, it is multiplied by {defaults._WITH_A_HEAD}." in text

@@ -132,7 +132,7 @@ def without_ray(stop_after=None):
     with (
         patch("actors.metrics.frontend.ray", ray),
         patch("actors.coordinator.coordinator.RayTransport", lambda *_: InProcess()),
-        patch("launch.runtime.cluster.server_for_children", nullcontext),
+        patch("launch.runtime.cluster.server_for_children", lambda *_: nullcontext()),
         patch("launch.training.train._run", run),
         patch.object(Coordinator, "report", report_and_stop),
     ):

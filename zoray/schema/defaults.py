@@ -57,16 +57,24 @@ ADAMW: Table = [
     ("rewards with adamw", {"adam_beta1": 0.5}),
 ]
 
+_RATE_TIMES_WIDTH = 1.73
+"""AdamW's rate times the hidden size. A step changes a layer's output in proportion to its number of inputs."""
+
+_HIGHEST_DEFAULT_RATE = 4e-3
+
+_STEPS_AT_FULL_RATE = 300
+"""Number of steps beyond which AdamW's rate falls with the fourth root of the run's length."""
+
 _WITH_A_HEAD = 0.3
 """Multiplier of AdamW's rate for a classifier. At the full rate, RoBERTa collapses to a single class."""
 
 
 def adamw_rate(config: TopLevelKeys, hidden_size: int) -> float:
-    """Return AdamW's learning rate. It falls with the fourth root of a run's length beyond 300 steps."""
-    rate = min(4e-3, 1.73 / hidden_size)  # a step changes a layer's output in proportion to its number of inputs
+    """Return AdamW's learning rate for the model's width, the run's length, and the factor of its loss."""
+    rate = min(_HIGHEST_DEFAULT_RATE, _RATE_TIMES_WIDTH / hidden_size)
     if config.task.architecture == "classifier":
         rate *= _WITH_A_HEAD
-    rate *= math.sqrt(_noise_factor(config.max_steps, 300))
+    rate *= math.sqrt(_noise_factor(config.max_steps, _STEPS_AT_FULL_RATE))
     return _rounded(_rounded(rate) * loss_rules(vars(config)).rate_factor)
 
 

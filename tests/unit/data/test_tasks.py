@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -119,6 +120,7 @@ def test_the_order_never_changes() -> None:
 @pytest.mark.parametrize(("method", "batches"), [("mezo", 6), ("fzoo", 2)])
 def test_directions_have_batches_of_their_own_or_share_one(method: str, batches: int) -> None:
     class Numbers:
+        encoder = SimpleNamespace(seq2seq=False, masked=False)
         of_step = Task.of_step
         train_size = 4 * batches
 

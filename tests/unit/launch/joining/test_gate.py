@@ -97,7 +97,7 @@ def marking(tmp_path, monkeypatch):
 
 
 def test_every_key_that_holds_a_text_has_a_role():
-    sections = [TASKS[kind] for kind, entry in TASKS.data.items() if isinstance(entry, str)]
+    sections = TASKS.values()
     keys = {*text_keys(RunConfig), *(key for section in sections for key in text_keys(section, ("task",)))}
     assert not keys - ROLES.keys(), "give these keys a role in launch/joining/gate.py"
     assert {key for key, role in ROLES.items() if role is Role.TEXT} <= keys
