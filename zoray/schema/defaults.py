@@ -256,9 +256,8 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
         of_optimizer["loss"] = loss_name(given)
         given = _with_sections(given | {"optimizer": optimizer_name(given)}, of_optimizer)
     elif estimator in ESTIMATORS:
-        given = {
-            key: value for key, value in given.items() if value is not None or key not in ESTIMATORS[estimator].keys
-        }
+        own = ESTIMATORS[estimator].keys  # a null in one of these stands for its default
+        given = {key: value for key, value in given.items() if value is not None or key not in own}
         if _finds_rate(given):
             given |= {key: value for key, value in _look_up(FIND_RATE, given).items() if given.get(key) is None}
     name = trainable_name(given.get("trainable"), classifies=task.classifies)

@@ -16,6 +16,7 @@ from typing import Any, Generic, Self
 
 from typing_extensions import TypeVar
 
+from zoray.errors import ConfigError
 from zoray.ledger.header import Prepared
 from zoray.model.forward.shared_prefixes import passes_share_prefixes
 from zoray.schema import RunConfig
@@ -66,8 +67,16 @@ class Recipe(Generic[_Samples, _Measured, _Combined]):
 
 
 def make_recipe(config: RunConfig) -> Recipe:
-    """Return the stages of a run's steps."""
-    return _backprop_recipe(config) if config.recipe_rules.backpropagates else _spsa_recipe(config)
+    """Return the stages of a run's steps.
+
+    Raises:
+        ConfigError: The run is private, and an added estimator is not.
+    """
+    recipe = _backprop_recipe(config) if config.recipe_rules.backpropagates else _spsa_recipe(config)
+    if config.privacy and not isinstance(recipe.codec, private.PrivateCodec):
+        advice = "Leave estimator out, and set optimizer to adamw."
+        raise ConfigError(f"Estimator {config.estimator} adds no noise.", where="privacy", advice=advice)
+    return recipe
 
 
 def make_loss(config: RunConfig) -> Loss[Any]:
