@@ -2,6 +2,9 @@
 
 This package offers the names below, `zoray.config`, `zoray.rewards` and `zoray.errors`. Importing it loads neither Ray
 nor torch. `zoray.train` starts a run, and `zoray.train_steps` trains without Ray.
+
+Its folders are the library, and import neither Ray, `actors` nor `launch`. Read `step/step.py` first. docs/design.md
+has the tree, and follows a step through it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The coordinator's decisions, as pure functions: (state, event, time) -> (new state, actions).
 
-There are two such functions. `state_machine.transition` decides what is computed, and by which replica.
-`membership.rebalance` decides how many replicas there are, and on which machines. Neither touches Ray, the disk or a
-clock: `actors.coordinator.loop` and `actors.fleet.fleet` feed them events, and carry out their actions.
+`state_machine.transition` decides what is computed, and by which replica. It touches neither Ray, the disk nor a clock:
+`actors.coordinator.loop` feeds it events, and carries out its actions. `actors.membership` decides in the same way how
+many replicas there are.
 
 For example, a step of two passes (micro-batches) on the replicas r0 and r1:
 
@@ -45,10 +45,8 @@ Read in this order:
    books, and `decide` makes the commit.
 4. Faulty replicas: `digests` finds wrong weights, and `nonfinite` NaN. `checks` finds wrong gradients, with `pairing`,
    `tolerance` and `disputes`. `failures` handles errors, and `suspects` the replicas on silent machines.
-5. `membership`: starting, replacing and ending replicas, by the `roster`, each `machine_record`, and the free
-   `room` in their `zones`. `handover`: what the next coordinator needs. `stopping` ends a job, and `doubts` is
-   what the next job needs.
-6. As you need them: `ahead` (overlapping steps), `growth` (a batch that follows the replicas, by their
+5. `handover` is what the next coordinator needs. `stopping` ends a job, and `doubts` is what the next job needs.
+6. As you need them: `ahead` (overlapping steps), `passes_per_step` (a batch that follows the replicas, by their
    `throughput`), `guests`, `attendance` (sites), `settled` (compaction) and `wire` (the bytes of requests and replies).
 
 docs/concepts.md has the project's terms, such as pass, slope, commit, ledger and guest. This package adds these:
@@ -73,4 +71,6 @@ docs/concepts.md has the project's terms, such as pass, slope, commit, ledger an
 - A step's *size* is its `batch_size` or `directions`. Its *extent* is that size and its position in the data.
   *Progress* counts steps at the run's initial size, so a larger step adds more than 1 (`pacing.pace`).
 - With a *delay* of d, the passes of step t need only the weights of step t - d, so steps overlap.
+
+It may import `zoray`, and of its neighbors `membership`. It imports no Ray.
 """

@@ -9,4 +9,7 @@
 | `timing` | the times of real steps and evaluations |
 | `sample` | the model and the data for a check without a run file |
 | `report` | results, and their text without secrets |
+
+Read `command` first. This folder may import `actors` and `zoray`, and all its neighbors but `cli`, `control`,
+`commands`, `program`, `preparing`, `training`, `serving` and `kubernetes`.
 """

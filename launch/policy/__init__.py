@@ -2,6 +2,8 @@
 
 Commands ask `policy_of(config)`, and never whether a run is private or has sites. `base.py` has the questions, with
 the answers for an ordinary run. `private.py` and `site_access.py` have those that differ.
+
+Read `base` first. This folder may import `actors` and `zoray`, and none of its neighbors.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
    `parallel` spreads that over the workers of a `preparation`.
 3. `parts` keeps them in the machine's cache and with the run. `examples` reads and shuffles them.
 4. `tasks` collate examples into batches. `load` opens the task of a run.
+
+Read `load` first. This folder may import all other folders of `zoray` but `inference`, `run`, `run_file` and `step`.
 """
 
 from zoray.schema import RunConfig

@@ -13,4 +13,6 @@
 | `on_replica` | the engine on a replica that is training, also on shards |
 
 It never changes the model's weights. The code of a model card (`zoray.run.usage`) is its oracle in the tests.
+
+Read `engine` first. This folder may import all other folders of `zoray`.
 """

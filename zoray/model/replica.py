@@ -252,7 +252,7 @@ class Replica:
         """Within the context, give the model the weights at which the passes of `step` run.
 
         Without a delay, these are the current weights, and nothing happens. With a delay, they are extrapolated from
-        the commits before `step - delay` (`memory.history`). So a pass has the same result on a replica at any step
+        the commits before `step - delay` (`shards.history`). So a pass has the same result on a replica at any step
         from `step - delay` to `step`.
 
         Raises:

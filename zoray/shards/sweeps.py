@@ -7,7 +7,7 @@ The processes of a sharded replica deadlock unless all call the same collectives
 So no process may decide alone whether to run a forward, by a value that can differ between processes: a floating-point
 result, a sampled token, its free memory, or a time. It must first share that value through `total` or `from_all`.
 
-The shards of a pipeline (`memory.pipeline`) *run jointly*: each runs its own blocks of every forward. The last methods
+The shards of a pipeline (`shards.pipeline`) *run jointly*: each runs its own blocks of every forward. The last methods
 of `Sweeps` are for code that must allow for that. In other stores they do nothing.
 """
 
@@ -84,7 +84,7 @@ class Sweeps:
         return results
 
     def overlap(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
-        """Call functions that each make one backward pass. In a pipeline, they follow each other (`memory.overlap`)."""
+        """Call functions that each make one backward pass. In a pipeline, they follow each other (`shards.overlap`)."""
         return [work() for work in works]
 
     def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:

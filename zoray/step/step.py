@@ -69,7 +69,7 @@ class Worker:
 
     @property
     def swept(self) -> tuple[Kind, ...]:
-        """Return which kinds of work (passes, evaluations) can share one transfer of the weights (`memory.sweeps`).
+        """Return which kinds of work (passes, evaluations) can share one transfer of the weights (`shards.sweeps`).
 
         In a pipeline, such work follows each other from shard to shard. Call `prepare` first.
         """

@@ -1,4 +1,8 @@
-"""How each kind of task turns rows into examples. No module here imports torch, so `zoray preview` starts quickly."""
+"""How each kind of task turns rows into examples. No module here imports torch, so `zoray preview` starts quickly.
+
+Read `base` first. This folder may import what `zoray.data` may, and all its neighbors but `load`, `tasks`, `base`,
+`private_rows` and `split`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Where a run is kept, with its lock: in a folder or in a bucket, behind the interfaces of `base` and `lock`."""
+"""Where a run is kept, with its lock: in a folder or in a bucket, behind the interfaces of `base` and `lock`.
+
+Read `base` first. This folder may import what `zoray.ledger` may, and its neighbors there that do not import it.
+"""
 
 from pathlib import Path
 

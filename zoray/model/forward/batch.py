@@ -276,7 +276,7 @@ def in_parts(batch: Batch, work: Callable[[Batch], _T], idle: Callable[[Batch], 
 
 
 def announce(batch: Batch) -> None:
-    """Tell the replica's other shards that this one runs a batch, or a part of one (`memory.lockstep`)."""
+    """Tell the replica's other shards that this one runs a batch, or a part of one (`shards.lockstep`)."""
     if isinstance(batch, Divisible) and batch.lockstep:
         batch.lockstep.announce()
 

@@ -59,7 +59,7 @@ class Slots:
         self.free()
 
     def reserved(self) -> AbstractContextManager[None]:
-        """Return a context in which the calling pass has slots of its own, if passes take turns (`memory.turns`)."""
+        """Return a context in which the calling pass has slots of its own, if passes take turns (`shards.turns`)."""
         if not is_taking_turns():
             return nullcontext()
         return own_attributes([(self, name, value) for name, value in vars(Slots(self._directions)).items()])

@@ -4,6 +4,8 @@
 and into the ledger's header when they are read. That happens in memory, because the header begins the hash chain.
 
 `first_config` and `first_folder` read the one format that needs `zoray migrate`.
+
+Read `changes` first. This folder may import what `zoray.run` may, and its neighbors there that do not import it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The section `task`: a class for each kind, and the choice between them."""
+"""The section `task`: a class for each kind, and the choice between them.
+
+Read `base` first. This folder may import what `zoray.schema` may, and its neighbors there that do not import it.
+"""
 
 from __future__ import annotations
 

@@ -14,5 +14,7 @@ elsewhere hands its input on. So the blocks compute with a resident replica's sh
 `zoray.model.weights.own_blocks` loads a shard's blocks. `torch.distributed.pipelining` is not used: it needs a module
 for each stage, takes the shapes of all micro-batches from the first, and runs the loop itself. Here each pass has its
 own length, and the loops are those of calibration, the self-check and generation. Backward passes take the order of its
-`Schedule1F1B` (`memory.overlap`).
+`Schedule1F1B` (`shards.overlap`).
+
+Read `store` first. This folder may import what `zoray.shards` may, and its neighbors there that do not import it.
 """

@@ -10,6 +10,8 @@
 | `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
 
 docs/methods.md compares them. They are for SPSA. To add one, write a `Method` with `coefficients`, and add it here.
+
+Read `base` first. This folder may import what `zoray.spsa` may, and its neighbors there that do not import it.
 """
 
 from __future__ import annotations

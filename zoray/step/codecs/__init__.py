@@ -10,4 +10,6 @@
 `columns`, and add them up in `running_sum`. `signal` measures the gradient's noise from a step's passes.
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
+
+Read `base` first. This folder may import what `zoray.step` may, and of its neighbors `records` and `pacing`.
 """

@@ -1,4 +1,8 @@
-"""What runs a model's forward passes: `transformers` in the replica's process, or a vLLM server beside it."""
+"""What runs a model's forward passes: `transformers` in the replica's process, or a vLLM server beside it.
+
+Read `base` first. This folder may import what `zoray.step` may, and all its neighbors but `step`, `loading` and
+`recipe`.
+"""
 
 from __future__ import annotations
 

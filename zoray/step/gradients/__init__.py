@@ -7,4 +7,7 @@
 | `private.Private` | the noised sum of clipped gradients of a secret sample | `privacy` |
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
+
+Read `base` first. This folder may import what `zoray.step` may, and all its neighbors but `step`, `loading`, `recipe`,
+`engines` and `trainables`.
 """

@@ -7,4 +7,7 @@
 | `base.MethodOptimizer` | a coefficient for each direction, by a method of SPSA (`methods`) | nothing |
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
+
+Read `base` first. This folder may import what `zoray.step` may, and of its neighbors `codecs`, `plan`, `rollouts`,
+`records` and `pacing`.
 """

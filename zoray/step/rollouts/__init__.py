@@ -4,4 +4,6 @@
 the KV caches `row_cache` and `turn_cache`. Tools reply between turns in `tool_loop`. Then `scoring` asks each `scorer`:
 a `reward_function`, a `reward_model`, a `judge` or a `teacher`. A policy gradient uses all this in `groups`, and SPSA
 in `rewards`.
+
+Read `source` first. This folder may import what `zoray.step` may, and of its neighbors `records` and `pacing`.
 """

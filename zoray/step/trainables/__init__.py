@@ -1,6 +1,9 @@
 """What a run trains. Each kind is one class that selects its parameters, makes its batches, and exports the result.
 
 `base` has the interface. The other modules without an entry in `TRAINABLE_CLASSES` are parts of those classes.
+
+Read `base` first. This folder may import what `zoray.step` may, and all its neighbors but `step`, `loading`, `recipe`,
+`engines` and `gradients`.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ Some things cannot be read off a model's code, so each is tried:
 
 The trials share their sweeps over the weights (`questions`). Those about rows and blocks take short rows.
 A later replica only confirms the answers (`findings`).
+
+Read `probers` first. This folder may import what `zoray.model.forward` may, and its neighbors there that do not import
+it.
 """
 
 from __future__ import annotations

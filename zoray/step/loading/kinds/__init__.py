@@ -1,6 +1,8 @@
 """The kinds of `memory`. Each is one class that answers for its checks, loading, memory plan, cost and passes.
 
 The command line and the coordinator import these modules too. So they import torch only in the methods of replicas.
+
+Read `base` first. This folder may import what `zoray.step.loading` may, and its neighbors there that do not import it.
 """
 
 from __future__ import annotations
