@@ -42,7 +42,7 @@ RUNS = {
     },
     "generation": {"task": {"kind": "generation", "prompt": "{text}", "answer": "a"}, "trainable": {"calibrated": {}}},
     "classes": {"task": CLASSES, "trainable": "head", "directions": 2, "quantization": {"bits": 4}},
-    "words": {"task": {**CLASSES, "prompt": "{text}", "label_words": {"0": "no", "1": "yes"}}},
+    "words": {"task": {**CLASSES, "prompt": "{text}", "label_words": {"0": "no", "1": "yes"}}, "from_run": "a"},
     "choices": {"task": CHOICES, "grow": "replicas", "gpus_per_replica": 1, "from_adapter": "a", **ADAMW},
     "private": {"task": {**CLASSES, "labels": ["0", "1"]}, "privacy": PRIVACY, **ADAMW},
     "reward": {"task": {"kind": "reward", "prompt": "{b}", "reward": "cache_code:score"}, "teacher": MODEL, **ADAMW},
@@ -99,6 +99,7 @@ VALUES = {
     "task.tools": [["cache_code:look"]],
     "task.environment": ["cache_code:Room"],
     "task.judge": ["cache_code:judge"],
+    "task.metrics": [["cache_code:score_by_a"]],
 }
 """Other values of the keys for which `changes` would find no telling one."""
 
