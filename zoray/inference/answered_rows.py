@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from zoray.data.base import Task
 from zoray.data.cells import as_text
-from zoray.data.chat.messages import is_chat, parse_turns, parsed_chat
+from zoray.data.chat.messages import is_chat
 from zoray.data.chat.repeated_prompt import with_one_prompt
 from zoray.data.encoders import make_encoder
 from zoray.data.encoders.base import Encoder
@@ -17,11 +17,11 @@ from zoray.data.encoders.supervised import GenerationEncoder
 from zoray.data.examples import first_epoch
 from zoray.data.forms import files_by_form
 from zoray.data.private_rows import make_split
+from zoray.data.references import last_answer, reward_reference
 from zoray.data.source import Cells, Row
 from zoray.errors import ConfigError
 from zoray.inference.forms import Form, forms_of
 from zoray.schema import RunConfig
-from zoray.schema.prompt import sole_expression
 from zoray.schema.tasks.supervised import CausalLMTask, MultipleChoiceTask
 
 Reference = str | list[str] | None
@@ -96,13 +96,10 @@ def _answered(form: Form, encoder: Encoder, row: Row) -> AnsweredRow:
             cells = {**cells, "prompt": answer}
     elif isinstance(task, CausalLMTask):
         answer = cells[task.text_column]
-    else:  # a prompt for a reward may be a chat without its last message: `{messages[:-1]}`
-        expression = sole_expression(task.prompt) or ""
-        answer = cells.get(expression.removesuffix("[:-1]") if expression.endswith("[:-1]") else "completion")
+    else:
+        return AnsweredRow(form, cells, place, reward_reference(task.prompt, cells, place))
     if is_chat(answer):
-        last = parse_turns(parsed_chat(answer, place), "assistant", place)[-1].message
-        thought = f"<think>{last['reasoning_content']}</think>" if last.get("reasoning_content") else ""
-        return AnsweredRow(form, cells, place, thought + last["content"] if last["role"] == "assistant" else None)
+        return AnsweredRow(form, cells, place, last_answer(answer, place))
     if task.prompt is None:
         what = "The held-out rows are plain texts, with no prompt that the model could answer."
         advice = "Name the prompt's column in task.prompt, use chats, or leave task.metrics out."

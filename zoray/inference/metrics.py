@@ -16,10 +16,11 @@ from itertools import chain
 from zoray.data.base import Task
 from zoray.data.chat.thoughts import Parts, Thoughts
 from zoray.data.prompting import template_text
+from zoray.data.references import REFERENCE_NAMES, without_thought
 from zoray.data.source import Cells
 from zoray.data.tokens import token_ids
 from zoray.errors import ConfigError, ZorayError, reason
-from zoray.inference.answered_rows import AnsweredRow, Reference, answered_rows
+from zoray.inference.answered_rows import AnsweredRow, answered_rows
 from zoray.inference.engine import Engine
 from zoray.inference.on_replica import engine_on
 from zoray.inference.questions import Questions, checked_row
@@ -147,13 +148,9 @@ class Metrics:
                 )
             row = checked_row(form, (cells, place))
             (question,) = questions[id(form)].of([row])
-            given: Cells = dict.fromkeys(("answer", "reference") if reference else (), self._without_thought(reference))
+            plain = without_thought(reference, self._thoughts) if isinstance(reference, str) else reference
+            given: Cells = dict.fromkeys(REFERENCE_NAMES if reference else (), plain)
             yield Episode(list(question.readings[0].tokens), questions[id(form)].prompt(*row), cells=given | cells)
-
-    def _without_thought(self, reference: Reference) -> Reference:
-        if not isinstance(reference, str):
-            return reference
-        return (self._thoughts.parts(reference) or Parts("", reference)).answer.strip()
 
     def _answers(self, replica: Replica, header: Header, device: str, own: list[int]) -> dict[int, list[Episode]]:
         """Return the answered episodes of some groups. One that has no answer has a `failure`."""

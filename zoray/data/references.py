@@ -1,0 +1,34 @@
+"""A row's reference answer, as the functions of `task.metrics` and `task.reward` get it."""
+
+from __future__ import annotations
+
+from zoray.data.cells import as_text
+from zoray.data.chat.messages import is_chat, parse_turns, parsed_chat
+from zoray.data.chat.thoughts import Parts, Thoughts
+from zoray.data.source import Cells
+from zoray.schema.prompt import sole_expression
+
+REFERENCE_NAMES = ("answer", "reference")
+"""The arguments under which a function gets it, unless the data have a column of that name."""
+
+
+def last_answer(chat: object, place: str) -> str | None:
+    """Return a chat's last message with its thought, or None if that message is not the assistant's."""
+    last = parse_turns(parsed_chat(chat, place), "assistant", place)[-1].message
+    thought = f"<think>{last['reasoning_content']}</think>" if last.get("reasoning_content") else ""
+    return thought + last["content"] if last["role"] == "assistant" else None
+
+
+def reward_reference(prompt: str, cells: Cells, place: str) -> str | None:
+    """Return the message that a reward task's prompt `{messages[:-1]}` leaves out, or else the column `completion`."""
+    expression = sole_expression(prompt) or ""
+    cell = cells.get(expression.removesuffix("[:-1]") if expression.endswith("[:-1]") else "completion")
+    if is_chat(cell):
+        return last_answer(cell, place)
+    text = as_text(cell)
+    return text if isinstance(text, str) else None
+
+
+def without_thought(reference: str, thoughts: Thoughts) -> str:
+    """Return what a reference says after its thought, if it has one."""
+    return (thoughts.parts(reference) or Parts("", reference)).answer.strip()
