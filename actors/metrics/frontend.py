@@ -167,6 +167,7 @@ class Frontend:
         tokens = examples * first.tokens_per_example
         journal.ledger = ledger
         journal.metric_names = config.task.metric_names
+        journal.is_continued = bool(config.from_run or config.from_adapter)
         journal.classes = ClassReporter.of(config, ledger.header)
         if (new_head := ledger.header.get("new_head")) is not None:
             journal.probe_rows = new_head["rows"]

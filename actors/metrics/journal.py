@@ -66,6 +66,7 @@ class Journal:
         classes: What adds a classification's scores by class to the rows of evaluations.
         metric_names: Names of the functions of `task.metrics`.
         probe_rows: Number of rows to which a new head was fitted before step 0.
+        is_continued: Whether step 0 is the model of an earlier run, or a trained adapter.
         ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
             its hash beside a digest.
     """
@@ -106,6 +107,7 @@ class Journal:
         self.classes = ClassReporter()
         self.metric_names: Sequence[str] = ()
         self.probe_rows = 0
+        self.is_continued = False
         self.reward_failure = ""
         self.also_trained: int | None = None
 
@@ -269,6 +271,7 @@ class Journal:
             row |= self.classes.report(evaluation.class_counts)
             row |= {"also_trained": self.also_trained} if self.also_trained else {}
             row |= {"probe_rows": self.probe_rows} if self.probe_rows and not record.step else {}
+            row |= {"continued": True} if self.is_continued and not record.step else {}
             self.folder.append("evaluations", row | self._sites_evaluated(record))
             self._evaluated(replace(evaluation, class_counts=None), record.step)  # a status has no classes
             self._trackers.evaluation(record.step, evaluation, self.progress.metric)

@@ -23,7 +23,7 @@ from zoray.ledger.floor import Floor
 from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import RunFolder, table_name
 from zoray.run.retention import best_of, best_step, eval_losses, left_out_steps
-from zoray.run.verdict import fault_of, probe_is_best
+from zoray.run.verdict import fault_of, start_is_best
 from zoray.run_file.uploads import JOB_CONFIG
 from zoray.schema import RunConfig
 
@@ -219,7 +219,7 @@ def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
 def best_of_run(folder: RunFolder, end: int) -> int | None:
     """Return the best evaluated step up to `end` by the table alone, or None if no trained step was evaluated."""
     best = best_of(eval_losses(folder, end))
-    return 0 if best and probe_is_best(folder, end, best) else best
+    return 0 if best and start_is_best(folder, end, best) else best
 
 
 def better_than_last(folder: RunFolder, end: int) -> int | None:
@@ -267,8 +267,10 @@ def step_to_evaluate(
         say(f"warning: {table_name('evaluations')} {fault}: {taken} is taken")
     if others := left_out_steps(folder, end):
         say(f"warning: {_left_out(folder, others)}")
-    if best and probe_is_best(folder, end, best):
-        say(f"step 0 of {end}, the linear probe, has the best evaluation")
+    if best and start_is_best(folder, end, best):
+        is_probe = any(row.get("probe_rows") for row in folder.rows("evaluations"))
+        start = "the linear probe" if is_probe else "the model that the run began from"
+        say(f"step 0 of {end}, {start}, has the best evaluation")
         return 0
     if best not in (None, end):
         say(f"step {best} of {end} has the best evaluation")

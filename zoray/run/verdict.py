@@ -58,7 +58,7 @@ def fault_of(folder: RunFolder, metric: Metric, end: int, takes_best: bool) -> F
     if _scores_higher(last, base) or not _is_clearly_worse(_evaluation(last), _evaluation(base)):
         return None
     best = best_of(eval_losses(folder, end))
-    if takes_best and (base.get("probe_rows") or (best and _is_better(rows[best], base))):
+    if takes_best and (_is_trained(base) or (best and _is_better(rows[best], base))):
         return None
     what = (
         f"the run ends clearly worse than it began: held-out {metric.text(_evaluation(last).loss)} at step "
@@ -67,10 +67,10 @@ def fault_of(folder: RunFolder, metric: Metric, end: int, takes_best: bool) -> F
     return Fault(what, "start a new run with a lower learning_rate, or with fewer steps if the training loss fell")
 
 
-def probe_is_best(folder: RunFolder, end: int, best: int) -> bool:
-    """Return whether step 0 is a fitted linear probe, which the best of the trained steps does not beat."""
+def start_is_best(folder: RunFolder, end: int, best: int) -> bool:
+    """Return whether step 0 is a trained model, which the best of the run's own steps does not beat."""
     rows = _evaluations(folder, end)
-    return best in rows and bool(rows.get(0, {}).get("probe_rows")) and not _is_better(rows[best], rows[0])
+    return best in rows and _is_trained(rows.get(0, {})) and not _is_better(rows[best], rows[0])
 
 
 def lack_of_signal(folder: RunFolder) -> Fault | None:
@@ -109,7 +109,14 @@ def _evaluation(row: Row) -> Evaluation:
     return Evaluation(row["loss_sum"], row.get("square_sum", math.nan), row["count"], part_losses=parts)
 
 
+def _is_trained(base: Row) -> bool:
+    """Return whether an evaluation of step 0 is of a fitted linear probe, or of a model that the run continues."""
+    return bool(base.get("probe_rows") or base.get("continued"))
+
+
 def _is_better(row: Row, base: Row) -> bool:
+    if metrics_in(row) and _scores_higher(base, row):  # the first of `task.metrics` outranks the loss
+        return False
     return _evaluation(row).loss < _evaluation(base).loss or _scores_higher(row, base)
 
 

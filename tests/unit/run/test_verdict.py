@@ -9,7 +9,7 @@ import pytest
 from launch.terminal.outcome import step_to_evaluate, step_to_load
 from tests.support.compaction import new_run
 from zoray.errors import NumericsError
-from zoray.ledger.evaluation import LOSS, Evaluation
+from zoray.ledger.evaluation import LOSS, Evaluation, MetricSums
 from zoray.run.verdict import fault_of, lack_of_signal
 
 
@@ -130,8 +130,18 @@ def test_a_diverged_run_is_used_only_by_its_step(tmp_path):
 
 
 @pytest.mark.parametrize(("loss", "best"), [(9, 0), (1.1, 0), (0.9, 9)])
-def test_a_fitted_probe_competes_with_the_steps(loss, best, tmp_path):
-    assert step_to_load(*stored(tmp_path, row(0, around(1), probe_rows=64), row(9, around(loss))), 9) == best
+@pytest.mark.parametrize("start", [{"probe_rows": 64}, {"continued": True}])
+def test_a_fitted_probe_or_a_continued_model_competes_with_the_steps(start, loss, best, tmp_path):
+    assert step_to_load(*stored(tmp_path, row(0, around(1), **start), row(9, around(loss))), 9) == best
+
+
+@pytest.mark.parametrize(("score", "loss", "best"), [(5, 0.5, 0), (7, 1.1, 9), (6, 0.5, 9), (6, 1.1, 0)])
+def test_a_continued_model_competes_by_its_score_and_then_by_its_loss(score, loss, best, tmp_path):
+    def scored(total):
+        return Evaluation(1, 1, 1, metrics=(MetricSums("right", total, total, 12),)).columns()["metric_sums"]
+
+    rows = [row(0, around(1), continued=True, metric_sums=scored(6)), row(9, around(loss), metric_sums=scored(score))]
+    assert step_to_load(*stored(tmp_path, *rows), 9) == best
 
 
 def test_class_weights_choose_by_macro_f1(tmp_path):
