@@ -1,7 +1,8 @@
-"""The guides to a Ray cluster and to spot machines as a reader types them, with the tiny model."""
+"""The guides to a Ray cluster, to chats and to spot machines as a reader types them, with the tiny model."""
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import socket
@@ -10,9 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
+from peft import AutoPeftModelForCausalLM
 from safetensors.numpy import load_file
+from transformers import AutoModelForCausalLM
 
 from tests.cluster.apart import Apart, machines_apart
+from tests.support.chat_templates import ROLE_AND_COLON
+from tests.support.families import logits
 from tests.support.manual import DOCS, guide_commands, lines_not_printed, tutorial_files
 from tests.support.ray_nodes import until
 from zoray.run.folder import RunFolder
@@ -22,6 +28,18 @@ pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SETUP = ("python3 -m venv", "pip install", "export ", "ray get-auth-token")
 """What the cluster's environment has already."""
+
+PARTIAL_CREDIT = """
+from difflib import SequenceMatcher
+
+all_or_nothing = right_team
+
+
+def right_team(answers, answer):
+    likeness = [SequenceMatcher(None, *pair).ratio() for pair in zip(answers, answer)]
+    return [sum(pair) for pair in zip(all_or_nothing(answers, answer), likeness)]
+"""
+"""The end of the guide's scores.py. The tiny model seldom names a team, so its rewards would all be 0."""
 
 
 class Reader:
@@ -73,6 +91,7 @@ def general(text: str) -> str:
     """Take out what depends on the machine and the model."""
     text = re.sub(r"\b[0-9a-f]{16}\b|\d\.\de-\d+|127\.0\.0\.1:\d+|HEAD:8265", "0", text)
     text = text.replace(f", {REAL_MODEL}", "").replace(f"./{REAL_MODEL}", REAL_MODEL)  # here an uploaded folder
+    text = re.sub(r"step is the last one, \d+", "step is 0, with held-out reward 0", text)  # any step may be the best
     text = re.sub(rf"\b{re.escape(socket.gethostname())}\b", "w0", text)
     return re.sub(r"\b[KMG]iB\b", "B", text)
 
@@ -99,6 +118,44 @@ def test_a_run_is_submitted_scaled_fetched_and_deleted(cluster: Apart) -> None:
     adapter = load_file(cluster.laptop / "adapter" / "adapter_model.safetensors")
     assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
     assert not (cluster.runs / "first").exists()
+
+
+def test_a_chat_run_is_scored_and_a_reward_run_begins_from_it_and_outlives_it(
+    cluster: Apart, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    laptop = cluster.laptop
+    (laptop / REAL_MODEL / "chat_template.jinja").write_text(ROLE_AND_COLON)
+    reader = Reader(cluster, "chats.md")
+    with (laptop / "scores.py").open("a") as file:
+        file.write(PARTIAL_CREDIT)
+    # The answers get as many tokens as those of the first run, and a resume may add steps.
+    reader.replacements["run_name=reward"] = "run_name=reward task.max_new_tokens=64 lr_scheduler_type=constant"
+    reader.type_through("zoray submit")
+    cluster.pass_step("sft", 1)
+    reader.type_through("zoray scale")
+    reader.wait_for("sft", "replica r1 joins")
+    cluster.release()
+    uploads = [line for line in reader.type_through("zoray submit").splitlines() if line.startswith("uploading")]
+    assert uploads and not any("SmolLM2" in line for line in uploads)
+    reader.type_through("zoray logs")
+    before, *scores = (row["metrics/right_team"] for row in RunFolder(cluster.runs / "sft").rows("evaluations"))
+    rewards = {row["step"]: -row["loss"] for row in RunFolder(cluster.runs / "reward").rows("evaluations")}
+    assert before < max(scores) == pytest.approx(rewards[0])
+
+    cluster.shell("zoray delete sft --yes")
+    exported = reader.type_through("zoray export")
+    (step,) = re.findall(r"adapter of step (\d+)", exported)
+    assert rewards[int(step)] == max(rewards.values())
+    predicted = [json.loads(line) for line in (laptop / "replies.jsonl").read_text().splitlines()]
+    assert predicted and all(row["completion"] for row in predicted)
+
+    cluster.shell("zoray resume reward max_steps=5 memory={} --follow")
+    cluster.shell("zoray export reward --adapter --step 5 --to resumed && zoray export reward --step 5 --to merged")
+    monkeypatch.chdir(laptop)
+    adapted = AutoPeftModelForCausalLM.from_pretrained("resumed", dtype="float32")
+    merged = AutoModelForCausalLM.from_pretrained("merged", dtype="float32")
+    torch.testing.assert_close(logits(adapted), logits(merged), atol=1e-4, rtol=0)
+    assert "of the run `sft`" in (laptop / "resumed/README.md").read_text()
 
 
 def test_a_run_that_loses_a_machine_ends_as_an_undisturbed_one(cluster: Apart) -> None:

@@ -28,7 +28,7 @@ def calls_of(program: str, page: Path) -> list[list[str]]:
     return [shlex.split(call) for line in lines for call in re.findall(rf"(?:^|-- ){program} ([^|>&#]*)", line)]
 
 
-@pytest.mark.parametrize("guide", ["cluster.md", "spot.md", "kubernetes.md"])
+@pytest.mark.parametrize("guide", ["chats.md", "cluster.md", "spot.md", "kubernetes.md"])
 def test_every_command_of_zoray_and_ray_parses(guide: str) -> None:
     commands: Any = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     calls = calls_of("zoray", DOCS / guide)
@@ -39,6 +39,10 @@ def test_every_command_of_zoray_and_ray_parses(guide: str) -> None:
         assert not [override for override in overrides if override.startswith("-")]
     for name, *arguments in calls_of("ray", DOCS / guide):
         ray.commands[name].make_context(name, arguments)
+
+
+def test_the_guide_to_chats_has_fewer_than_1500_words_with_its_code() -> None:
+    assert len((DOCS / "chats.md").read_text("utf-8").split()) < 1500
 
 
 def test_the_readmes_commands_for_a_cluster_are_those_of_the_guide() -> None:
