@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from zoray.data.base import Task
 from zoray.data.cells import as_text
 from zoray.data.chat.messages import is_chat
+from zoray.data.chat.references import last_answer, reward_reference
 from zoray.data.chat.repeated_prompt import with_one_prompt
 from zoray.data.encoders import make_encoder
 from zoray.data.encoders.base import Encoder
@@ -17,7 +18,6 @@ from zoray.data.encoders.supervised import GenerationEncoder
 from zoray.data.examples import first_epoch
 from zoray.data.forms import files_by_form
 from zoray.data.private_rows import make_split
-from zoray.data.references import last_answer, reward_reference
 from zoray.data.source import Cells, Row
 from zoray.errors import ConfigError
 from zoray.inference.forms import Form, forms_of

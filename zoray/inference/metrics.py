@@ -14,9 +14,9 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from zoray.data.base import Task
+from zoray.data.chat.references import REFERENCE_NAMES, without_thought
 from zoray.data.chat.thoughts import Parts, Thoughts
 from zoray.data.prompting import template_text
-from zoray.data.references import REFERENCE_NAMES, without_thought
 from zoray.data.source import Cells
 from zoray.data.tokens import token_ids
 from zoray.errors import ConfigError, ZorayError, reason

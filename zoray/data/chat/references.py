@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from zoray.data.cells import as_text
 from zoray.data.chat.messages import is_chat, parse_turns, parsed_chat
 from zoray.data.chat.thoughts import Parts, Thoughts
-from zoray.data.source import Cells
 from zoray.schema.prompt import sole_expression
 
 REFERENCE_NAMES = ("answer", "reference")
@@ -19,7 +21,7 @@ def last_answer(chat: object, place: str) -> str | None:
     return thought + last["content"] if last["role"] == "assistant" else None
 
 
-def reward_reference(prompt: str, cells: Cells, place: str) -> str | None:
+def reward_reference(prompt: str, cells: Mapping[str, Any], place: str) -> str | None:
     """Return the message that a reward task's prompt `{messages[:-1]}` leaves out, or else the column `completion`."""
     expression = sole_expression(prompt) or ""
     cell = cells.get(expression.removesuffix("[:-1]") if expression.endswith("[:-1]") else "completion")
