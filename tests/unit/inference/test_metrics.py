@@ -147,6 +147,15 @@ def test_a_run_on_rewards_begins_with_the_score_of_the_run_that_it_continues(run
     with without_ray():
         train(str(path), [])
     assert scores_of(RunFolder(tmp_path / "run"))[0] == scores_of(old)[best_of_run(old, 4)] != scores_of(old)[0]
+    assert [row.get("continued") for row in RunFolder(tmp_path / "run").rows("evaluations")] == [True, None]
+    assert not any("continued" in row for row in old.rows("evaluations"))
+
+
+@pytest.mark.slow
+def test_a_function_gets_the_same_reference_as_a_reward_and_as_a_score(tmp_path):
+    name = f"{OURS}sees_its_row"
+    run = trained(tmp_path, "policy gradient", [name], task=REWARD | {"reward": [REWARD["reward"], name]}, max_steps=1)
+    assert run.last("steps")[f"reward/{name}"] == scores_of(run, "sees_its_row")[1] == 1
 
 
 @pytest.mark.slow

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Self
 
-from zoray.data.tasks.reward import Reward
+from zoray.data.chat.references import REFERENCE_NAMES, reward_reference, without_thought
+from zoray.data.chat.thoughts import Thoughts
+from zoray.data.prompting import template_text
+from zoray.data.source import Cells
+from zoray.data.tasks.reward import Reward, rows_of
 from zoray.errors import ConfigError
 from zoray.rewards import tests
 from zoray.schema import RunConfig
@@ -47,6 +51,7 @@ class RewardFunction(Scorer):
         self.weight = weight
         self.from_data: set[str] = set()
         self._takes_thoughts = False
+        self._references: dict[str, Callable[[Cells], str | None]] = {}
         self._strips = Trait.STRIPPED_COMPLETIONS in traits
         implementation = implementation_of(name, traits)
         self.process = RewardProcess(implementation, keys.reward_timeout, keys.functions_dir, keys.unsandboxed_code)
@@ -65,7 +70,8 @@ class RewardFunction(Scorer):
         for scorer in scorers:
             if not keys.unsandboxed_code and _runs_generated_code(scorer._function):
                 require_sandbox()
-            task.warnings += scorer.match_arguments(task.columns, keys.environment is not None)
+            scorer._match_references(config, task)
+            task.warnings += scorer.match_arguments([*task.columns, *scorer._references], keys.environment is not None)
         task.warnings += _warnings_of_state(keys)
         return scorers
 
@@ -86,6 +92,7 @@ class RewardFunction(Scorer):
         """Return the arguments for some episodes, with the columns that any of their batch has."""
         names = dict.fromkeys(name for episode in batch for name in episode.cells)
         columns = {name: [episode.cells.get(name) for episode in episodes] for name in names}
+        columns |= {name: [read(episode.cells) for episode in episodes] for name, read in self._references.items()}
         texts = [self._as_scored(episode.text) for episode in episodes]
         arguments: dict[str, Sequence[object]] = {
             "prompts": [episode.question for episode in episodes],
@@ -112,6 +119,23 @@ class RewardFunction(Scorer):
             if lost == _LOST_IN_A_ROW:
                 break
         return results
+
+    def _match_references(self, config: RunConfig, task: Reward) -> None:
+        """Give the row's reference to a required `answer` or `reference` that is no column, if the rows have one."""
+        parameters = inspect.signature(self._function).parameters
+        required = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
+        names = [name for name in REFERENCE_NAMES if name in required and name not in task.columns]
+        if not names:
+            return
+        thoughts = Thoughts(task.tokenizer, template_text(config, task.tokenizer))
+
+        def read(cells: Cells) -> str | None:
+            reference = reward_reference(task.settings.prompt, cells, "task.reward")
+            return reference and without_thought(reference, thoughts)
+
+        firsts = [task.batch([0]), task.eval_batch(0)] if task.eval_batches else [task.batch([0])]
+        if all(read(rows_of(batch)[0][1]) is not None for batch in firsts):
+            self._references = dict.fromkeys(names, read)
 
     def match_arguments(self, columns: Sequence[str], has_environment: bool = False) -> list[str]:
         """Decide which of the function's arguments are columns, and return warnings.
