@@ -20,7 +20,6 @@ SCRIPTS = [
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
 NOT_MEASURED = {
-    "learning/chats.py": {".+:\\ rates", ".+:\\ .+"},
     "learning/episodes.py": {"trl"},
 }
 
