@@ -8,8 +8,8 @@ greedily in transformers, in bfloat16.
 
 For each seed, Zoray runs a file with `model`, `task` and `optimizer: adamw`. TRL then gets that run's CPU time: its
 rate falls linearly with the time that is left, and it stops with the step that uses it up. It tries three rates on the
-first seed, and keeps the one with the best held-out score. Last, Zoray runs again, with as many `max_steps` as it had
-finished in half of TRL's time.
+first seed, and keeps the one with the best held-out score. Last, Zoray runs again, with the same batch and as many
+`max_steps` as it had finished in half of TRL's time.
 
 All runs have one thread of this process. Their time includes loading the model, tokenizing, Zoray's self-checks and
 the coding of its gradients. It leaves out imports, evaluations, saving, and Ray.
@@ -211,6 +211,7 @@ def measure(name: str, data: Path) -> list[Figure]:
     sides: dict[str, list[Outcome]] = {"zoray": [], "trl": [], "half": []}
     rates = RATES
     with run_folder(task, data) as folder:
+        batch = load(folder / "run.yaml").batch_size
         for seed in SEEDS:
             ours = with_zoray(folder, f"seed={seed}")
             sides["zoray"].append(score(f"{name}, seed {seed}, Zoray", ours))
@@ -222,7 +223,8 @@ def measure(name: str, data: Path) -> list[Figure]:
                 figures = [Figure(f"{name}: rates", rates=rates, scores=[each.score for each in by_rate.values()])]
             rates = (best,)
             steps = max(1, sum(seconds <= by_rate[best].seconds / 2 for seconds in ours.seconds))
-            sides["half"].append(score("Zoray in half", with_zoray(folder, f"seed={seed}", f"max_steps={steps}")))
+            shorter = with_zoray(folder, f"seed={seed}", f"max_steps={steps}", f"batch_size={batch}")
+            sides["half"].append(score("Zoray in half", shorter))
     for side, outcomes in sides.items():
         scores, spent, steps = zip(*outcomes, strict=True)
         figures.append(Figure(f"{name}: {side}", scores=scores, mean=fmean(scores), seconds=fmean(spent), steps=steps))

@@ -27,6 +27,7 @@ from zoray.run.origin import ORIGIN
 from zoray.run.own_files import RUN, Listing
 from zoray.run_file.load import RunFile
 from zoray.run_file.parent import as_begun
+from zoray.run_file.small_data import SMALL_BATCH
 from zoray.run_file.uploads import INPUTS, UPLOAD
 from zoray.schema import RunConfig
 from zoray.schema.fixed import as_settled, changed
@@ -123,6 +124,8 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) ->
             config = config.model_copy(update={name: size})
     if file.given.get("delay") is None:  # its default follows `max_steps` and `grow`, which may change
         config = config.model_copy(update={"delay": begun.delay})
+    if file.given.get("batch_size") is None and begun.batch_size == SMALL_BATCH:  # a longer run would get the usual one
+        config = config.model_copy(update={"batch_size": begun.batch_size})
     config = lengthened(begun, as_settled(begun, with_threads_of(begun, config)), file.has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"

@@ -20,6 +20,7 @@ from pydantic import ValidationError
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
 from zoray.run_file.row_length import fill_in_length
+from zoray.run_file.small_data import batch_for_few_examples
 from zoray.run_file.yaml12 import Keys
 from zoray.schema.defaults import adamw_after_probe, adamw_rate, loss_for_pairs, step_for_classes
 from zoray.schema.head_start import head_start
@@ -304,10 +305,13 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     files = _training_files(config.task.train, "max_steps", where(("max_steps",)), instead)
     from zoray.run_file.data_size import count_examples
 
-    per_step = config.plan.distinct_examples
     epochs = config.num_train_epochs
     examples, is_estimate = count_examples(config, files, math.inf)
     data["expected_examples"] = max(1, math.ceil(examples))
+    if batch := batch_for_few_examples(config, data, data["expected_examples"]):
+        data |= batch
+        config = config.model_copy(update=batch)
+    per_step = config.plan.distinct_examples
     data["max_steps"] = config.steps_for(data["expected_examples"])
     if epochs is not None:
         about = "about " if is_estimate else ""

@@ -1,0 +1,29 @@
+"""The default batch of AdamW on few texts or chats. With the usual one, such a run ends before it has learned much.
+
+benchmarks/learning/chats.py has the measurement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from zoray.schema import RunConfig
+from zoray.schema.tasks.supervised import CausalLMTask
+
+_FEW_STEPS = 20
+"""Length of a run at the usual batch, below which it gets a smaller one."""
+
+SMALL_BATCH = 8
+
+_ABOUT_THE_BATCH = ("batch_size", "per_pass_batch_size", "grow")
+"""Keys whose writer counts on the usual batch."""
+
+
+def batch_for_few_examples(config: RunConfig, written: Mapping[str, Any], examples: int) -> dict[str, int]:
+    """Return the key `batch_size` if a run whose length follows from its examples needs a smaller one."""
+    is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw" and config.aggregation == "mean"
+    is_measured = is_adamw and isinstance(config.task, CausalLMTask) and config.loss == "likelihood"
+    is_open = all(written.get(key) is None for key in _ABOUT_THE_BATCH)
+    is_short = config.steps_for(examples) < _FEW_STEPS
+    return {"batch_size": SMALL_BATCH} if is_measured and is_open and is_short else {}
