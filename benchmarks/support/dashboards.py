@@ -21,7 +21,7 @@ _OF_OTHER_RUNS = re.compile(
 _OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
 _OF_NOISE = re.compile(r"zoray_(noise_scale|useful_replicas)")
 _OF_WAITING = re.compile(r"zoray_(waiting|advised)_")
-_OF_SCORES = re.compile(r"zoray_eval_(accuracy|score)")
+_OF_SCORES = re.compile(r"zoray_eval_(accuracy|score|metric)")
 
 Series = tuple[dict[str, str], list[tuple[float, float]]]
 """Labels, and pairs of time (Unix, seconds) and value."""

@@ -308,7 +308,7 @@ class RunKeys(TypedDict, total=False):
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of
     the ledger on: `{0: 16, 200: 64}`. The learning rate and the run's end follow it (docs/scaling.md). With
-    rewards: prompts, by default 4. With `privacy`: 1,024.
+    rewards: prompts, by default 4. With `privacy`: 1,024. It is 8 on few texts or chats (docs/recipes.md).
     """
     per_pass_batch_size: int
     """For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has

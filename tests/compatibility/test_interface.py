@@ -14,6 +14,11 @@ RELEASED = Path(__file__).with_name("0.9.0") / "api.json"
 GONE_ON_PURPOSE = {"key data_rules", "key model_rules", "command zoray log", "command zoray download"}
 
 NOT_IN_ITS_MANUAL = {
+    *(
+        f"name zoray.{optimizer}.{hook}"
+        for optimizer in ("AdamW", "Muon", "SlopeOptimizer")
+        for hook in ("check", "default_rate", "defaults_after_probe", "trainable", "warnings")
+    ),
     "name zoray.Replica.optimizer_state",
     "name zoray.Replica.prepared_sketcher",
     "name zoray.Replica.proof",
@@ -21,6 +26,7 @@ NOT_IN_ITS_MANUAL = {
     "name zoray.Replica.recorded_base_digest",
     "name zoray.Replica.sketcher",
     "name zoray.Task.beginning",
+    "name zoray.TaskSection.for_backprop",
     "name zoray.TaskSection.unrecorded",
     "parameter zoray.Task.count_also_trained(only_if_quick)",
 }
