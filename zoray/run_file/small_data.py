@@ -11,8 +11,8 @@ from typing import Any
 from zoray.schema import RunConfig
 from zoray.schema.tasks.supervised import CausalLMTask
 
-_FEW_STEPS = 20
-"""Length of a run at the usual batch, below which it gets a smaller one."""
+_FEW_EXAMPLES = 256
+"""Number of examples from which a run has the usual batch. The epochs do not count, since a resume may add some."""
 
 SMALL_BATCH = 8
 
@@ -25,5 +25,4 @@ def batch_for_few_examples(config: RunConfig, written: Mapping[str, Any], exampl
     is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw" and config.aggregation == "mean"
     is_measured = is_adamw and isinstance(config.task, CausalLMTask) and config.loss == "likelihood"
     is_open = all(written.get(key) is None for key in _ABOUT_THE_BATCH)
-    is_short = config.steps_for(examples) < _FEW_STEPS
-    return {"batch_size": SMALL_BATCH} if is_measured and is_open and is_short else {}
+    return {"batch_size": SMALL_BATCH} if is_measured and is_open and examples < _FEW_EXAMPLES else {}

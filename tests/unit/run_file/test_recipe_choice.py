@@ -38,7 +38,7 @@ def folder(tmp_path_factory):
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        (TEXTS, ["adamw", "lora", " 16 distinct"]),
+        (TEXTS, ["adamw", "lora", " 8 distinct"]),
         (TEXTS | {"find_rate": True}, ["grouped", "find_rate", "full", " 8 distinct"]),
         (TEXTS | CURVATURE | {"directions": 32}, ["curvature", "full", " 128 distinct"]),
         (PAIRS | ADAMW, ["adamw", "dpo", "lora", " 16 distinct"]),

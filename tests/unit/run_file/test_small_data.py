@@ -23,9 +23,9 @@ def run_file(folder, rows):
 @pytest.mark.parametrize(
     ("rows", "overrides", "batch", "steps"),
     [
-        (304, [], 8, 38),
-        (305, [], 16, 20),
-        (160, ["num_train_epochs=2"], 16, 20),
+        (255, [], 8, 32),
+        (256, [], 16, 16),
+        (160, ["num_train_epochs=2"], 8, 40),
         (160, ["max_steps=10"], 16, 10),
         (160, ["batch_size=16"], 16, 10),
         (160, ["per_pass_batch_size=4"], 16, 10),

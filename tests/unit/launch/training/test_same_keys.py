@@ -35,9 +35,9 @@ def resumed(config, folder, *overrides):
     [
         (["max_steps=20", "eval_steps=0.25", "save_steps=0.5"], {"eval_steps": 5, "save_steps": 10}),
         (["max_steps=100", "eval_steps=0.07", "save_steps=0.001"], {"eval_steps": 7, "save_steps": 1}),
-        (["max_steps=-1", "num_train_epochs=3", "eval_steps=0.5"], {"max_steps": 12, "eval_steps": 6}),
-        (["max_steps=-1"], {"max_steps": 4}),
-        (["task.max_length=64", "trainable.lora.r=4", "quantization.bits=4"], {"max_steps": 4}),
+        (["max_steps=-1", "num_train_epochs=3", "eval_steps=0.5"], {"max_steps": 24, "eval_steps": 12}),
+        (["max_steps=-1"], {"max_steps": 8}),
+        (["task.max_length=64", "trainable.lora.r=4", "quantization.bits=4"], {"max_steps": 8}),
     ],
 )
 def test_files_overrides_and_all_commands_read_keys_alike(keys, expected, file):
@@ -75,7 +75,7 @@ def test_an_override_wins_over_another_name_of_its_key(in_file, override, file):
 def test_resume_takes_more_epochs_as_or_resume_does(first, file):
     constant = load(file, ["lr_scheduler_type=constant", *first])
     longer = resumed(constant, file.parent, "num_train_epochs=5")
-    assert longer.max_steps == 20 and changed(constant, longer) == []
+    assert longer.max_steps == 40 and changed(constant, longer) == []
     falling = load(file, first)
     assert changed(falling, resumed(falling, file.parent, "num_train_epochs=5"))
 
