@@ -16,13 +16,10 @@ _FEW_EXAMPLES = 256
 
 SMALL_BATCH = 8
 
-_ABOUT_THE_BATCH = ("batch_size", "per_pass_batch_size", "grow")
-"""Keys whose writer counts on the usual batch."""
-
 
 def batch_for_few_examples(config: RunConfig, written: Mapping[str, Any], examples: int) -> dict[str, int]:
     """Return the key `batch_size` if a run whose length follows from its examples needs a smaller one."""
     is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw" and config.aggregation == "mean"
     is_measured = is_adamw and isinstance(config.task, CausalLMTask) and config.loss == "likelihood"
-    is_open = all(written.get(key) is None for key in _ABOUT_THE_BATCH)
+    is_open = written.get("batch_size") is None and not config.grow and config.per_pass_batch_size <= SMALL_BATCH
     return {"batch_size": SMALL_BATCH} if is_measured and is_open and examples < _FEW_EXAMPLES else {}

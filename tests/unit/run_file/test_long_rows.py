@@ -84,12 +84,12 @@ def test_the_runs_passes_are_within_the_limit_and_the_plan_has_them(write, tmp_p
         pass_batches(config.plan, task, config.seed, 0, part)[0]["input_ids"].numel()
         for part in range(len(config.passes))
     ]
-    assert sizes == [4096] * 8
+    assert sizes == [4096] * 4  # so few rows get a batch of 8
     model = make_model("llama", tmp_path, max_position_embeddings=2048)
     planned = CliRunner().invoke(
         app, ["plan", str(path), f"model={model}", "--device-memory=80GiB", "--host-memory=99GiB", "--json"]
     )
-    assert json.loads(planned.stdout)["passes"] == 8
+    assert json.loads(planned.stdout)["passes"] == 4
 
 
 def test_data_that_are_elsewhere_keep_the_usual_size_and_the_user_is_told(write, caplog):
