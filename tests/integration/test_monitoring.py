@@ -141,6 +141,8 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     )
     if kind == "policy gradients":
         keys |= POLICY
+    if kind == "rewards":
+        keys["task"]["metrics"] = [prompts["reward"]]
     config = inputs.config(
         **{**keys, "replicas": 1, "max_steps": 30, "output_dir": str(tmp_path / "runs"), "run_name": "a"}
     )
@@ -155,6 +157,9 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
         if not missing:
             has_grown = await asyncio.to_thread(monitored.now, "zoray_progress_steps > zoray_committed_steps")
             assert bool(has_grown) == grows
+            (query,) = next(panel.queries for panel in panels() if panel.title == "Held-out answers")
+            scores = await asyncio.to_thread(monitored.now, expand(query, "a", "5m"))
+            assert [labels["function"] for labels, _ in scores] == ["variety"] * (kind == "rewards")
             assert await asyncio.to_thread(monitored.now, FAILED) == []
             raise OSError(errno.ENOSPC, "No space left on device")
 
