@@ -159,7 +159,7 @@ format: .venv/.stamp ## let ruff fix what it can
 
 bench: .venv/.stamp ## measure some figures of benchmarks/RESULTS.md that need no data set
 	for name in spsa.step elasticity.checks size.throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
-	$(BIN)/python -m benchmarks.elasticity.faults picture takeover liar shards
+	$(BIN)/python -m benchmarks.elasticity.faults picture takeover liar
 
 # As a variable of the environment, a name stays text in the shell.
 bench-gpu: export MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct

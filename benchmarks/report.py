@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 import torch
 
-from benchmarks.speed import real_length, whole_command
+from benchmarks.speed import real_length
+from benchmarks.support import whole_command
 from benchmarks.support.commands import train_on_rewards
 from benchmarks.support.common import MODEL, commit, machine
 from benchmarks.support.figures import Figure

@@ -31,7 +31,6 @@ from actors.metrics.status import Progress
 from benchmarks.speed.host_time import SHAPES
 from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
-from benchmarks.support.learning_tasks import TASKS
 from launch.runtime.speedup import Fleet, gain_lines
 from tests.support.large_model import write_llama_8b
 from tests.support.simulation.fleets import used_of_spot_hour
@@ -75,7 +74,8 @@ class Case(NamedTuple):
 
 def cases(data: Path, folder: Path) -> dict[str, Case]:
     """Return the cases, with a model that has Llama-8B's sizes and no weights."""
-    keys = [f"task.train={data / 'gsm8k' / 'train.jsonl'}", *(key for key in TASKS["gsm8k"] if key.startswith("task."))]
+    keys = [f"task.train={data / 'gsm8k' / 'train.jsonl'}", "task.kind=causal_lm", "task.text_column=answer"]
+    keys.append('task.prompt="Question: {question}\\nAnswer:"')
     tokenizer = load_tokenizer(RunFile(None, [f"model={MODEL}", *keys]).complete().model_keys)
     tokenizer.save_pretrained(folder)
     keys += [f"model={write_llama_8b(folder, folder)}", "gpus_per_replica=1", "accelerator_type=L4"]

@@ -6,8 +6,6 @@
   `trec` and `sst2` train MiniLM with a new head, at the default batch. `e2e` trains DistilGPT2, at a quarter of the
   default batch to save time. A step of AdamW is one pass. All but AdamW on MiniLM compute in bfloat16, as GPUs do.
 - `e2e`: `adamw` on E2E with SmolLM2, in steps of 4 rows, with one seed.
-- `reward`: the job of `make quickstart-reward` on one replica, with three seeds.
-  Run configs/quickstart/prepare.py first.
 
 Runs with and without a delay read the same examples with the same keys, and are evaluated once, at their end. Each
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the
@@ -35,11 +33,11 @@ from typing import Any, NamedTuple
 import torch
 
 from benchmarks.support import learning_tasks
-from benchmarks.support.common import ALL_HELD_OUT, MODEL, ROOT
+from benchmarks.support.common import ALL_HELD_OUT
 from benchmarks.support.figures import Figure, current_origin, record
 from tests.support.local_run import LocalRun
 from zoray.ledger.evaluation import Evaluation
-from zoray.run_file.load import RunFile, load
+from zoray.run_file.load import RunFile
 from zoray.schema import RunConfig
 
 _MINILM = ["model=sentence-transformers/all-MiniLM-L6-v2", "task.kind=classification"]
@@ -70,7 +68,6 @@ PARTS = {
     "calibrated-sst2": Part(_CALIBRATED, "bfloat16", held_out=872),
     "calibrated-e2e": Part([*_CALIBRATED, "directions=16"], "bfloat16"),
     "e2e": Part(seeds=1),
-    "reward": Part(steps=36, seeds=3),
 }
 
 
@@ -93,10 +90,9 @@ class Run(NamedTuple):
             files = (data / task).resolve()
             keys += [f"task.train={files / 'train.jsonl'}", f"task.eval={files / 'validation.jsonl'}"]
             return RunFile(None, [*_TASKS[task], *recipe, *keys]).complete()
-        keys.append("per_pass_batch_size=4")
-        if self.part == "e2e":
-            return learning_tasks.configure(data, "e2e", ["optimizer=adamw", "batch_size=4", *keys])
-        return load(ROOT / "configs" / "quickstart" / "one-word.yaml", [f"model={MODEL}", *keys])
+        return learning_tasks.configure(
+            data, "e2e", ["optimizer=adamw", "batch_size=4", "per_pass_batch_size=4", *keys]
+        )
 
 
 def train(run: Run, folder: Path, data: Path) -> dict[str, Any]:
@@ -149,8 +145,7 @@ def figures(folder: Path) -> Iterator[Figure]:
         if run.delay and run._replace(delay=0) in results:
             pairs_of[run._replace(seed=0)].append((result, results[run._replace(delay=0)]))
     for run, pairs in pairs_of.items():
-        sign = -1 if run.part == "reward" else 1
-        delayed, plain = (fmean(sign * result["loss"] for result in side) for side in zip(*pairs, strict=True))
+        delayed, plain = (fmean(result["loss"] for result in side) for side in zip(*pairs, strict=True))
         gaps = [one["loss"] - other["loss"] for one, other in pairs]
         of_batches = [one - other for one, other in zip(*(result["batches"] for result in pairs[0]), strict=True)]
         samples = gaps if len(pairs) > 1 else of_batches  # with one seed, only the held-out batches tell an error

@@ -2,9 +2,7 @@
 
     python -m benchmarks.elasticity.faults picture    # a batch that follows the replicas; writes docs/elastic.svg
     python -m benchmarks.elasticity.faults takeover   # scaling and kills. This and `picture` need an idle machine
-    python -m benchmarks.elasticity.faults pause      # the cheapest part of that: a coordinator is killed three times
     python -m benchmarks.elasticity.faults liar       # one of four replicas negates its slopes
-    python -m benchmarks.elasticity.faults shards     # four shards on two machines, with both estimators
 
 The runs are those of benchmarks/support/elastic.yaml, but for the picture: eight replicas on a few cores must sleep in
 place of computing, so it has the small model of the tests.
@@ -24,9 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-import ray
 
-from actors.cluster.pool import NAMESPACE
 from benchmarks.elasticity.scaling import SLOW_LOSS
 from benchmarks.support.commands import ROOT, rows, zoray
 from benchmarks.support.common import SUPPORT, small_run
@@ -36,10 +32,6 @@ from benchmarks.support.raylets import Job, Raylets
 from benchmarks.support.timeline import draw, speeds
 from launch.control import Run
 from zoray.ledger.log import Ledger
-
-# The default rate depends on max_steps, which the undisturbed run has less of.
-BACKPROP = ["optimizer=muon", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]
-BACKPROP += [f"{key}=null" for key in ("method", "directions", "directions_per_pass", "per_direction_batch_size")]
 
 
 def settings(folder: Path) -> list[str]:
@@ -69,20 +61,6 @@ def longest_pause(steps: list[dict[str, Any]], faults: list[float]) -> float:
     """The longest time from one of some faults to the next commit, less a usual step."""
     waits = [min(row["time"] for row in steps if row["time"] > fault) - fault for fault in faults]
     return max(0.0, max(waits) - usual_step(steps))
-
-
-def pause(folder: Path) -> Iterator[Figure]:
-    """Kill the coordinator of a local run three times."""
-    job = Job(folder, "pause", [*settings(folder), "replicas=2"])
-    job.until(lambda: len(job.active()) == 2)
-    kills = []
-    for _ in range(3):
-        job.go_on(8)  # the next standby starts meanwhile
-        kills.append(time.time())
-        psutil.Process(job.coordinator).kill()
-    job.go_on(2)
-    job.stop()
-    yield Figure("pause", seconds=longest_pause(rows(job.path), kills))
 
 
 def picture(folder: Path) -> Iterator[Figure]:
@@ -202,39 +180,9 @@ def liar(folder: Path) -> Iterator[Figure]:
     yield Figure("liar", steps=caught - 1 - began, ledger=beside_undisturbed(job, keys))
 
 
-def shards(folder: Path) -> Iterator[Figure]:
-    """All weights are trained. Two machines have room for two processes each."""
-    for estimator, more in (("spsa", []), ("backprop", BACKPROP)):
-        keys = [*settings(folder), "trainable=full", *more]
-        with Raylets() as cluster:
-            for _ in range(2):
-                cluster.add(cpus=2)
-            job = Job(folder, estimator, [*keys, "replicas=1", "memory={kind: zero3, shards: 4}"])
-            job.go_on(2)
-            (replica,) = job.active()
-            assert len(set(replica.nodes)) == 2
-            shares = cluster.as_driver(weight_shares)
-            job.stop()
-        yield Figure(f"shards-{estimator}", weight_share=max(shares), ledger=beside_undisturbed(job, keys))
-
-
-def weight_shares(address: str) -> list[float]:
-    """For each process of the run's replicas, the bytes that its parameters take between two passes, of the model's."""
-
-    def share(actor: Any) -> float:
-        parameters = list(actor.joined.replica.model.parameters())
-        held = sum(part.untyped_storage().nbytes() for whole in parameters for part in (whole, whole.ds_tensor))
-        return float(held / sum(whole.ds_numel * whole.element_size() for whole in parameters))
-
-    with ray.init(address, log_to_driver=False, logging_level="ERROR"):
-        names = ray.util.list_named_actors(all_namespaces=True)
-        actors = [ray.get_actor(**named) for named in names if named["namespace"] == NAMESPACE]
-        return list(ray.get([actor.__ray_call__.remote(share) for actor in actors]))
-
-
 def main() -> None:
     """Run some parts."""
-    parts = {part.__name__: part for part in (picture, takeover, pause, liar, shards)}
+    parts = {part.__name__: part for part in (picture, takeover, liar)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; by default they are deleted")

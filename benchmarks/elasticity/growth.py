@@ -1,11 +1,11 @@
 """What a run learns if its batch grows.
 
-    python -m benchmarks.elasticity.growth DATA [--parts e2e reward]
+    python -m benchmarks.elasticity.growth DATA [--parts rules limit]
 
-DATA is the folder of data sets. The baseline is the same run with a fixed batch. Steps are counted, not timed.
-The part `rules` compares AdaScale's gain with the square root of the batch, at a batch beyond the noise scale.
+DATA is the folder of data sets. MiniLM learns TREC with AdamW. The baseline is the same run with a fixed batch.
 
-The batch grows after a quarter of the run, and steps are counted from there; SPSA's from the start.
+The part `rules` grows the batch beyond the noise scale, after a quarter of the run. It compares AdaScale's gain with
+the square root of the batch. Steps are counted from the growth on.
 
 The part `limit` trains one epoch with `grow: replicas` and 8 replicas, which would make the batch four times as large.
 The batch limits itself in one run, and has a `max_batch_size` that allows all of it in another.
@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import math
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
@@ -24,14 +23,12 @@ from typing import Any, NamedTuple
 import torch
 
 from actors.metrics.noise import NoiseWindow, useful_size_after
-from benchmarks.learning import reward
 from benchmarks.support import learning_tasks
-from benchmarks.support.common import SUPPORT, sized
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun, run_steps
 from zoray.ledger.commits import Pace
 from zoray.ledger.evaluation import Evaluation
-from zoray.run_file.load import load
 from zoray.schema import RunConfig
 from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
@@ -41,15 +38,12 @@ from zoray.step.records import PassResult
 from zoray.step.step import Committer, Worker
 
 _SHORT = sized([], ["max_steps=8"])
-E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4", *_SHORT]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
 RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8", *_SHORT]
+RULES_SEEDS = range(sized(3, 2))
 LIMIT = [MINILM, "optimizer=adamw", "max_steps=null", "batch_size=16", "per_pass_batch_size=8", "delay=0", *_SHORT]
 LIMIT_REPLICAS = 8
 LIMIT_SEEDS = range(sized(4, 2))
-SPSA = ["model=distilbert/distilgpt2", "method=curvature", "task.template=sst2", "max_eval_samples=300"]
-SPSA_STEPS = sized(160, 16)
-PARTS = ["e2e", "rules", "limit", "reward", "spsa"]
 
 
 class Outcome(NamedTuple):
@@ -187,17 +181,9 @@ def limit(data: Path) -> list[Figure]:
     ]
 
 
-def e2e(data: Path) -> list[Figure]:
-    """Grow the batch 4 times."""
-    family = Family(learning_tasks.configure(data, "e2e", E2E))
-    fixed = family.train(1)
-    grown = family.train(4)
-    return [Figure("e2e", ours=grown.loss, baseline=fixed.loss, step_share=grown.steps / fixed.steps)]
-
-
 def rules(data: Path) -> list[Figure]:
     """Grow a batch 16 times by each rule, with each seed."""
-    configs = [learning_tasks.configure(data, "trec-roberta", [*RULES, f"seed={seed}"]) for seed in reward.SEEDS]
+    configs = [learning_tasks.configure(data, "trec-roberta", [*RULES, f"seed={seed}"]) for seed in RULES_SEEDS]
     families = [Family(config) for config in configs]
     figures = []
     for name, growth, by_root in (("fixed", 1, False), ("gain", 16, False), ("root", 16, True)):
@@ -209,55 +195,16 @@ def rules(data: Path) -> list[Figure]:
     return figures
 
 
-def rewards() -> list[Figure]:
-    """Grow the batch of the quickstart 4 times, with each seed."""
-    families = [Family(reward.configure("quickstart", f"seed={seed}", "grow=null", *_SHORT)) for seed in reward.SEEDS]
-    pairs = [(family.train(1), family.train(4)) for family in families]
-    gains = [fixed.loss - grown.loss for fixed, grown in pairs]
-    fixed_reward, grown_reward = (-fmean(outcome.loss for outcome in side) for side in zip(*pairs, strict=True))
-    share = fmean(grown.steps / fixed.steps for fixed, grown in pairs)
-    error = stdev(gains) / math.sqrt(len(gains))
-    return [Figure("reward", ours=grown_reward, baseline=fixed_reward, error=error, step_share=share)]
-
-
-def spsa(data: Path) -> list[Figure]:
-    """Give all steps but the first 8 times the directions. If that ends at a higher loss, try twice its length."""
-    folder = (data / "sst2").resolve()
-    files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
-
-    def train(steps: int, directions: str) -> tuple[float, float, int]:
-        keys = [*files, *SPSA, f"max_steps={steps}", f"directions={directions}"]
-        run = LocalRun(load(SUPPORT / "learning.yaml", keys))
-        before = run.evaluate().loss
-        count = sum(1 for _ in run.steps())
-        result = before, run.evaluate().loss, count
-        print(f"directions {directions}:", result, flush=True)
-        return result
-
-    before, fixed, steps = train(SPSA_STEPS, "2")
-    for length in (SPSA_STEPS, 2 * SPSA_STEPS - 8):
-        _, loss, count = train(length, "{0: 2, 1: 16}")
-        if loss <= fixed:
-            break
-    return [Figure("spsa", before=before, ours=loss, baseline=fixed, step_share=count / steps)]
-
-
 def main() -> None:
     """Measure, and record the figures."""
+    parts = {"rules": rules, "limit": limit}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
     args = parser.parse_args()
     torch.set_num_threads(1)
-    parts = {
-        "e2e": partial(e2e, args.data),
-        "rules": partial(rules, args.data),
-        "limit": partial(limit, args.data),
-        "reward": rewards,
-        "spsa": partial(spsa, args.data),
-    }
     for part in args.parts:
-        record(__file__, parts[part]())
+        record(__file__, parts[part](args.data))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import argparse
 from pathlib import Path
 
 from benchmarks.elasticity.simulated_trace import JOIN_SECONDS, read_trace
-from benchmarks.elasticity.spot import CASES, thinned
+from benchmarks.elasticity.spot import HOUR, thinned
 from benchmarks.support.figures import Figure, record
 from tests.support.simulation.trace import PASS_SECONDS, Change, TraceSimulation
 
@@ -22,8 +22,8 @@ RUNS = {"gpus": (2, 0), "gpus-delayed": (2, 1), "cpus": (4, 0)}
 
 def measure(trace: list[Change], name: str) -> Figure:
     """Return the share of the hour's machine time in committed passes. Its first machines have joined before it."""
-    first = 60 * CASES["hour"].first
-    last = 60 * CASES["hour"].last
+    first = 60 * HOUR.first
+    last = 60 * HOUR.last
     is_there = {change.machine: change.is_added for change in trace if change.at <= first}
     changes = [Change(0.0, True, machine) for machine in filter(is_there.get, is_there)]
     changes += [change._replace(at=change.at - first + JOIN_SECONDS) for change in trace if first < change.at < last]

@@ -1,35 +1,24 @@
 """Play a trace of spot machines against a trainer, and measure from outside how much of their time it uses.
 
-    python -m benchmarks.elasticity.spot TRACE CASE TRAINER [--minutes FIRST LAST] [--speed N] [KEY=VALUE]...
+    python -m benchmarks.elasticity.spot TRACE TRAINER [--minutes FIRST LAST] [--speed N] [KEY=VALUE]...
 
 It needs root, an idle machine with 12 GiB, and for that peer `pip install torchft==0.2.0`. TRACE is as for
-benchmarks.elasticity.simulated_trace. Every fourth of its machines is played, each as a raylet on this machine.
-A pass runs the tiny model on one row, makes its message, and sleeps for the rest of 3 s. A step has one pass for each
-process, for which Zoray has `grow: replicas`. A machine that joins downloads no image and no model.
+benchmarks.elasticity.simulated_trace. Its minutes 398 to 458 are played at real speed, with every fourth of its
+machines as a raylet on this machine. A machine that joins downloads no image and no model, and a lost one falls silent.
+A pass runs the tiny model on one row, makes its message, and sleeps for the rest of 3 s.
 
 The figure is the time of committed passes, over the time in which machines were there. A machine counts from when Ray
-has it until it falls silent. The clock starts when the trace's first machines all work. Ray Train restarts all
-workers at each change, here on shared cores, so `without_restarts` leaves the time of those starts out altogether.
-
-| CASE | minutes of the trace | speed | a loss |
-|---|---|---|---|
-| `hour` | 398 to 458 | real | is silent |
-| `notice` | 397 to 411 | real | comes 30 s after SIGTERM |
-| `fast` | 395 to 540 | 20 times | is silent |
+has it until it falls silent. The clock starts when the trace's first machines all work.
 
 | TRAINER | is | Ray's health checks |
 |---|---|---|
-| `zoray` | AdamW with the default checks of slopes, which take up to 1 % | at their defaults |
-| `zoray-fixed` | the same with four passes in each step and no delay, in place of `grow` | at their defaults |
-| `zoray-delayed` | as `zoray-fixed`, with `delay: 1` | at their defaults |
-| `zoray-unchecked` | as `zoray`, with `check_share: 0`, since the peers check nothing | short |
-| `zoray-shards` | SPSA on two ZeRO-3 shards in each machine, with checks | at their defaults |
-| `zoray-shards-delayed` | the same with eight passes a step and `delay: 1`, in place of `grow` | at their defaults |
-| `ray-train`, `torchft` | see benchmarks/support/spot_peers.py | short |
+| `zoray-fixed` | AdamW with four passes a step, no delay, and the default checks of slopes | at their defaults |
+| `zoray-delayed` | the same with `delay: 1` | at their defaults |
+| `zoray-shards-delayed` | SPSA on two ZeRO-3 shards in each machine, with eight passes and `delay: 1` | the same |
+| `torchft` | one pass for each machine; see benchmarks/support/spot_peers.py | short |
 
-Afterwards the committed steps are taken again by one process without faults, with the same batch sizes, and the
-results are compared. With a fixed batch, that is the same run file on one resident replica.
-The case `hour` also draws docs/spot.svg, from the recorded figures.
+Afterwards one process takes the committed steps again without faults, and the results are compared. For Zoray, that is
+the same run file on one resident replica. The script also draws docs/spot.svg, from the recorded figures.
 """
 
 from __future__ import annotations
@@ -51,33 +40,27 @@ from benchmarks.support.common import sampled_load
 from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SHORT_HEALTH_CHECKS, Machine, SpotCluster, isolate
 from benchmarks.support.spot_picture import INTERVAL, draw
-from benchmarks.support.spot_trainers import RayTrain, Step, Torchft, Trainer, Zoray
+from benchmarks.support.spot_trainers import Step, Torchft, Trainer, Zoray
 from benchmarks.support.spot_work import PASS_SECONDS, write_data
 from tests.support.simulation.trace import Change
 
 
 class Case(NamedTuple):
-    """A part of the trace in minutes, how much faster it is played, and the seconds of notice before a loss."""
+    """A part of the trace in minutes, and how much faster it is played."""
 
     first: float
     last: float
     speed: float = 1.0
-    notice: float = 0.0
 
 
-CASES = {"hour": Case(398, 458), "notice": Case(397, 411, notice=30.0), "fast": Case(395, 540, speed=20.0)}
+HOUR = Case(398, 458)
 
 TRAINERS: dict[str, Callable[[Path, list[str]], Trainer]] = {
-    "zoray": lambda folder, keys: Zoray(folder, False, keys),
     "zoray-fixed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", "delay=0", *keys]),
     "zoray-delayed": lambda folder, keys: Zoray(folder, False, ["grow=null", "batch_size=4", "delay=1", *keys]),
-    "zoray-unchecked": lambda folder, keys: Zoray(folder, False, ["check_share=0", *keys]),
-    "zoray-shards": lambda folder, keys: Zoray(folder, True, keys),
     "zoray-shards-delayed": lambda folder, keys: Zoray(folder, True, ["grow=null", "directions=32", "delay=1", *keys]),
-    "ray-train": lambda folder, _: RayTrain(folder),
     "torchft": lambda folder, _: Torchft(folder),
 }
-AT_RAYS_DEFAULTS = ("zoray", "zoray-fixed", "zoray-delayed", "zoray-shards", "zoray-shards-delayed")
 
 
 def thinned(trace: list[Change]) -> list[Change]:
@@ -95,8 +78,6 @@ def play(cluster: SpotCluster, trainer: Trainer, trace: list[Change], case: Case
         if 60 * case.first < at < 60 * case.last:
             seconds = (at - 60 * case.first) / case.speed
             threading.Timer(seconds, cluster.add if is_added else cluster.take_away, [name]).start()
-            if case.notice and not is_added:
-                threading.Timer(max(0.0, seconds - case.notice), cluster.give_notice, [name]).start()
     time.sleep(60 * (case.last - case.first) / case.speed)
     if run.poll() is not None:
         print(f"The trainer has ended before the trace: see {trainer.folder}")
@@ -121,11 +102,11 @@ def _lasts(machine: Machine, start: float, end: float) -> bool:
     return machine.came is not None and machine.came <= start and (machine.went is None or machine.went >= end)
 
 
-def measure(folder: Path, trace: list[Change], key: str, case: Case, name: str, overrides: list[str]) -> Figure:
-    """Play a case against a trainer."""
+def measure(folder: Path, trace: list[Change], case: Case, name: str, overrides: list[str]) -> Figure:
+    """Play a part of the trace against a trainer."""
     write_data(folder)
     trainer = TRAINERS[name](folder, overrides)
-    cluster = SpotCluster(trainer, {} if name in AT_RAYS_DEFAULTS else SHORT_HEALTH_CHECKS)
+    cluster = SpotCluster(trainer, SHORT_HEALTH_CHECKS if name == "torchft" else {})
     try:
         with sampled_load() as loads:
             began, ended = play(cluster, trainer, trace, case)
@@ -139,11 +120,9 @@ def measure(folder: Path, trace: list[Change], key: str, case: Case, name: str, 
     intervals = list(pairwise(began + INTERVAL * number for number in range(int((ended - began) / INTERVAL) + 1)))
     used = PASS_SECONDS * sum(step.passes for step in timed) / trainer.processes
     offered = machine_seconds(machines, began, ended)
-    restarting = sum(machine_seconds(machines, max(start, began), end) for start, end in trainer.restarts())
     return Figure(
-        f"{key}-{name}",
+        f"hour-{name}",
         used=used / offered,
-        without_restarts=used / (offered - restarting),
         own_account=trainer.own_account(began, ended),
         joins=sum(began < (machine.came or 0) for machine in machines),
         losses=sum(bool(machine.came and machine.went) for machine in machines),
@@ -166,24 +145,22 @@ def examples_between(steps: list[Step], began: float, ended: float) -> float:
 
 
 def main() -> None:
-    """Measure one trainer in one case, and record its figure."""
+    """Measure one trainer, and record its figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("trace", type=Path)
-    parser.add_argument("case", choices=CASES)
     parser.add_argument("trainer", choices=TRAINERS)
     parser.add_argument("overrides", nargs="*", help="keys of Zoray's run")
     parser.add_argument("--minutes", nargs=2, type=float)
     parser.add_argument("--speed", type=float)
     args = parser.parse_intermixed_args()
     isolate(__spec__.name)
-    case = CASES[args.case]
-    case = Case(*(args.minutes or case[:2]), args.speed or case.speed, case.notice)
+    case = Case(*(args.minutes or HOUR[:2]), args.speed or HOUR.speed)
     folder = Path(tempfile.mkdtemp(prefix="spot-"))
     print(f"The logs are in {folder}", flush=True)
-    figure = measure(folder, thinned(read_trace(args.trace)), args.case, case, args.trainer, args.overrides)
-    is_trial = bool(args.overrides) or case != CASES[args.case]
+    figure = measure(folder, thinned(read_trace(args.trace)), case, args.trainer, args.overrides)
+    is_trial = bool(args.overrides) or case != HOUR
     record(__file__, [figure], is_trial=is_trial)
-    if args.case == "hour" and not is_trial:
+    if not is_trial:
         draw()
 
 

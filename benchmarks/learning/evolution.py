@@ -1,6 +1,6 @@
 """Evolution strategies with rewards: `evolution` beside `grouped` and policy gradients, at equal CPU time.
 
-    python -m benchmarks.learning.evolution one-word|people [--trainers evolution ...] [--trials | --lengths]
+    python -m benchmarks.learning.evolution one-word|people [--trainers evolution ...] [--trials]
 
 Run `python configs/reward/make_data.py` first. `grouped` compares each direction's reward with the mean of the other
 directions on the same prompts, and so needs one evaluation for a direction, and not two. A published variant
@@ -91,18 +91,6 @@ def untrained(task: str) -> float:
     return held_out(prepare(task, Setting("defaults"), 0))[0]
 
 
-def completion_lengths(task: str) -> Figure:
-    """Count the base model's held-out completions that reach `max_new_tokens`, by tokenizing their texts."""
-    run = prepare(task, Setting("defaults"), 0)
-    objective = run.task.objective
-    limit = run.config.task.max_new_tokens
-    lengths: list[int] = []
-    for number in range(run.task.eval_batches):
-        run.worker.evaluate(run.batches.of_evaluation(number))
-        lengths += map(len, objective.generator.token_ids(objective.completions))
-    return Figure(f"{task}-lengths", at_limit=sum(length >= limit for length in lengths), completions=len(lengths))
-
-
 def train(task: str, setting: Setting, seed: int) -> Outcome:
     """Train until the task's CPU time is used up."""
     budget = TASKS[task][1]
@@ -165,13 +153,10 @@ def main() -> None:
     parser.add_argument("task", choices=TASKS)
     parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
     parser.add_argument("--trials", action="store_true", help="only run each setting once")
-    parser.add_argument("--lengths", action="store_true", help="only measure the base model's completion lengths")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     if arguments.trials:
         trials(arguments.task)
-    elif arguments.lengths:
-        record(__file__, [completion_lengths(arguments.task)])
     else:
         record(__file__, measure(arguments.task, arguments.trainers))
 

@@ -11,6 +11,8 @@ A trainer is `peft at RATE` or one of Zoray's, which may be followed by ` at RAT
 at its best rate. Models are in bfloat16, as on GPUs, except the largest: that is slow on most CPUs.
 
 The default rate of classifiers is cautious, because RoBERTa collapses at 0.0023.
+
+`muon` is compared with `adamw` on the task `e2e`: on all blocks, on the top 10 of 30, and with SPSA below those.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, current_origin, record
 from benchmarks.support.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps, unrelated_loss
 from tests.support.local_run import LocalRun
@@ -35,14 +38,14 @@ RUNS = Path(__file__).with_name("supervised.jsonl")
 
 BASELINE = "peft"
 DEFAULT = "adamw"
-RANK_8 = "adamw, r = 8"
+TOP_BLOCKS = f"backprop_blocks={sized(10, 1)}"
 
 TRAINERS = {
     BASELINE: ["method=curvature", LORA],  # only for its model and data: Zoray takes no step of this run
     DEFAULT: ["optimizer=adamw"],
-    RANK_8: ["optimizer=adamw", LORA],
-    "adamw, r = 1": ["optimizer=adamw", "trainable.lora.r=1"],
     "muon": ["optimizer=muon"],
+    "muon, top blocks": ["optimizer=muon", TOP_BLOCKS],
+    "muon, lower blocks": ["optimizer=muon", TOP_BLOCKS, "lower_blocks=spsa"],
 }
 """Each trainer's run has these keys."""
 
@@ -123,6 +126,7 @@ def figures(task: str) -> Iterator[Figure]:
             runs[0]["origin"],
             score=mean(run[metric_of(task)] for run in runs),
             unrelated=mean(unrelated) if unrelated else None,
+            bytes=runs[0].get("bytes"),
         )
 
 
@@ -143,7 +147,7 @@ def main() -> None:
                 print(line, flush=True)
                 with RUNS.open("a") as file:
                     file.write(line + "\n")
-    record(__file__, [figure for task in TASKS if baselines_of(task) for figure in figures(task)])
+    record(__file__, [figure for task in TASKS for figure in figures(task)])
 
 
 if __name__ == "__main__":

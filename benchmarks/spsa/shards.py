@@ -31,10 +31,10 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.speed.whole_command import read_e2e, write_data
 from benchmarks.support.commands import start
 from benchmarks.support.common import LARGER_MODEL, MODEL, ROOT, sized
 from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.whole_command import read_e2e, write_data
 from tests.support.ports import free_ports
 from zoray.run.folder import RunFolder
 

@@ -61,6 +61,7 @@ TRAINERS = {
     "curvature": ["method=curvature"],
     "lora-1": ["method=curvature", "trainable={lora: {r: 1, target_modules: all-linear}}"],
     "fzoo": ["method=fzoo", "learning_rate=0.007"],  # the middle of the best rates on other tasks
+    "subspace": ["trainable=subspace"],
     BACKPROP: ["optimizer=adamw"],
 }
 """The keys of Zoray's runs."""
@@ -71,6 +72,7 @@ TITLES = {
     "curvature": "`curvature`, all weights",
     "lora-1": "SPSA, LoRA of rank 1",
     "fzoo": "`fzoo` at 0.007, all weights",
+    "subspace": "`trainable: subspace`, after one backward pass",
     BACKPROP: "`adamw`, with a backward pass for each",
 }
 

@@ -27,15 +27,7 @@ TASKS = {
     "e2e": [*_E2E, "max_steps=30"],
     "e2e-300": [*_E2E, "max_steps=300", "delay=0"],
     "e2e-1000": [*_E2E, "max_steps=1000", "delay=0"],
-    "e2e-gpt2": [*_E2E, "max_steps=150", "model=openai-community/gpt2"],
     "e2e-1.7b": [*_E2E, "max_steps=100", f"model={LARGER_MODEL}", "max_eval_samples=64"],
-    "gsm8k": [
-        "task.kind=causal_lm",
-        'task.prompt="Question: {question}\\nAnswer:"',
-        "task.text_column=answer",
-        "max_eval_samples=100",
-        "max_steps=20",
-    ],
 }
 """Keys of each task's run. Its data are in the folder of its name, without a suffix such as `-300`."""
 

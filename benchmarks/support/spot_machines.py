@@ -126,12 +126,6 @@ class SpotCluster:
         else:
             machine.signal(signal.SIGSTOP)
 
-    def give_notice(self, name: str) -> None:
-        """Send SIGTERM to a machine's main processes, as its shutdown does. Ray then drains it."""
-        for process in self.machines.setdefault(name, Machine()).processes:
-            with suppress(psutil.NoSuchProcess):
-                process.terminate()
-
     def take_away(self, name: str) -> None:
         """Let a machine fall silent for good."""
         machine = self.machines.setdefault(name, Machine())

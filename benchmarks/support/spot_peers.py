@@ -1,12 +1,12 @@
-"""The peers of benchmarks.elasticity.spot: the same LoRA run with Ray Train's elastic trainer, and with torchft.
+"""The peer of benchmarks.elasticity.spot: the same LoRA run with torchft.
 
-    python -m benchmarks.support.spot_peers ray-train | lighthouse | torchft | replay
+    python -m benchmarks.support.spot_peers lighthouse | torchft | replay
 
-They run in the benchmark's folder. Both have what a careful user would write:
+These run in the benchmark's folder. The peer has what a careful user would write:
 
 - A step reads the next rows of the data, one for each worker, so a change of the group skips and repeats none.
 - The first worker saves a checkpoint after every step, to a disk that all machines share, and nobody waits for that.
-- Their timeouts are as short as passes of equal length allow.
+- Its timeouts are as short as passes of equal length allow.
 
 A step's all-reduce also carries the numbers of its rows, so the checkpoint lists the rows that it was trained on.
 """
@@ -14,73 +14,22 @@ A step's all-reduce also carries the numbers of its rows, so the checkpoint list
 from __future__ import annotations
 
 import json
-import os
-import shlex
 import sys
 import threading
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-import psutil
 import torch
 from torch import distributed
 from torch.nn.utils import parameters_to_vector
 
-from actors.replica import stand_in
 from benchmarks.support.spot_learner import Learner
 from benchmarks.support.spot_machines import HOST
-from benchmarks.support.spot_work import MOST_MACHINES, PASS_SECONDS, REPLAYED, RESTARTS
+from benchmarks.support.spot_work import PASS_SECONDS, REPLAYED
 
 _LIGHTHOUSE_PORT = 29510
 _COLLECTIVE_TIMEOUT = 2
-
-RAY_TRAIN_SETTINGS = {
-    "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5",
-    "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "3",
-    "RAY_TRAIN_WORKER_HEALTH_CHECK_TIMEOUT_S": "10",
-    "RAY_TRAIN_PREEMPTION_POLL_INTERVAL_S": "1",
-    "TORCH_PROCESS_GROUP_SHUTDOWN_TIMEOUT_S": "1",
-}
-
-
-def ray_train() -> None:
-    """Run Ray Train's driver. Its workers start as forks of a server on their machine, which has done the imports."""
-    import ray
-    from ray import train
-    from ray.train.torch import TorchConfig, TorchTrainer
-
-    folder = Path.cwd()
-
-    def loop() -> None:
-        os.chdir(folder)
-        learner = Learner()
-        learner.load_checkpoint()
-        rank = distributed.get_rank()
-        distributed.barrier()
-        if rank == 0:
-            with open(RESTARTS, "a") as restarts:
-                print(psutil.Process().create_time(), time.time(), file=restarts)
-        distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=_COLLECTIVE_TIMEOUT))
-        while True:
-            total = learner.next_message(rank)
-            distributed.all_reduce(total)
-            learner.step(total)
-            if rank == 0:
-                learner.save_checkpoint()
-
-    python = folder / "forked-python"
-    python.write_text(f'exec {shlex.join([sys.executable, "-P", stand_in.__file__])} "spot-$SPOT_MACHINE" "$@"\n')
-    os.environ.update(RAY_TRAIN_SETTINGS)
-    ray.init(runtime_env={"env_vars": RAY_TRAIN_SETTINGS})
-    scaling = train.ScalingConfig(num_workers=(1, MOST_MACHINES), elastic_resize_monitor_interval_s=5)
-    run = train.RunConfig(
-        storage_path=str(folder / "ray-train"),
-        failure_config=train.FailureConfig(max_failures=-1),
-        worker_runtime_env={"py_executable": f"sh {shlex.quote(str(python))}"},
-    )
-    TorchTrainer(loop, torch_config=TorchConfig("gloo", timeout_s=20), scaling_config=scaling, run_config=run).fit()
 
 
 def lighthouse() -> None:
@@ -140,7 +89,6 @@ def replay() -> None:
 
 if __name__ == "__main__":
     PROGRAMS: dict[str, Callable[[], None]] = {
-        "ray-train": ray_train,
         "lighthouse": lighthouse,
         "torchft": torchft,
         "replay": replay,

@@ -15,9 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from typing_extensions import override
 
-from actors.cluster.ray_private import WORKER_MODULES
 from actors.metrics.machine_time import seconds_in
-from actors.replica.fork_server import python_command, start_server
 from benchmarks.support.commands import rows, zoray
 from benchmarks.support.spot_work import (
     CHECKPOINT,
@@ -26,7 +24,6 @@ from benchmarks.support.spot_work import (
     MODEL,
     MOST_MACHINES,
     REPLAYED,
-    RESTARTS,
 )
 from zoray.ledger.commits import Commit
 from zoray.ledger.log import Ledger
@@ -81,10 +78,6 @@ class Trainer(ABC):
         """Return the share of machine time in passes between two times, if the run itself reports it."""
         return None
 
-    def restarts(self) -> list[tuple[float, float]]:
-        """Return from when to when all workers were starting at once, and so waited for each other's cores."""
-        return []
-
     @abstractmethod
     def outcome(self, environment: dict[str, str]) -> Outcome:
         """Read the run when all of its processes have ended, and repeat it without faults."""
@@ -101,7 +94,6 @@ class Zoray(Trainer):
         self.processes = 2 if on_shards else 1
         self._overrides = overrides
         self._follows_replicas = "grow=null" not in overrides
-        self._size_key = "directions" if on_shards else "batch_size"
         keys: dict[str, Any] = {"model": MODEL, "task": {"kind": "causal_lm", "train": DATA, "max_length": MAX_LENGTH}}
         keys |= {"replicas": MOST_MACHINES, "grow": "replicas", "max_steps": 100_000, "lr_scheduler_type": "constant"}
         keys["max_batch_size"] = 4096  # the peers' batch has no limit
@@ -144,12 +136,8 @@ class Zoray(Trainer):
         return Outcome(steps, "identical" if self._undisturbed_equals(commits, environment) else "different")
 
     def _undisturbed_equals(self, commits: list[Commit], environment: dict[str, str]) -> bool:
-        """Return whether one resident replica makes the same commits and weights. A grown batch is its schedule."""
+        """Return whether one resident replica makes the same commits and weights. The batch must be fixed."""
         words = ["replicas=1", "memory={kind: resident, shards: 1}"]
-        if self._follows_replicas:
-            keys = json.loads(zoray("ledger", "spot", "--schedule", "--json", folder=self.folder).stdout)
-            schedule = json.dumps(keys[self._size_key]).replace('"', "")  # its steps are numbers in YAML
-            words += [f"{self._size_key}={schedule}", "grow=null"]
         command = [
             "nice",
             sys.executable,
@@ -185,7 +173,9 @@ def _content(commit: Commit) -> Commit:
     return replace(commit, previous=b"", hash=b"")
 
 
-class _Peer(Trainer):
+class Torchft(Trainer):
+    """torchft, with a worker on each machine and its lighthouse on the head. It does not use Ray."""
+
     @override
     def working_machines(self) -> int:
         import torch
@@ -199,39 +189,6 @@ class _Peer(Trainer):
         replayed = json.loads((self.folder / REPLAYED).read_text())
         weights = f"differ by {replayed['difference']:.0e}" if replayed["difference"] else "identical"
         return Outcome([Step(at, len(read), read) for at, read in replayed["steps"]], weights)
-
-
-class RayTrain(_Peer):
-    """Ray Train's elastic trainer, which restarts all workers at each change.
-
-    On two cores, the workers' imports would wait for each other. So each machine imports once, in a fork server as
-    Zoray has it. The rest of a restart still shares the cores, and `restarts` has its times.
-    """
-
-    @override
-    def on_head(self) -> list[str]:
-        return [*_PEERS, "ray-train"]
-
-    @override
-    def on_machine(self, name: str) -> list[list[str]]:
-        return [python_command(f"{__name__}:serve_forks", f"spot-{name}")]
-
-    @override
-    def restarts(self) -> list[tuple[float, float]]:
-        lines = (self.folder / RESTARTS).read_text().splitlines()
-        return [(float(began), float(ended)) for began, ended in map(str.split, lines)]
-
-
-def serve_forks(address: str) -> None:
-    """Run the fork server of a machine of `RayTrain`, also after a notice."""
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    modules = ["benchmarks.support.spot_learner", "transformers.models.gpt2.modeling_gpt2"]
-    server, _ = start_server(address, modules, [WORKER_MODULES[0], "ray.train.torch"])
-    server.wait()
-
-
-class Torchft(_Peer):
-    """torchft, with a worker on each machine and its lighthouse on the head. It does not use Ray."""
 
     @override
     def on_head(self) -> list[str]:

@@ -20,8 +20,7 @@ MOST_MACHINES = 8
 DATA = "rows.jsonl"
 CHECKPOINT = "checkpoint.pt"
 REPLAYED = "replayed.json"
-RESTARTS = "restarts.txt"
-"""Files in the benchmark's folder. The last three are those of a peer."""
+"""Files in the benchmark's folder. The last two are those of the peer."""
 
 _ROWS = 40_000
 """More than an hour reads."""

@@ -1,4 +1,4 @@
-"""The baseline of benchmarks.speed.whole_command: a script with TRL's `SFTTrainer`, which imports nothing of Zoray.
+"""The baseline of benchmarks.support.whole_command: a script with TRL's `SFTTrainer`, which imports nothing of Zoray.
 
     python -m benchmarks.support.trl_sft MODEL TRAIN EVAL FOLDER SETTINGS ADAPTER
 

@@ -6,6 +6,7 @@ import ctypes
 import importlib
 import os
 import re
+import shlex
 import subprocess
 from contextlib import suppress
 from unittest.mock import patch
@@ -29,24 +30,20 @@ ARGUMENTS = {
     "elasticity.checks": [""],
     "elasticity.default_scaling": ["DATA"],
     "elasticity.delay": ["FOLDER DATA --steps 3 --seeds 0"],
-    "elasticity.faults": ["picture", "takeover", "pause", "liar", "shards"],
-    "elasticity.first_commit": ["--pairs 1 max_steps=2"],
+    "elasticity.faults": ["picture", "takeover", "liar"],
     "elasticity.fleets": [""],
-    "elasticity.goodput": ["", "--uneven --steps 20 --delays 1"],
     "elasticity.growth": ["DATA"],
-    "elasticity.guests": ["step", "delay --steps 2", "many", "soak --minutes 0.01"],
-    "elasticity.late_join": ["--steps 300 --repeats 1"],
+    "elasticity.guests": ["step", "delay --steps 2"],
     "elasticity.new_machine": ["shards --pairs 1"],
     "elasticity.scale_command": ["--replicas 3"],
     "elasticity.scaling": ["--replicas 3 --padded"],
     "elasticity.sick": [""],
     "elasticity.simulated_hour": ["TRACE"],
     "elasticity.simulated_trace": ["TRACE"],
-    "elasticity.startup": [""],
     "learning.chats": ["DATA"],
     "learning.continued": ["DATA"],
     "learning.episodes": [""],
-    "learning.evolution": ["one-word --trials", "one-word", "people --lengths"],
+    "learning.evolution": ["one-word --trials", "one-word"],
     "learning.first_results": ["DATA --cases decoder/banking8-32 encoder/trec-32"],
     "learning.judges": [""],
     "learning.preferences": ["DATA"],
@@ -55,27 +52,16 @@ ARGUMENTS = {
     "learning.scales": ["DATA FOLDER --adamw-steps 2 --spsa-steps 2"],
     "learning.sites": ["DATA/trec"],
     "learning.sparse": [""],
-    "learning.supervised": ["DATA --again"],
+    "learning.supervised": ["DATA --again", "DATA --again --tasks e2e --trainers 'muon, lower blocks'"],
     "report": ["--parts command ledger"],  # the other parts are those of real_length
-    "size.bucket": ["step", "length", "resume"],
-    "size.large_data": ["FOLDER --rows 2000"],
-    "size.long_run": ["FOLDER --steps 100 --repeats 1"],
-    "size.page": [""],
     "size.plan": ["models/llama --experts"],
-    "size.predictions": [""],
-    "size.real_size": ["FOLDER --layers 1 --narrow 8"],
     "size.reducers": ["--rank 1 --replicas 8 4 --steps 1"],
-    "size.summing": ["--rounds 1"],
     "size.throughput": [""],
     "speed.host_time": [""],
     "speed.inference": ["DATA FOLDER"],
     "speed.larger_model": ["DATA"],
-    "speed.optimizer_share": ["DATA"],
     "speed.pass_size": ["DATA"],
-    "speed.pipeline": [""],
     "speed.real_length": [""],
-    "speed.shared_prefix": [""],
-    "speed.whole_command": ["DATA"],
     "spsa.calibrated": ["DATA FOLDER"],
     "spsa.directions": ["DATA"],
     "spsa.example": [""],
@@ -83,7 +69,6 @@ ARGUMENTS = {
     "spsa.head": ["DATA"],
     "spsa.memory": ["DATA --trainable subspace --rounds 1"],
     "spsa.mezo_table": ["DATA FOLDER --passes 600"],
-    "spsa.noise": ["DATA --directions 32"],
     "spsa.shards": ["DATA ledgers", "DATA memory", "DATA trainer"],
     "spsa.step": [""],
     "spsa.zeroth_order": ["DATA FOLDER"],
@@ -91,9 +76,6 @@ ARGUMENTS = {
 """The arguments of each command. FOLDER is a new one, and the rest is made by `make_tree`."""
 
 NEEDS_ROOT = {
-    "elasticity.kubernetes": "a Kubernetes node",
-    "elasticity.overload": "network namespaces",
-    "elasticity.slurm": "Slurm's daemons",
     "elasticity.soak": "network namespaces and nftables",
     "elasticity.spot": "network namespaces",
     "elasticity.unlike": "network namespaces",
@@ -133,15 +115,10 @@ def no_orphans(tree):
 
 
 def skip_without_tools(script):
-    if script in ("elasticity.guests", "elasticity.late_join") and not machine.is_allowed():
+    if script == "elasticity.guests" and not machine.is_allowed():
         pytest.skip(f"{script} needs user namespaces")
-    if script in ("elasticity.guests", "size.bucket"):
+    if script == "elasticity.guests":
         seaweed.program()
-    if script == "size.page":
-        from tests.support import browser, prometheus
-
-        browser.find()
-        prometheus.find()
 
 
 def test_every_script_has_its_arguments_or_needs_root():
@@ -164,7 +141,7 @@ def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch
     if script.startswith("elasticity"):  # these kill machines, and fork servers with them
         monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
     places = {"FOLDER": tmp_path / "work"}
-    words = [places.get(word, word) for word in arguments.split()]
+    words = [places.get(word, word) for word in shlex.split(arguments)]
     log = tmp_path / "output.txt"
     with log.open("w") as output:
         status = subprocess.call(

@@ -19,9 +19,6 @@ SCRIPTS = [
     f"{chapter}/{path.name}" for chapter in results.CHAPTERS for path in sorted(FOLDER.glob(f"{chapter}/[a-z]*.py"))
 ]
 SHARED_VALUES = {"compared": compared(1, 1), "paired": paired([1], [1]), "repeated": repeated([1])}
-NOT_MEASURED = {
-    "learning/episodes.py": {"trl"},
-}
 
 
 def declared_figures(script: str) -> Iterator[tuple[str, set[str]]]:
@@ -72,7 +69,7 @@ def test_a_script_makes_the_figures_that_are_stored(script: str) -> None:
     made = set()
     for pattern, names in declared_figures(script):
         keys = {key for key in stored if re.fullmatch(pattern, key) and stored[key] == names}
-        assert keys or pattern in NOT_MEASURED.get(script, ()), f"no stored figure {pattern} has the values {names}"
+        assert keys, f"no stored figure {pattern} has the values {names}"
         made |= keys
     assert made == set(stored)
 

@@ -13,7 +13,6 @@ import pytest
 import torch
 import transformers
 
-from benchmarks.spsa.noise import moves_of, noise_over_signal
 from benchmarks.support.curves import Curve, Journal, MezoTrainer, Point, ZorayTrainer, passes_per_step
 from benchmarks.support.mezo import KeptDirection, mezo_step
 from tests.support.run_builder import weights, write_config
@@ -72,10 +71,3 @@ def test_a_loss_is_reached_between_two_evaluations() -> None:
     curve = Curve([Point(passes, loss, 0.0) for passes, loss in losses.items()], 1, 0.0, {})
     assert curve.passes_to(0.8) == pytest.approx(175)
     assert curve.passes_to(0.4) is None
-
-
-def test_the_noise_among_independent_outputs_is_their_number() -> None:
-    changes = torch.randn(20_000, 4, 3, generator=torch.Generator().manual_seed(0))
-    moves = moves_of(changes, torch.ones(4, 3), examples=2)
-    assert noise_over_signal(moves) == pytest.approx(6 + 1, rel=0.1)
-    assert noise_over_signal(moves, directions=4) == pytest.approx(7 / 4, rel=0.1)

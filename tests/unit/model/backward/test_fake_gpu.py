@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 
 _COUNT = """
 import json
-from benchmarks.support.roofline import MODELS, run_backprop, synchronizations
+from tests.support.fake_gpu_step import MODELS, run_backprop, synchronizations
 MODELS["Llama-8B"] |= {"vocab_size": 1000}
 steps = [run_backprop("Llama-8B", layers) for layers in (1, 2)]
 print(json.dumps([[synchronizations(step["passes"] + step["update"]), len(step["update"])] for step in steps]))

@@ -15,9 +15,9 @@ from safetensors.torch import load as load_bytes
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from benchmarks.support.quantized import ROOT, write_model, write_python
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
+from tests.support.vllm_checkpoints import ROOT, write_model, write_python
 from zoray.errors import ModelError
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
@@ -188,7 +188,7 @@ def test_a_model_on_two_fake_gpus_looks_like_a_model_on_one(tmp_path: Path) -> N
 
 def run_on_shards_fake_gpus(folder: Path) -> None:
     """Fake tensors compute nothing, but refuse an operation on tensors of two devices."""
-    from benchmarks.support.fake_gpu import FakeGPU
+    from tests.support.fake_gpu import FakeGPU
 
     model = AutoModelForCausalLM.from_pretrained(folder)
     name = "model.layers.1.mlp.down_proj"

@@ -1,27 +1,19 @@
-"""The kernels of backward passes on a fake GPU (`benchmarks.support.fake_gpu`), and their time on an H100.
-
-Models have one and two layers; each further layer takes the difference. The host's time is left out.
-"""
+"""The kernels of a step with `optimizer: muon` on a fake GPU (`tests.support.fake_gpu`)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
-from benchmarks.support.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization
+from tests.support.fake_gpu import FakeGPU, Kernel, Synchronization
 from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
 from zoray.model.backward.runner import BackwardRunner
 from zoray.model.backward.selection import freeze_all_but_matrices
 from zoray.model.forward.model_loss import ModelLoss
-from zoray.model.forward.modules import replaced_forwards
 from zoray.model.forward.objective import Objective
 from zoray.shards.base import WeightStore
-from zoray.shards.blocks import transformer_blocks
 from zoray.spsa.directions import Directions, make_layout, trainable_parameters
 from zoray.step.codecs.sketch_shapes import share_slopes
 from zoray.step.codecs.sketches import rounded_sketches
@@ -76,11 +68,7 @@ def make_batch(rows: int, tokens: int = TOKENS) -> dict[str, torch.Tensor]:
 
 
 def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
-    """The kernels of a step with `optimizer: muon`, and of two kinds of plain passes over the same rows.
-
-    All of them checkpoint each block, and compute the loss in the same way. Sketches have the ranks that they have in
-    the whole model.
-    """
+    """The kernels of a step's passes and of its update. Sketches have the ranks that they have in the whole model."""
     with FakeGPU(autograd=True) as gpu:
         model = make_model(name, layers, gpu)
         batch = make_batch(ROWS, tokens)
@@ -94,15 +82,10 @@ def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
         runner = BackwardRunner(model, memory, losses, Objective())
         sketches = SketchUpdate(ranks, (1.0,) * len(ranks), bytes(sum(left * right for left, right in ranks)))
         commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=sketches)
-        kernels = {
+        return {
             "passes": gpu.run(lambda: [sketched_pass(runner, batch, ranks) for _ in range(BACKWARD_PASSES)]),
             "update": gpu.run(lambda: memory.apply([commit])),
-            "plain with weight gradients": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch)),
         }
-        # The backward pass goes down to the first block's input, and computes nothing else.
-        model.requires_grad_(False)
-        model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_())
-        return kernels | {"plain": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch))}
 
 
 def sketched_pass(runner: BackwardRunner, batch: dict[str, torch.Tensor], ranks: tuple[tuple[int, int], ...]) -> None:
@@ -112,27 +95,6 @@ def sketched_pass(runner: BackwardRunner, batch: dict[str, torch.Tensor], ranks:
     rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
 
 
-def plain_backward(losses: ModelLoss, batch: dict[str, torch.Tensor]) -> None:
-    """A forward and a backward pass by torch's autograd, with each block checkpointed."""
-    losses.checkpointing = True
-    options = {"use_reentrant": False, "preserve_rng_state": False}
-    blocks = {block: partial(checkpoint, block.forward, **options) for block in transformer_blocks(losses.model)}
-    with replaced_forwards(blocks):
-        losses(batch).sums.sum().backward()
-
-
 def synchronizations(kernels: list[Kernel]) -> int:
     """How often the host waits for the GPU."""
     return sum(isinstance(kernel, Synchronization) for kernel in kernels)
-
-
-def estimate(run: Callable[[str, int], Work], name: str) -> dict[str, dict[str, float]]:
-    """Seconds of each piece of work on each device, for all layers of a model."""
-    one, two = run(name, 1), run(name, 2)
-    seconds: dict[str, dict[str, float]] = {}
-    for work in one:
-        seconds[work] = {}
-        for device in BANDWIDTH:
-            short, long = (sum(kernel.seconds(device) for kernel in kernels[work]) for kernels in (one, two))
-            seconds[work][device] = short + (MODELS[name]["num_hidden_layers"] - 1) * (long - short)
-    return seconds

@@ -1,18 +1,15 @@
 """A whole `zoray train` beside TRL's `SFTTrainer`, on all cores.
 
-    python -m benchmarks.speed.whole_command DATA
+Both sides train the same LoRA adapter, and evaluate before and after. Both tokenize the data, and have the model on
+disk. Zoray has its default replicas and threads. TRL runs without checkpointing, and its fastest setting counts. Zoray
+evaluates both adapters.
 
-DATA is the folder of data sets. Both sides train the same LoRA adapter for 20 steps of 8 rows of E2E, and evaluate
-96 rows before and after. Both tokenize the data, and have the model on disk. Zoray has its default replicas and
-threads. TRL runs without checkpointing, and its fastest setting counts. Zoray evaluates both adapters for the table.
-
-The sides shuffle differently: grouping gives TRL the longest 160 of 400 rows. Zoray's memory is that of all its
-processes, with two copies of the model, and Ray.
+The sides shuffle differently, so they read the same rows only in whole epochs. Zoray's memory is that of all its
+processes, including Ray's.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -21,15 +18,14 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import psutil
 import torch
 
 from benchmarks.support.commands import evaluate, load_adapter, rows, start
-from benchmarks.support.common import MODEL, ROOT, sized
-from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.common import ROOT, sized
+from benchmarks.support.figures import Figure, compared
 from benchmarks.support.stepper import ProductTime
 from tests.support.local_run import LocalRun
 from zoray.run.folder import RunFolder
@@ -154,22 +150,3 @@ def compare(folder: Path, model: str, keys: Sequence[str], settings: Sequence[st
     if not config.gpus_per_replica:  # the host's memory is not what limits a GPU's run
         measured.append(Figure("memory", **compared(ours.peak / 2**20, theirs.peak / 2**20)))
     return measured, run
-
-
-def main() -> None:
-    """Measure, and record the figures."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--dtype", default="float32")
-    parser.add_argument("--settings", nargs="+", choices=TRL_SETTINGS, default=list(TRL_SETTINGS))
-    args = parser.parse_args()
-    os.environ.pop("OMP_NUM_THREADS", None)
-    with TemporaryDirectory() as name:
-        folder = Path(name)
-        write_data(folder, *(read_e2e(args.data / "e2e" / f"{split}.jsonl") for split in ("train", "validation")))
-        measured, _ = compare(folder, MODEL, [f"dtype={args.dtype}"], args.settings)
-    record(__file__, measured, is_trial=args.dtype != "float32")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,8 +1,8 @@
 r"""Models in AWQ, GPTQ and FP8 for vLLM.
 
-    python -m benchmarks.support.quantized MODEL OUT [--format gptq]
+    python -m tests.support.vllm_checkpoints MODEL OUT [--format gptq]
 
-    python -m benchmarks.support.quantized configs/quickstart/model /tmp/awq
+    python -m tests.support.vllm_checkpoints configs/quickstart/model /tmp/awq
     ZORAY_VLLM_PYTHON=/tmp/awq/python zoray train configs/reward/one-word.yaml model=/tmp/awq/model task.engine=vllm \
         'trainable={lora: {r: 1, lora_alpha: 8, target_modules: all-linear}}' directions=16 directions_per_pass=16 \
         optimizer=null method=evolution max_steps=20 replicas=1 threads_per_replica=2
@@ -183,7 +183,7 @@ def write_python(out: Path) -> None:
     dist_info.mkdir(parents=True, exist_ok=True)
     (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: zoray-quantized\nVersion: 1\n")
     (dist_info / "entry_points.txt").write_text(
-        "[vllm.general_plugins]\nquantized = benchmarks.support.quantized:register\n"
+        "[vllm.general_plugins]\nquantized = tests.support.vllm_checkpoints:register\n"
     )
     path = f"{dist_info.parent}:{ROOT}"
     script = f'#!/bin/sh\nPYTHONPATH={path} exec {ROOT}/.venv-vllm/bin/python "$@"\n'
