@@ -76,7 +76,7 @@ def _find(name: str, output_dir: str) -> RunFolder:
     except RunError as error:
         known, is_local, _ = (error.advice or "").partition("; for a run on a cluster")
         if is_local:
-            error.advice = f"{known}, or the path of a run. From a run on a cluster, `zoray submit` begins there"
+            error.advice = f"{known}. `from_run` also takes a run's path. For a run on a cluster, use `zoray submit`"
         raise
 
 

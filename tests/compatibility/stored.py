@@ -1,7 +1,7 @@
 """The runs of tests/model that earlier code has stored, and what that code made of them.
 
-| folder  | 0.2.0   | bdb4d72 | 0.3.0   | 0.4.0    | 0.5.0    | 0.6.0    | 0.7.0    | 0.8.0    | 0.9.0    |
-| commit  | 6c840fd | bdb4d72 | 26f9306 | e9e16f71 | 881d8c06 | ca7c5d12 | bc0b71d1 | 8ea3d700 | 8e43a414 |
+| folder | 0.2.0   | bdb4d72 | 0.3.0   | 0.4.0    | 0.5.0    | 0.6.0    | 0.7.0    | 0.8.0    | 0.9.0    | 0.10.0   |
+| commit | 6c840fd | bdb4d72 | 26f9306 | e9e16f71 | 881d8c06 | ca7c5d12 | bc0b71d1 | 8ea3d700 | 8e43a414 | b2736a86 |
 
 To add one, train it with `git archive COMMIT` on `PYTHONPATH`, and put "@MODEL@" in place of the model's path. The
 entry in expected.json has the last digest that its replicas recorded, and the `tensors` of that code's export.
@@ -15,6 +15,8 @@ Prefer `--adapter`, since CPUs round a merge differently.
 - v8-classes has the classes Zebra, apple and Éclair, in that order.
 - v8-owned has moved since it became the owner of snapshots/v8-owned.
 - v9-python was stored by the program in 0.9.0/program. The paths in its pickles were made relative afterwards.
+- v10-chats has scores and a delay, and v10-from-run continues it by SPSA. The base model's path in the adapter's files
+  leads nowhere, and stays because their digest covers it.
 """
 
 import hashlib
@@ -29,7 +31,7 @@ from launch.results.verify import verify
 from tests.support.paths import MODEL
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
 RUNS = {
     name: run
     for release in RELEASES

@@ -1,4 +1,4 @@
-"""The interface of the last release is still there, but for what is listed here."""
+"""The interface of the last releases is still there, but for what is listed here."""
 
 import json
 from pathlib import Path
@@ -8,8 +8,6 @@ import pytest
 from tests.compatibility.interface import gone, interface
 
 pytestmark = pytest.mark.slow
-
-RELEASED = Path(__file__).with_name("0.9.0") / "api.json"
 
 GONE_ON_PURPOSE = {"key data_rules", "key model_rules", "command zoray log", "command zoray download"}
 
@@ -33,8 +31,10 @@ NOT_IN_ITS_MANUAL = {
 """The record has every member of a public class, and the release has promised only those that its manual shows."""
 
 
-def test_nothing_else_of_the_interface_is_gone():
-    assert set(gone(json.loads(RELEASED.read_text()), interface())) == GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL
+@pytest.mark.parametrize(("release", "listed"), [("0.9.0", GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL), ("0.10.0", set())])
+def test_nothing_else_of_the_interface_is_gone(release, listed):
+    recorded = json.loads((Path(__file__).with_name(release) / "api.json").read_text())
+    assert set(gone(recorded, interface())) == listed
 
 
 def test_a_removed_key_is_noticed():

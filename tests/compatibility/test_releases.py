@@ -114,6 +114,9 @@ def test_a_stored_run_evaluates(runs, name, capsys):
         "v9-no-recipe",
         "v9-label-words",
         "v9-classifier",
+        "v10-chats",
+        "v10-from-run",
+        "v10-head",
     ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
