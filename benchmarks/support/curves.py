@@ -162,8 +162,9 @@ class MezoTrainer:
 class ZorayTrainer:
     """A run file's steps, as many as fit into a budget. Its schedule of the learning rate ends with them.
 
-    SPSA's forward passes are counted as the rows that enter the model, also those that prepare the trainable. The
-    self-check is left out. With backprop an example counts once, for a forward and a backward pass.
+    A step's forward passes are those of its plan, also where rows share a prefix and enter the model as one. Those that
+    prepare the trainable are counted as they enter it. The self-check is left out. With backprop an example counts
+    once, for a forward and a backward pass.
 
     Args:
         configure: Function from more keys to the run's configuration.
@@ -173,40 +174,30 @@ class ZorayTrainer:
         config = configure([])
         task = load_task(config, load_tokenizer(config.model_keys))
         model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
-        self._rows = 0
-        model.get_input_embeddings().register_forward_pre_hook(self._count)
-        self._run = LocalRun(config, task, model)
+        self.passes = 0
+        with model.get_input_embeddings().register_forward_pre_hook(self._count):
+            self._run = LocalRun(config, task, model)
         self.model = self._run.model
-        self.passes = self._rows
-        if not config.trainable_rule.is_linear_probe:  # whose steps do not run the model
-            steps = max(1, (budget - self.passes) // passes_per_step(config))
+        # A probe's steps do not run the model.
+        self._per_step = 0 if config.trainable_rule.is_linear_probe else passes_per_step(config)
+        if self._per_step:
+            steps = max(1, (budget - self.passes) // self._per_step)
             self._run.config = configure([f"max_steps={steps}"])
 
     def steps(self, journal: Journal) -> Iterator[Any]:
         """Yield after each step. The journal gets the result of each pass."""
         worker = self._run.worker
-        run_pass = worker.run_pass
-
-        def counted(step: int, part: int, extent: Any = None) -> tuple[Any, int]:
-            before = self._rows
-            result = run_pass(step, part, extent)
-            is_spsa = self._run.config.estimator == "spsa"
-            return result, self._rows - before if is_spsa else len(worker.recipe.plan.at(extent).passes[part])
-
-        def recorded(*arguments: Any) -> Any:
-            result, passes = journal.call(counted, *arguments)
-            self.passes += passes
-            return result
-
-        worker.run_pass = recorded
-        return self._run.steps()
+        worker.run_pass = partial(journal.call, worker.run_pass)
+        for commit in self._run.steps():
+            self.passes += self._per_step
+            yield commit
 
     def evaluate(self) -> Evaluation:
         """Return the sums over the held-out examples."""
         return self._run.evaluate()
 
     def _count(self, _: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        self._rows += len(inputs[0])
+        self.passes += len(inputs[0])
 
 
 def passes_per_step(config: RunConfig) -> int:
