@@ -45,11 +45,12 @@ def test_a_run_starts_at_mezos_loss_and_keeps_its_budget(tmp_path: Path, keys: d
     per_step = passes_per_step(configured([]))
     trainer = ZorayTrainer(configured, 3 * per_step + 1)
     assert trainer.evaluate().loss == pytest.approx(MezoTrainer(configured([]), 0, 0.0).evaluate().loss, rel=1e-5)
+    steps = trainer.steps(Journal(tmp_path / "journal"))
+    next(steps)  # with the self-check, which does not count
     rows = []
     trainer.model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: rows.append(len(inputs[0])))
-    counts = [trainer.passes for _ in trainer.steps(Journal(tmp_path / "journal"))]
-    assert counts == [per_step, 2 * per_step, 3 * per_step]
-    assert sum(rows) == 3 * per_step or "optimizer" in keys  # backprop packs its rows
+    assert [trainer.passes for _ in steps] == [2 * per_step, 3 * per_step]
+    assert sum(rows) == 2 * per_step or "optimizer" in keys  # backprop packs its rows
 
 
 @pytest.mark.every(2)
