@@ -32,7 +32,9 @@ import torch
 from benchmarks.support.common import sized
 from benchmarks.support.figures import Figure, current_origin, record
 from benchmarks.support.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps, unrelated_loss
+from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
+from zoray.schema.traits import Trait
 
 RUNS = Path(__file__).with_name("supervised.jsonl")
 
@@ -60,7 +62,7 @@ def start(data: Path, task: str, trainer: str, seed: int) -> tuple[LocalRun, Ite
     dtype = "float32" if task == "e2e-1.7b" else "bfloat16"
     keys = [f"seed={seed}", f"dtype={dtype}", *TRAINERS[name], f"learning_rate={rate or 'null'}"]
     if name == BASELINE:
-        run = LocalRun(configure(data, task, keys))
+        run = LocalRun(with_traits(configure(data, task, keys), Trait.SEEDED_HEAD))  # a random head, as `peft` has
         return run, lora_steps(run.config, run.model, run.task, float(rate), batch_size, packed=True)
     run = LocalRun(configure(data, task, [*keys, f"batch_size={batch_size}"]))
     return run, run.steps()
