@@ -36,13 +36,17 @@ LOSS = sized(1.0, 100.0)
 RATE_PER_DIRECTION = 3.5e-4
 DIRECTIONS_PER_EVALUATION = 64
 MOST_DIRECTIONS = 2048
+DIVERGED = 1.1
+"""Multiple of the first loss at which a run is given up. A step of 8 directions can raise the loss a little."""
 
 
 class Runs:
     """Runs that share their calibration, and their loss at step 0."""
 
     def __init__(self, configure: Callable[..., RunConfig]) -> None:
-        self._configure = partial(configure, "dtype=bfloat16", "lr_scheduler_type=constant", "max_steps=1000")
+        # The runs end long before `max_steps`, and runs of their real length have no delay.
+        keys = ["dtype=bfloat16", "lr_scheduler_type=constant", "max_steps=1000", "delay=0"]
+        self._configure = partial(configure, *keys)
         first = LocalRun(self._configure())
         self._file = first.trainable_file
         self._first_loss = first.evaluate().loss
@@ -61,7 +65,7 @@ class Runs:
             print(f"{size} directions, then {grown}, {rate}: loss {loss:.3f} after {step} steps", flush=True)
             if loss <= LOSS:
                 return step
-            if not loss < self._first_loss:
+            if not loss < DIVERGED * self._first_loss:
                 break
         return math.inf
 
