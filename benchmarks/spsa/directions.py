@@ -1,7 +1,7 @@
 """Steps to one eval loss, by the directions in a step: python -m benchmarks.spsa.directions DATA.
 
 All runs train `calibrated` on the first 480 rows of TREC in bfloat16, with one seed and one calibration. The learning
-rate is constant, and in proportion to the directions. The largest size also tries half of it, and the better counts.
+rate is constant, and in proportion to the directions. A size that never has the loss gets half of that rate.
 A run is evaluated after every 64 directions, or each step, and ends when it has the loss. A lower one would leave out
 the runs of 8 directions, whose noise keeps them near it.
 
@@ -100,8 +100,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         runs = Runs(partial(on_first_rows, parser.parse_args().data, Path(temporary), "trec", 480))
         steps = {size: runs.steps(size) for size in SIZES}
-        steps[SIZES[-1]] = min(steps[SIZES[-1]], runs.steps(SIZES[-1], rate_factor=0.5))
-        figures = [Figure("steps", steps=list(steps.values()), loss=LOSS, critical=critical_size(steps))]
+        halved = [size for size in SIZES if math.isinf(steps[size])]
+        steps |= {size: runs.steps(size, rate_factor=0.5) for size in halved}
+        figures = [Figure("steps", steps=list(steps.values()), loss=LOSS, critical=critical_size(steps), halved=halved)]
         for size in GROWN_FROM:
             figures.append(Figure(f"grown-{size}", **compared(runs.steps(size, replicas=REPLICAS), steps[size])))
     record(__file__, figures)
