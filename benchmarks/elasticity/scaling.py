@@ -1,12 +1,12 @@
 """Measure how much faster a run gets from `zoray scale RUN 16 --grow`.
 
-    python -m benchmarks.elasticity.scaling [--replicas N] [--padded]
+    python -m benchmarks.elasticity.scaling [--replicas N]
 
 Two replicas train the tiny model with AdamW. Each pass sleeps for 2 s, as if a GPU ran it, so that a few cores carry
 all replicas. The figure is wall time between commits, with everything that the coordinator does. It needs an idle
 machine, and half a gigabyte of memory for each replica.
 
-A pass also computes, and waits for a core if replicas share them. With `--padded`, it sleeps only for the rest of 2 s.
+A pass also computes, and waits for a core if replicas share them.
 """
 
 from __future__ import annotations
@@ -46,20 +46,6 @@ class Slow(Likelihood):
         return super().compute(forward, batch)
 """
 
-PADDED_LOSS = f"""
-import time
-from zoray.step.gradients.losses import Likelihood as Slow
-from zoray.step.step import Worker
-
-def padded(self, *arguments, run_pass=Worker.run_pass):
-    end = time.monotonic() + {PASS_SECONDS}
-    result = run_pass(self, *arguments)
-    time.sleep(max(0.0, end - time.monotonic()))
-    return result
-
-Worker.run_pass = padded
-"""
-
 
 def examples_per_second(job: Job, replicas: int) -> float:
     """Wait until a number of replicas work, and return the speed of the next steps."""
@@ -71,9 +57,9 @@ def examples_per_second(job: Job, replicas: int) -> float:
     return float(sum(row["batch_size"] for row in steps) / (steps[-1]["time"] - before["time"]))
 
 
-def measure(folder: Path, replicas: int, padded: bool) -> Figure:
+def measure(folder: Path, replicas: int) -> Figure:
     """Train, scale, and return the figure."""
-    (folder / "slow.py").write_text(PADDED_LOSS if padded else SLOW_LOSS)
+    (folder / "slow.py").write_text(SLOW_LOSS)
     job = Job(folder, "scaling", [*small_run(folder), *KEYS, f"task.functions_dir={folder}"])
     try:
         job.go_on(STEPS + WARM_STEPS)  # a job's first check of slopes comes early, and would slow the baseline
@@ -85,18 +71,16 @@ def measure(folder: Path, replicas: int, padded: bool) -> Figure:
     finally:
         job.process.terminate()
         job.process.wait()
-    passes = "padded" if padded else "computing"
-    return Figure(passes, **compared(after, before))
+    return Figure("computing", **compared(after, before))
 
 
 def main() -> None:
     """Measure, and record the figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--replicas", type=int, default=16)
-    parser.add_argument("--padded", action="store_true")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        figure = measure(Path(folder), args.replicas, args.padded)
+        figure = measure(Path(folder), args.replicas)
     record(__file__, [figure], is_trial=args.replicas != parser.get_default("replicas"))
 
 

@@ -1,17 +1,12 @@
 """Scale a run onto machines of unlike speeds, and compare its throughput with the sum of their speeds.
 
-    python -m benchmarks.elasticity.unlike [--cases slower-fixed slower-grow mixed] [--seconds N]
+    python -m benchmarks.elasticity.unlike [--seconds N]
 
 It needs root, and 4 GiB. Each machine is a raylet with one replica, as in benchmarks.elasticity.spot. The run has AdamW
 with the default checks. A pass runs the tiny model on one row, and sleeps for the rest of its machine's time.
 
-| case | batch | seconds of a pass on the first machines | on those that are added, in turn |
-|---|---|---|---|
-| `slower-fixed` | four passes | 3, 3, 3, 3 | 4.2 |
-| `slower-grow` | `grow: replicas` | 3, 3, 3, 3 | 6.6 |
-| `mixed` | `grow: replicas` | 2.67 | 8; then 1; then 1, 2.67 and 8 |
-
-So the machines of `mixed` have the speeds 8, 3 and 1. That case also draws docs/unlike.svg.
+The batch has `grow: replicas`. The machines have the speeds 8, 3 and 1, and come in three further groups, until there
+are two of each. The script also draws docs/unlike.svg.
 
 After each change, the run gets three steps to learn the new speeds. Throughput is then counted from commit to commit,
 over the steps of the next 90 s. The picture has all steps.
@@ -31,7 +26,7 @@ import psutil
 
 from benchmarks.support.commands import rows
 from benchmarks.support.common import ROOT, sampled_load
-from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.figures import Figure, record
 from benchmarks.support.spot_machines import SpotCluster, isolate
 from benchmarks.support.spot_trainers import Zoray
 from benchmarks.support.spot_work import write_data
@@ -41,19 +36,8 @@ from launch.control import Run
 WARM_STEPS = 3
 SECONDS = 90.0
 
-
-class Case(NamedTuple):
-    """A run's keys, and the seconds of a pass on each machine, in the groups in which the machines come."""
-
-    keys: list[str]
-    groups: list[list[float]]
-
-
-CASES = {
-    "slower-fixed": Case(["grow=null", "batch_size=4"], [[3] * 4, [4.2]]),
-    "slower-grow": Case(["batch_size=4"], [[3] * 4, [6.6]]),
-    "mixed": Case([], [[8 / 3], [8], [1], [1, 8 / 3, 8]]),
-}
+GROUPS = [[8 / 3], [8], [1], [1, 8 / 3, 8]]
+"""The seconds of a pass on each machine, in the groups in which the machines come."""
 
 
 class Phase(NamedTuple):
@@ -71,11 +55,11 @@ class Scaled:
         joins: For each replica, the time from which it was active, and its passes a second.
     """
 
-    def __init__(self, folder: Path, case: Case) -> None:
+    def __init__(self, folder: Path) -> None:
         write_data(folder)
         self.folder = folder
         self.joins: list[tuple[float, float]] = []
-        self._trainer = Zoray(folder, False, [*case.keys, f"replicas={len(case.groups[0])}"])
+        self._trainer = Zoray(folder, False, [f"replicas={len(GROUPS[0])}"])
         self._process: psutil.Popen | None = None
         self.cluster = SpotCluster(self._trainer, {})
 
@@ -116,14 +100,14 @@ class Scaled:
             time.sleep(0.5)
 
 
-def play(case: Case, seconds: float) -> tuple[Scaled, list[Phase]]:
-    """Run a case to its end."""
+def play(seconds: float) -> tuple[Scaled, list[Phase]]:
+    """Add all groups of machines, and measure after each."""
     folder = Path(tempfile.mkdtemp(prefix="unlike-"))
     print(f"The logs are in {folder}", flush=True)
-    run = Scaled(folder, case)
+    run = Scaled(folder)
     phases = []
     try:
-        for number, group in enumerate(case.groups):
+        for number, group in enumerate(GROUPS):
             (run.add if number else run.start)(group)
             phases.append(run.measure(seconds))
             print(phases[-1], flush=True)
@@ -159,25 +143,16 @@ def draw(run: Scaled, path: Path) -> None:
 
 
 def main() -> None:
-    """Measure the cases, and record each."""
+    """Measure, and record the figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--seconds", type=float, default=SECONDS, help="time that is measured after each change")
     args = parser.parse_args()
     isolate(__spec__.name)
     is_trial = args.seconds != SECONDS
-    for name in args.cases:
-        run, phases = play(CASES[name], args.seconds)
-        loads = [phase.load for phase in phases]
-        if name == "mixed":
-            shares = [phase.throughput / phase.possible for phase in phases]
-            figure = Figure("mixed", shares=shares, loads=loads)
-            draw(run, (run.folder if is_trial else ROOT / "docs") / "unlike.svg")
-        else:
-            before, after = phases
-            kind = name.removeprefix("slower-")
-            figure = Figure(f"slower-{kind}", **compared(after.throughput, before.throughput), loads=loads)
-        record(__file__, [figure], is_trial=is_trial)
+    run, phases = play(args.seconds)
+    draw(run, (run.folder if is_trial else ROOT / "docs") / "unlike.svg")
+    shares = [phase.throughput / phase.possible for phase in phases]
+    record(__file__, [Figure("mixed", shares=shares, loads=[phase.load for phase in phases])], is_trial=is_trial)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ ARGUMENTS = {
     "elasticity.guests": ["step", "delay --steps 2"],
     "elasticity.new_machine": ["shards --pairs 1"],
     "elasticity.scale_command": ["--replicas 3"],
-    "elasticity.scaling": ["--replicas 3 --padded"],
+    "elasticity.scaling": ["--replicas 3"],
     "elasticity.sick": [""],
     "elasticity.simulated_hour": ["TRACE"],
     "elasticity.simulated_trace": ["TRACE"],
