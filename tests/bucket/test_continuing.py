@@ -27,11 +27,11 @@ def test_a_copy_keeps_the_size(runs, start, tmp_path):
 
 
 @pytest.mark.release
-def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs, tmp_path):
+def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs):
     with pytest.raises(DataError):
         zoray("train", "--or-resume", run_file, "task.text_column=nosuchcolumn")
     with pytest.raises(RunError, match="nosuchcolumn"):
-        zoray("download", f"{runs}/a", "--log", "--to", tmp_path / "log")
+        zoray("logs", f"{runs}/a")
 
 
 @pytest.mark.release

@@ -220,7 +220,8 @@ def test_a_run_outlives_its_lead_and_writes_the_ledger_of_one_replica(seaweed_po
     assert desk.output.count("has loaded the model") == 1
     assert all("/guests/desk/" in line for line in desk.proxy.requests if line.startswith("PUT"))
     copy(address, str(tmp_path / "runs" / "joined"), "runs")
-    subprocess.run([*ZORAY, "train", path, f"max_steps={steps()}"], check=True)
+    # The long run has a delay by default, and so short a run would have none.
+    subprocess.run([*ZORAY, "train", path, f"max_steps={steps()}", "delay=1"], check=True)
     alone, joined = ((tmp_path / "runs" / name / "ledger" / "commits.bin").read_bytes() for name in ("tiny", "joined"))
     assert alone == joined
 

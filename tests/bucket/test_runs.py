@@ -136,7 +136,8 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced(runs, pool, tmp_path, mo
 def test_a_killed_run_goes_on_where_only_its_address_is_known(runs, pool, tmp_path, monkeypatch):
     here = tmp_path / "here"
     task = {"prompt": "{text}", "reward": "mine.rewards:length", "max_new_tokens": 2, "max_length": 32}
-    path = write_config(here, kind="reward", task=task, max_steps=100_000, replicas=1)
+    # At the tests' usual rate, the reward falls to 0, and the run ends with an error.
+    path = write_config(here, kind="reward", task=task, learning_rate=1e-6, max_steps=100_000, replicas=1)
     (here / "mine").mkdir()
     reward = "def length(completions, **columns):\n    from .count import count\n    return count(completions)\n"
     (here / "mine" / "rewards.py").write_text(reward)
