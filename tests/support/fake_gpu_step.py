@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from tests.support.fake_gpu import FakeGPU, Kernel, Synchronization
+from tests.support.large_model import LLAMA_8B
 from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
 from zoray.model.backward.runner import BackwardRunner
 from zoray.model.backward.selection import freeze_all_but_matrices
@@ -25,17 +26,7 @@ BACKWARD_PASSES = 2
 BYTES_PER_STEP = 64_000
 """With `ROWS`, the defaults of `optimizer: muon` on GPUs."""
 
-MODELS: dict[str, dict[str, Any]] = {
-    "Llama-8B": {
-        "model_type": "llama",
-        "num_hidden_layers": 32,
-        "hidden_size": 4096,
-        "intermediate_size": 14336,
-        "num_attention_heads": 32,
-        "num_key_value_heads": 8,
-        "vocab_size": 128256,
-    },
-}
+MODELS: dict[str, dict[str, Any]] = {"Llama-8B": dict(LLAMA_8B)}
 
 Work = dict[str, list[Kernel]]
 """The kernels of each piece of work."""
