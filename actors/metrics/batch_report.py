@@ -13,8 +13,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from actors.metrics.noise import NoiseWindow, describe_noise, in_examples, useful_size_after
-from actors.metrics.status import Progress, counted
+from actors.metrics.status import Progress
 from zoray.ledger.commits import Pace
+from zoray.plurals import counted
 from zoray.schema.plan import Plan
 from zoray.step.pacing.pace import Pacing, progress_at
 

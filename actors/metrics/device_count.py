@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from actors.membership.roster import Membership
-from actors.metrics.status import counted
+from zoray.plurals import counted
 from zoray.schema import RunConfig
 
 ACCELERATOR = "accelerator_type:"

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from actors.metrics.status import RECENT, Progress, counted
+from actors.metrics.status import RECENT, Progress
+from zoray.plurals import counted
 from zoray.schema.plan import Plan
 from zoray.step.pacing.pace import Pacing
 

@@ -309,17 +309,6 @@ def after_row(progress: Progress, row: Mapping[str, Any]) -> Progress:
     return replace(progress, step=step, done=None if row.get("progress", step) == step else row["progress"])
 
 
-def counted(number: int, noun: str) -> str:
-    """Return a number with its noun: "1 pass", "1,024 passes"."""
-    plural = "es" if noun.endswith("s") else "s"
-    return f"1 {noun}" if number == 1 else f"{number:,} {noun}{plural}"
-
-
-def in_steps(number: int) -> str:
-    """Return "1 step" or "1500 steps". Unlike in `counted`, the number has no comma, so `--step` accepts it."""
-    return "1 step" if number == 1 else f"{number} steps"
-
-
 def evaluation_of(row: Mapping[str, Any]) -> Evaluation:
     """Return the evaluation in a row of the table of evaluations."""
     return Evaluation.of_row(row)

@@ -15,7 +15,6 @@ import ray
 
 from actors.cluster.machines import no_room
 from actors.cluster.pool import ReplicaPool
-from actors.metrics.status import counted
 from actors.replica.actor import ReplicaActor
 from actors.transport.link import gpus_to_share
 from actors.transport.records import HandshakeReply
@@ -25,6 +24,7 @@ from launch.doctor.sample import is_sample, with_local_sample
 from launch.terminal.run_time import RunTime
 from zoray.errors import ResourceError, ZorayError
 from zoray.ledger.header import Header
+from zoray.plurals import counted
 from zoray.run.interim import interim_steps
 from zoray.schema import RunConfig
 

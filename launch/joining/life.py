@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from actors.cluster.own_ray import OwnRay
 from actors.guests.host import GuestHost
-from actors.metrics.status import Log, RunStatus, in_steps
+from actors.metrics.status import Log, RunStatus
 from actors.storage.scaling import scaled
 from actors.transport.mail import SILENCE
 from launch.joining.succession import hand_on, has_ended
@@ -22,6 +22,7 @@ from launch.joining.terms import Accepted, Offer, on_machines
 from zoray.errors import RunError, StoppedAtStart, ZorayError
 from zoray.ledger.store.base import CONFIG, StorageError
 from zoray.ledger.store.lock import Lock
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder
 from zoray.run.own_files import RUN, Listing
 from zoray.schema import RunConfig

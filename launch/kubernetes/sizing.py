@@ -6,9 +6,9 @@ import math
 import sys
 
 from actors.metrics.device_count import describe_devices
-from actors.metrics.status import counted
 from launch.kubernetes.templates import Object, container
 from launch.runtime.traffic import LEAST_STORE, Traffic
+from zoray.plurals import counted
 from zoray.schema import RunConfig
 from zoray.step.loading.dry_run import dry_run, why_no_dry_run
 from zoray.step.loading.memory_plan import needs

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
-from actors.metrics.status import counted
 from launch.results.parent import take_parent
 from launch.runtime.preflight import check_prompt
 from launch.terminal.console import plain_console
@@ -39,6 +38,7 @@ from zoray.data.unused import cut_sentence, sample_sentence
 from zoray.errors import ConfigError
 from zoray.model.forward.shared_prefixes import passes_share_prefixes, saved_tokens
 from zoray.model.weights.source import load_tokenizer
+from zoray.plurals import counted
 from zoray.run_file.differences import differences_of, differences_to_show
 from zoray.run_file.load import RunFile
 from zoray.run_file.recipe_choice import describe_training

@@ -6,13 +6,13 @@ import shlex
 import sys
 from typing import Any
 
-from actors.metrics.status import counted
 from launch.jobs import environment
 from launch.jobs.advice import for_remote_user
 from launch.jobs.job_client import ENDED, WRONG_USAGE, JobServer
 from launch.results.delete import Deletion, confirm, left_probes
 from zoray.errors import RunError
 from zoray.ledger.store.base import CONFIG
+from zoray.plurals import counted
 from zoray.run.folder import RunFolder
 
 

@@ -12,10 +12,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from actors.metrics.batch_report import Stretch, batch_unit, describe_limit, steps_ahead
-from actors.metrics.status import Progress, counted
+from actors.metrics.status import Progress
 from actors.protocol.member import Member
 from actors.protocol.throughput import Timed, best_passes, step_seconds
 from actors.storage.scaling import busy_replicas
+from zoray.plurals import counted
 from zoray.schema import RunConfig
 from zoray.step.loading.kinds import memory_kind
 from zoray.step.pacing.pace import Limit, Pacing

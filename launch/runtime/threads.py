@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from actors.metrics.status import counted
 from launch.policy import policy_of
 from launch.runtime.traffic import most_passes
+from zoray.plurals import counted
 from zoray.schema import RunConfig
 from zoray.system.cpus import physical_cores
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.cells import cell_len
 
 from actors.metrics.class_tables import ClassTable, Report, class_tables, class_warnings, shown_name
-from actors.metrics.status import in_steps
+from zoray.plurals import in_steps
 
 
 def class_summary(last: Report, first: Report | None = None) -> list[str]:

@@ -10,10 +10,11 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from actors.metrics.status import Progress, RunStatus, in_steps
+from actors.metrics.status import Progress, RunStatus
 from actors.storage.run_log import LogLine, LogReader
 from launch.terminal.console import clock, plain_console
 from launch.terminal.view import line, view
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder
 from zoray.system.progress import LINE_SECONDS, phase_of
 

@@ -12,7 +12,7 @@ from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
 from actors.metrics.class_tables import class_warnings
-from actors.metrics.status import evaluation_of, in_steps
+from actors.metrics.status import evaluation_of
 from launch.stored.code import stored_keys
 from launch.terminal.class_lines import class_summary
 from launch.terminal.console import plain_console
@@ -21,6 +21,7 @@ from zoray.errors import NumericsError, shorten
 from zoray.ledger.evaluation import LOSS, Evaluation, Metric, MetricSums, comparable_rows
 from zoray.ledger.floor import Floor
 from zoray.ledger.store.base import CONFIG
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder, table_name
 from zoray.run.retention import best_of, best_step, eval_losses, left_out_steps
 from zoray.run.verdict import fault_of, start_is_best

@@ -10,9 +10,9 @@ from itertools import islice
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from actors.metrics.status import counted
 from launch.terminal.console import clock
 from zoray.errors import ZorayError
+from zoray.plurals import counted
 from zoray.run.interim import interim_steps
 from zoray.schema import RunConfig
 from zoray.schema.head_start import PROBE_ROWS, head_start

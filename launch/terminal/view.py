@@ -11,12 +11,13 @@ from rich.text import Text
 
 from actors.metrics.batch_report import batch_facts, describe_growth, describe_speed
 from actors.metrics.machine_time import time_facts
-from actors.metrics.status import Progress, RunStatus, counted, describe_replicas, position
+from actors.metrics.status import Progress, RunStatus, describe_replicas, position
 from actors.metrics.transfers import transfer_facts
 from actors.metrics.waiting import waiting_facts
 from launch.stored.summary import to_json
 from launch.terminal.console import clock, plain_console, size
 from zoray.errors import shorten
+from zoray.plurals import counted
 from zoray.step.rollouts.statistics import by_function
 from zoray.system.progress import phase_of, share_in
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from actors.coordinator.supervision.kubernetes_job import how_it_goes_on, job_of
 from actors.metrics.device_count import gpu_types
-from actors.metrics.status import Progress, counted, in_steps
+from actors.metrics.status import Progress
 from actors.protocol.messages import Finish
 from actors.storage.scaling import forget_replaced, scaled
 from launch.inputs import with_inputs_in_bucket
@@ -49,6 +49,7 @@ from zoray.ledger.store import open_store
 from zoray.ledger.store.lock import Lock
 from zoray.model.weights.download import downloading
 from zoray.model.weights.source import needs_download, pin_revision
+from zoray.plurals import counted, in_steps
 from zoray.run.folder import RunFolder
 from zoray.run.kept_inputs import keep_inputs, warn_of_other_tokenizer, with_kept_adapter
 from zoray.run.only_copy import restore_floor

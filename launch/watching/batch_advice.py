@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterator
 
 from actors.metrics.batch_report import batch_unit
-from actors.metrics.status import RunStatus, counted
+from actors.metrics.status import RunStatus
 from actors.protocol.attendance import site_columns
 from actors.storage.scaling import scaled, with_growth
 from launch.runtime.speedup import Fleet, Outlook, gain_lines
@@ -17,6 +17,7 @@ from launch.terminal.console import plain_console
 from zoray.ledger.commits import Commit
 from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import CONFIG
+from zoray.plurals import counted
 from zoray.run.folder import RunFolder
 from zoray.run_file.default_delay import ties_with_delay
 from zoray.run_file.load import with_memory

@@ -13,7 +13,7 @@ from rich.text import Text
 from actors.coordinator.supervision.kubernetes_job import how_to_continue, job_of
 from actors.metrics.batch_report import batch_facts
 from actors.metrics.machine_time import time_facts
-from actors.metrics.status import Progress, RunStatus, counted, position
+from actors.metrics.status import Progress, RunStatus, position
 from actors.metrics.waiting import waiting_advice
 from launch.stored.code import Outline, outline, stored_keys
 from launch.stored.summary import (
@@ -35,6 +35,7 @@ from zoray.errors import RunError
 from zoray.ledger.evaluation import metrics_in
 from zoray.ledger.floor import FOLDER
 from zoray.ledger.store.salvage import open_salvaged
+from zoray.plurals import counted
 from zoray.run.folder import RunFolder
 from zoray.run.retention import is_complete, snapshot_steps
 from zoray.schema.sites import guest_sites

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from zoray.errors import ConfigError, DataError, ModelError, shorten
+from zoray.plurals import counted
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
 from zoray.run_file.row_length import fill_in_length
 from zoray.run_file.small_data import batch_for_few_examples
@@ -311,14 +312,14 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     if batch := batch_for_few_examples(config, data, data["expected_examples"]):
         data |= batch
         config = config.model_copy(update=batch)
-    per_step = config.plan.distinct_examples
+    per_step = counted(config.plan.distinct_examples, "example")
     data["max_steps"] = config.steps_for(data["expected_examples"])
     if epochs is not None:
         about = "about " if is_estimate else ""
-        _log.warning("%d steps are %s%g epochs, at %d examples per step", data["max_steps"], about, epochs, per_step)
+        _log.warning("%d steps are %s%g epochs, at %s per step", data["max_steps"], about, epochs, per_step)
         return
     epoch = "about one epoch" if is_estimate else "one epoch"
-    _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
+    _log.warning("max_steps is not given: %d is %s, at %s per step", data["max_steps"], epoch, per_step)
 
 
 def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> None:

@@ -19,6 +19,7 @@ from typing_extensions import TypeVar
 from zoray.errors import ConfigError
 from zoray.ledger.header import Prepared
 from zoray.model.forward.shared_prefixes import passes_share_prefixes
+from zoray.plurals import counted
 from zoray.schema import RunConfig
 from zoray.schema.names import find_part
 from zoray.schema.plan import DirectionPlan, ExamplePlan, GroupPlan, Plan
@@ -114,14 +115,14 @@ def _backprop_recipe(config: RunConfig) -> Recipe:
         may_overlap=config.loss in ("likelihood", "dpo") and not config.memory.max_tokens,
     )
     codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
-    text = f"backprop on {config.batch_size} examples {_per_step(config)}, {optimizer.describe(config.bytes_per_step)}"
+    text = f"backprop on {_per_step(config, config.batch_size)}, {optimizer.describe(config.bytes_per_step)}"
     if config.privacy:
         noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
         in_parts = private.PrivateCodec(codec, config.privacy.parts)
         return Recipe(plan, source, noised(estimator, config), in_parts, optimizer, text)
     if config.lower_blocks == "spsa":
         hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
-        text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
+        text += f", {counted(len(plan.passes), 'direction')} below the top {config.backprop_blocks} blocks"
         return Recipe(plan, source, hybrid, HybridCodec(codec), HybridOptimizer(optimizer, config.peak_rate), text)
     return Recipe(plan, source, estimator, codec, optimizer, text)
 
@@ -136,7 +137,7 @@ def _spsa_recipe(config: RunConfig) -> Recipe:
     estimator = replace(estimator, epsilon=config.epsilon, compiled=config.compiled)
     codec = ScalarCodec(config.directions, config.assumed_noise_scale / plan.pass_width)
     optimizer = MethodOptimizer(config.method_rule)
-    text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"
+    text = f"{counted(config.directions, 'direction')} × {_per_step(config, config.per_direction_batch_size)}"
     if config.privacy:
         in_parts = private.PrivateCodec(codec, config.privacy.parts)
         return Recipe(plan, Examples(), private.PrivateSpsa(estimator, config), in_parts, optimizer, text)
@@ -147,8 +148,8 @@ def _spsa_recipe(config: RunConfig) -> Recipe:
     return Recipe(plan, Examples(), estimator, codec, optimizer, text)
 
 
-def _per_step(config: RunConfig) -> str:
-    return "per step" if config.has_one_size else "per step at first"
+def _per_step(config: RunConfig, examples: int) -> str:
+    return f"{counted(examples, 'example')} per step{'' if config.has_one_size else ' at first'}"
 
 
 def memory_share(config: RunConfig) -> float:
