@@ -62,11 +62,14 @@ def logs(
 
 
 def _print_log(run: str, output_dir: str, follow: bool) -> None:
-    """Print a run's log, and with `follow` its further lines until the run ends."""
+    """Print a run's log, with `follow` its further lines until the run ends, and why its last start has failed."""
+    from launch.stored.summary import explaining_absence, read_start_error
     from zoray.ledger.store.base import LOG
     from zoray.run.folder import RunFolder
 
-    store = RunFolder.find(run, output_dir).store
+    with explaining_absence(run, output_dir):
+        folder = RunFolder.find(run, output_dir)
+    store = folder.store
     position = 0
     while True:
         goes_on = follow and store.owner() is not None  # asked first, so that the last lines are not missed
@@ -74,8 +77,10 @@ def _print_log(run: str, output_dir: str, follow: bool) -> None:
             print(line.decode(), end="", flush=True)
             position += len(line)
         if not goes_on:
-            return
+            break
         time.sleep(1.0)
+    if error := read_start_error(folder):
+        print(error)
 
 
 def render(

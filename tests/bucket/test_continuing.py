@@ -26,12 +26,17 @@ def test_a_copy_keeps_the_size(runs, start, tmp_path):
     assert start("resume", f"{runs}/copy", "max_steps=2").replicas == 3
 
 
-@pytest.mark.release
 def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs):
     with pytest.raises(DataError):
         zoray("train", "--or-resume", run_file, "task.text_column=nosuchcolumn")
     with pytest.raises(RunError, match="nosuchcolumn"):
         zoray("logs", f"{runs}/a")
+
+
+def test_the_log_of_a_run_ends_with_why_it_did_not_continue(stopped, run_file):
+    with pytest.raises(RunError, match="epsilon"):
+        zoray("train", "--or-resume", run_file, "epsilon=0.5")
+    assert "would become 0.5" in zoray("logs", stopped.address).stdout
 
 
 @pytest.mark.release
