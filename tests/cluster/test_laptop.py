@@ -101,8 +101,9 @@ def test_the_readmes_five_commands_bring_an_adapter_home(apart: Apart, monkeypat
 
 
 def test_that_adapter_goes_up_again_and_is_continued(apart: Apart) -> None:
-    keys = "model=adapter trainable=lora task.train=moved.jsonl max_eval_samples=4 max_steps=1 grow=null directions=2"
-    apart.shell(f"zoray submit run.yaml run_name=second {keys} --follow")
+    recipe = "trainable=lora method=curvature directions=2"
+    keys = "model=adapter task.train=moved.jsonl max_eval_samples=4 max_steps=1 grow=null"
+    apart.shell(f"zoray submit run.yaml run_name=second {recipe} {keys} --follow")
     first, second = (list(RunFolder(apart.runs / run).rows("evaluations")) for run in ("first", "second"))
     assert second[0]["loss"] == pytest.approx(first[-1]["loss"], abs=1e-4) != first[0]["loss"]
     apart.shell("zoray export second --adapter --to continued")

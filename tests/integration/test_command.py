@@ -109,7 +109,7 @@ def test_tune_ends_with_the_command_that_trains_with_the_best_learning_rate(work
     words = ("tune", "run.yaml", "--learning-rates", "0.03,0.1,1000", "--steps", "12")
     done = zoray(workplace, *words)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"^  zoray train run.yaml method=curvature learning_rate=0\.(03|1)$", done.stdout, re.MULTILINE)
+    assert re.search(r"^  zoray train run.yaml learning_rate=0\.(03|1)$", done.stdout, re.MULTILINE)
     # The same search again finds its trials done.
     best = json.loads(zoray(workplace, *words, "--json").stdout)["best"]
     assert best.keys() == {"learning_rate", "method"} and f"method {best['method']}" in done.stdout

@@ -97,7 +97,7 @@ def _save_model(family: str, folder: Path) -> None:
     elif family == "gpt2":
         model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**keys))
     else:
-        keys |= {"intermediate_size": 128, "max_position_embeddings": 514 + tokenizer.pad_token_id}
+        keys |= {"intermediate_size": 128, "max_position_embeddings": 513 + tokenizer.pad_token_id}  # 512 tokens
         model = transformers.RobertaForMaskedLM(transformers.RobertaConfig(**keys))
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
@@ -151,7 +151,8 @@ def _write_data(data: Path) -> None:
     for split, table in (("train", "train.csv"), ("validation", "test.csv")):
         for name, make in makers.items():
             write_rows(data / name / f"{split}.jsonl", map(make, _numbers(split)))
-        intents = [(f"Where is my {_TOPICS[n % 6]} {n}?", _TOPICS[n % 6]) for n in _numbers(split)]
+        # Five intents, so that a script which takes every fourth row has them all.
+        intents = [(f"Where is my {_TOPICS[n % 5]} {n}?", _TOPICS[n % 5]) for n in _numbers(split)]
         _write_csv(data / "banking8" / table, [("text", "category"), *intents])
 
 
