@@ -55,9 +55,11 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
         (replica,) = coordinator.fleet.links.values()
         paused.append(await replica.actors[0].__ray_call__.remote(lambda actor: actor.joined._yielding._paused))
 
+    def request(coordinator: Any) -> None:
+        requests.enter_context(serving_request(coordinator.training.ledger.genesis))
+
     with ExitStack() as requests:
-        actions = {1: note, 2: lambda run: requests.enter_context(serving_request(run.ledger.genesis)), 4: note}
-        assert_same_result(launch(config, at=after(actions)), alone)
+        assert_same_result(launch(config, at=after({1: note, 2: request, 4: note})), alone)
     assert paused[0] == 0 < paused[1]
 
 
