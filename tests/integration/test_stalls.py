@@ -9,6 +9,7 @@ from tests.support.guests import guest, without_own_replica
 from tests.support.ray_recipes import LONG, task
 from tests.support.ray_runs import after, assert_same_result
 
+EVOLUTION = {"method": "evolution", "epsilon": 0.1}  # so far that the answers differ, or the run has no signal
 LIMIT = 10
 
 
@@ -36,7 +37,7 @@ def test_generation_may_take_longer_than_the_limit_while_it_advances(inputs, lau
         await actor.__ray_call__.remote(sleeping_in_blocks(*[1] * 13))
 
     prompts = {**task(inputs, "variety"), "max_new_tokens": 16}
-    config = inputs.config(replicas=1, task=prompts, method="mezo", max_steps=4, stall_timeout=LIMIT)
+    config = inputs.config(replicas=1, task=prompts, **EVOLUTION, max_steps=4, stall_timeout=LIMIT)
     ran = launch(config, at=after({1: slow_down}))
     assert max(max(times) for times in ran.coordinator.state.durations.values()) > LIMIT
     assert ran.finish.reason == "done" and not ran.coordinator.state.counters.lost
@@ -45,7 +46,7 @@ def test_generation_may_take_longer_than_the_limit_while_it_advances(inputs, lau
 @pytest.mark.release
 def test_a_reward_has_its_own_timeout(inputs, launch):
     prompts = task(inputs, "slow_at_first")
-    ran = launch(inputs.config(replicas=1, task=prompts, method="mezo", max_steps=1, stall_timeout=LIMIT))
+    ran = launch(inputs.config(replicas=1, task=prompts, **EVOLUTION, max_steps=1, stall_timeout=LIMIT))
     assert ran.finish.reason == "done" and not ran.logged("stuck")
 
 

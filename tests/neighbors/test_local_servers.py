@@ -82,7 +82,7 @@ def test_both_servers_answer_as_transformers_does(servers, downloaded, tmp_path)
 
 
 @apart
-def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(servers, tmp_path, monkeypatch):
+def test_a_cut_question_gets_no_verdict_and_llama_server_judges_a_run(servers, tmp_path, monkeypatch):
     serve("ollama serve", OLLAMA, tmp_path)
     save_random_llama(tmp_path / "base")
     (tmp_path / "Modelfile").write_text("FROM ./base\nPARAMETER num_thread 1\n")
@@ -107,5 +107,7 @@ def test_a_cut_question_gets_no_verdict_and_a_run_trains_with_llama_server(serve
         "replicas": 1,
     }
     (tmp_path / "run.yaml").write_text(json.dumps(keys | {"per_pass_batch_size": 4}))
-    printed = shell("zoray train run.yaml run_name=a max_steps=3", tmp_path)
-    assert RunFolder(tmp_path / "runs" / "a").read_state()["state"] == "done" and "the server replies" not in printed
+    # The random judge always prefers one position. So each comparison ties, and the run ends without a signal.
+    printed = shell("! zoray train run.yaml run_name=a max_steps=3 2>&1", tmp_path)
+    assert "all got the same reward" in printed and "the server replies" not in printed
+    assert len(list(RunFolder(tmp_path / "runs" / "a").rows("steps"))) == 3
