@@ -47,7 +47,7 @@ ARGUMENTS = {
     "learning.first_results": ["DATA --cases decoder/banking8-32 encoder/trec-32"],
     "learning.judges": [""],
     "learning.preferences": ["DATA"],
-    "learning.privacy": ["DATA max_steps=2"],
+    "learning.privacy": ["DATA max_steps=2 task.max_length=64"],
     "learning.reward": [""],
     "learning.scales": ["DATA FOLDER --adamw-steps 2 --spsa-steps 2"],
     "learning.sites": ["DATA/trec"],

@@ -97,7 +97,7 @@ def _save_model(family: str, folder: Path) -> None:
     elif family == "gpt2":
         model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**keys))
     else:
-        keys |= {"intermediate_size": 128, "max_position_embeddings": 513 + tokenizer.pad_token_id}  # 512 tokens
+        keys |= {"intermediate_size": 128, "max_position_embeddings": 514 + tokenizer.pad_token_id}
         model = transformers.RobertaForMaskedLM(transformers.RobertaConfig(**keys))
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
