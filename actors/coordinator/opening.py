@@ -174,6 +174,7 @@ def _first_state(parts: Parts, ledger: Ledger, first: HandshakeReply, handover: 
     )
     state.floor = ledger.floor_step
     doubts = parts.doubts.read()
+    state.earlier_work = doubts.of_guests
     if handover is None or not handover.step:  # otherwise the last coordinator knew them, and more
         state = doubts.continued(state)
     return state if handover is None else handover.continued(state)

@@ -11,6 +11,7 @@ a silent or a stuck one it is not alone: its digest is not recorded then, so nob
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 
 from actors.membership.names import replica_guest
@@ -97,11 +98,18 @@ def missed_digests(state: State) -> set[str]:
 
 
 def inherit_unproven(state: State, name: str) -> None:
-    """Let a guest's replica that joins soon after a takeover answer for what it may have done under its former name."""
-    guest = replica_guest(name)
-    if guest and state.counters.takeovers and state.step - state.started < _KEPT_STEPS:
-        earlier = (since for other, since in state.unproven.items() if replica_guest(other) == guest)
-        state.unproven[name] = min(state.step, max(0, state.started - 1), *earlier)
+    """Let a guest's replica that joins soon after a change of coordinator answer for that guest's earlier steps.
+
+    It keeps its weights when the coordinator or the whole lead is lost, but may get another name.
+    """
+    since = work_to_inherit(state).get(replica_guest(name))
+    if since is not None:
+        state.unproven[name] = min(state.step, since)
+
+
+def work_to_inherit(state: State) -> Mapping[str, int]:
+    """Return `State.earlier_work` for as long as the replicas of earlier coordinators may still come back."""
+    return state.earlier_work if state.step - state.started < _KEPT_STEPS else {}
 
 
 def keep_digests(state: State) -> None:

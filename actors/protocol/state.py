@@ -117,6 +117,7 @@ class State:
         agreed: This step's digest, once two replicas agree on it or the only replica has sent it.
         unproven: For each replica, the first step that it contributed to since its digest last agreed with another's.
             If its weights turn out to be wrong, the run rewinds to that step.
+        earlier_work: For each guest, the first unproven step that it contributed to under an earlier coordinator.
         compared: Time when the digests of all replicas were last compared.
         replay_seconds: Time that a new replica would need to apply the commits since the last snapshot.
         disagreements: Number of digest mismatches since two replicas last agreed.
@@ -200,6 +201,7 @@ class State:
     digests: dict[str, int] = field(default_factory=dict)
     late_digests: dict[int, dict[str, int]] = field(default_factory=dict)
     unproven: dict[str, int] = field(default_factory=dict)
+    earlier_work: Mapping[str, int] = field(default_factory=dict)
     expected: frozenset[str] = frozenset()
     secret: str = field(default="", repr=False)
     machines: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

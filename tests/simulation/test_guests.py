@@ -41,6 +41,13 @@ def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_t
         simulation.run()
 
 
+@pytest.mark.parametrize("grow", [None, "noise"])
+def test_a_guest_with_wrong_weights_answers_for_its_steps_under_a_lead_that_was_lost(grow):
+    simulation = with_any_faults(9, grow)
+    simulation.faults = replace(simulation.faults, guests=("desk", "cloud", "spot"), replicas=0)
+    assert {"flipped weights", "power cuts", "rewinds"} <= set(+simulation.run().happened)
+
+
 @pytest.mark.slow
 def test_the_batch_follows_guests_and_their_crashes():
     faults = Faults(replicas=1, guests=("desk", "cloud", "cloud"), crash_every=30.0, longest_start=20.0)
