@@ -43,6 +43,7 @@ def test_the_first_draw_of_a_kind(kind, models, tmp_path, s3):
 def test_muon_measures_quantized_layers_in_any_store(memory, models, tmp_path, s3):
     task = {"kind": "causal_lm", "max_length": 16, "train": "train.jsonl", "eval": "eval.jsonl"}
     keys = {"optimizer": "muon", "trainable": "lora", "batch_size": 2, "max_steps": 5, "replicas": 1}
+    keys["per_pass_batch_size"] = 1  # the default depends on the shards, and the result on the passes
     run = Draw("Llama 3", "gptq", from_adapter=False, in_bucket=False, keys=keys | {"task": task, "memory": memory})
     check(run, models, tmp_path, s3)
 
