@@ -49,19 +49,17 @@ def export(
     overrides: Sequence[str] = (),
     trust: bool = False,
     check_base: bool = False,
-    reads_base: bool = True,
 ) -> None:
     """Write the model, its configuration and its tokenizer to a new folder, config.json last.
 
-    `zoray export --help` describes the arguments. `reads_base` is whether to compare base weights that are here with
-    the run's, if the export does not need them.
+    `zoray export --help` describes the arguments.
 
     Raises:
         NumericsError: The export, loaded again, is not the trained model. Nothing of it is left.
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     with replaying(run, output_dir, trust, salvages=True):
-        _export(run, to, step, adapter, output_dir, overrides, check_base, trust, reads_base)
+        _export(run, to, step, adapter, output_dir, overrides, check_base, trust)
 
 
 def _export(
@@ -73,7 +71,6 @@ def _export(
     overrides: Sequence[str],
     check_base: bool,
     trust: bool,
-    reads_base: bool,
 ) -> None:
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -91,7 +88,7 @@ def _export(
         usage = card.usage_of(folder, config, header, tokenizer, goal)
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
-        is_base_checked = has_base or (reads_base and check_base_weights(folder, config, ledger, overrides))
+        is_base_checked = has_base or check_base_weights(folder, config, ledger, overrides)
         with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
             scratch = scratch_folder(config, staging.parent)
             with weights_in_files(scratch) if has_base else nullcontext():

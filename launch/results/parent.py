@@ -110,10 +110,10 @@ def _export(folder: RunFolder, place: Path, keys: dict[str, Any]) -> dict[str, A
         what = f"{folder.name} has trained its model's own weights, and vLLM needs those beside the new adapter."
         raise ConfigError(what, where="from_run", advice=_export_it(folder))
     to = place / f"{folder.name}-step-{step}"
-    is_on_head = bool(os.environ.get("RAY_ADDRESS"))
     with redirect_stdout(io.StringIO()):  # that is about a folder which the user never sees
-        export(folder.address, str(to), step, is_adapter, "runs", overrides, reads_base=bool(moved) or not is_on_head)
+        export(folder.address, str(to), step, is_adapter, "runs", overrides)
     total = sum(file.stat().st_size for file in to.iterdir())
+    is_on_head = bool(os.environ.get("RAY_ADDRESS"))
     if is_on_head and total > LARGEST_PACKAGE and not is_uri(str(keys.get("output_dir"))):
         what = f"The model of {folder.name} has {size(total)}, and Ray sends workers at most {size(LARGEST_PACKAGE)}."
         advice = f"Add output_dir=s3://BUCKET/runs from_run={folder.address}. Or, with a disk that all machines share:"

@@ -116,6 +116,15 @@ def test_a_private_runs_budget_stays_on_the_cards_after_it(base, start, tmp_path
 
 
 @pytest.mark.slow
+def test_a_head_refuses_a_base_model_that_has_changed_since_the_parent(base, tmp_path, monkeypatch):
+    build_run(tmp_path, base=base, run_name="sft", **ADAMW)
+    shutil.copytree(make_model("llama", tmp_path / "other", initializer_range=0.3), base, dirs_exist_ok=True)
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    with pytest.raises(ConfigError, match="another base model"):
+        RunFile(run_file(tmp_path, "next", from_run="sft", **ADAMW), take_parent=take_parent).complete()
+
+
+@pytest.mark.slow
 def test_what_cannot_work_is_refused_by_its_key_before_a_run_is_made(base, start, tmp_path):
     old = build_run(tmp_path, base=base, run_name="sft", **ADAMW)
     other = make_model("llama", tmp_path / "other", initializer_range=0.3)
