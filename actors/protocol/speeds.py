@@ -11,6 +11,7 @@ from collections import defaultdict
 from statistics import median_low
 
 from actors.protocol.member import FIRST_DEADLINE, Member
+from actors.protocol.messages import Item
 from actors.protocol.state import State
 from zoray.step.records import Kind
 
@@ -47,6 +48,24 @@ def with_time(state: State, member: Member, kind: Kind, seconds: float) -> dict[
     if min(latest) > usual * factor or max(latest) < usual / factor:
         times = latest
     return {**member.times, kind: times}
+
+
+def as_whole_pass(state: State, member: Member, item: Item, seconds: float) -> float:
+    """Return the seconds that a round counts for. A step's last pass may be short, and makes no replica fast.
+
+    A whole pass would have taken at least as long, and at most in proportion. Within these bounds, the replica counts
+    as being like the others.
+    """
+    if item.kind is not Kind.PASS:
+        return seconds
+    passes = state.settings_of(item).committer.passes
+    share = len(passes[item.part]) / len(passes[0]) if item.part < len(passes) else 1.0  # its step may be over
+    if not 0 < share < 1:
+        return seconds
+    longest = seconds * member.rounds / (member.rounds - 1 + share)
+    others = (other for other in state.members.values() if other is not member and other.owner == member.owner)
+    times = [time for other in others if (time := other.round_time(Kind.PASS)) is not None]
+    return min(longest, max(seconds, median_low(times))) if times else longest
 
 
 def noise(state: State) -> float:

@@ -215,7 +215,8 @@ def _note_work(state: State, reply: messages.Reply, now: float) -> None:
         assign.note_duration(state, item.kind, seconds, member.owner)
         if item.kind is Kind.PASS:
             pass_seconds = seconds
-        times = speeds.with_time(state, member, item.kind, seconds - _catching_up(state, member, reply, seconds))
+        seconds -= _catching_up(state, member, reply, seconds)
+        times = speeds.with_time(state, member, item.kind, speeds.as_whole_pass(state, member, item, seconds))
     if item.kind is Kind.SNAPSHOT:
         state.cannot_save -= {reply.replica}
     worked = max(member.worked, item.step) if item.kind is Kind.PASS else member.worked

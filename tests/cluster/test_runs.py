@@ -246,8 +246,7 @@ def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbe
     assert cluster.ledger("a") == undisturbed
 
     cluster.hold(ENDLESS)
-    # Two equal passes: the replica with a shorter last pass would seem faster, and get a second one.
-    run = cluster.start("train", "run.yaml", "run_name=b", "replicas=2", "directions=4", "max_steps=100000")
+    run = cluster.start("train", "run.yaml", "run_name=b", "replicas=2", "max_steps=100000")
     cluster.reach("b", 1, run)
     assert cluster.passes("b") == 2
     cluster.run("scale", "b", "3", "--grow")

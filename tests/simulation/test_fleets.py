@@ -13,6 +13,7 @@ from tests.support.simulation.fleets import GROW, FleetSimulation
 from tests.support.simulation.growth import GrowingSimulation, growing
 from tests.support.simulation.requirements import InvariantError
 from tests.support.simulation.scenarios import long_run, schedules
+from zoray.step.records import Kind
 
 pytestmark = pytest.mark.slow
 release = pytest.mark.release
@@ -70,6 +71,16 @@ def test_a_fixed_batch_with_a_delay_uses_the_spot_hour():
 def test_uneven_passes_make_no_replica_seem_slow(passes):
     ratio, world = fleets.uneven_passes(passes)
     assert ratio <= 1.1 and set(world.sizes[1:]) == {8} and not world.warnings
+
+
+def test_a_short_last_pass_makes_no_replica_seem_fast():
+    world = FleetSimulation([1.0, 1.0])
+    first = growing(5, width=4, max_steps=10**9, grow="replicas").settings
+    settings = replace(world.problem.settings, committer=first.committer, pacing=first.pacing)
+    world.problem = replace(world.problem, settings=settings)
+    world.item_seconds = lambda item: 0.02 if item.kind is Kind.DIGEST else 2.5 if item.part == 1 else 10.0
+    world.run(until=400)
+    assert len(world.sizes) > 20 and set(world.sizes) == {5}
 
 
 @release

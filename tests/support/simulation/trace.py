@@ -110,7 +110,8 @@ class TraceSimulation(Simulation):
         settings = self.problem.paced(grow=None, later_sizes=((step, size),)).settings
         stride, fitted = settings.sized(step, last.pace if last else None, workers=1)
         weight = self.expected.weights[max(0, step - settings.delay)]
-        results = [self.problem.run(weight, Item(Kind.PASS, step, part), stride.extent) for part in range(size)]
+        parts = range(len(settings.pacing.first.resized(size).passes))
+        results = [self.problem.run(weight, Item(Kind.PASS, step, part), stride.extent) for part in parts]
         previous = last.hash if last else self.expected.ledger[-HASH_SIZE:]
         rate = settings.learning_rate(stride.start)
         known = Step(step, rate, settings.weight_decay, previous, last.method_state if last else (), stride)
