@@ -129,6 +129,8 @@ def _suits_its_model(run: Draw, config: RunConfig) -> bool:
         return False
     if run.family in ("LFM2", "Command A") and config.task.architecture == "classifier":  # transformers has none
         return False
+    if run.family == "Command A" and config.trainable_name == "head":  # it scales its logits
+        return False
     if config.layers and (run.family == "LFM2" or run.from_adapter or config.backprop_blocks):
         return False
     if config.trainable_name == "scales":

@@ -81,8 +81,9 @@ def check(run, models, folder, s3):
         assert result_of(drawn) == result_of(RunFolder.find("undisturbed", str(folder)))
 
     config = drawn.config()
-    # Step 0 is a candidate only if it is a fitted probe.
-    losses = [row["loss"] for row in drawn.rows("evaluations") if row["step"] or row.get("probe_rows")]
+    # Step 0 is a candidate only if it is a continued adapter or a fitted probe.
+    rows = drawn.rows("evaluations")
+    losses = [row["loss"] for row in rows if row["step"] or run.from_adapter or row.get("probe_rows")]
     reported = min(losses) if config.load_best_model_at_end else losses[-1]
     is_rounded = config.dtype != "float32" or config.quantization or run.stored in BITSANDBYTES
     expected = pytest.approx(reported, abs=0.03 if is_rounded else 1e-4)
