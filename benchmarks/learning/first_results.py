@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support.common import ALL_HELD_OUT, MODEL
+from benchmarks.support.common import ALL_HELD_OUT
 from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
 from zoray.model.weights.source import load_tokenizer
@@ -29,12 +29,12 @@ from zoray.run_file.load import load
 from zoray.step.loading.load import load_model, make_trainable_file
 from zoray.step.loading.task import load_task
 
-MODELS = {"decoder": "distilbert/distilgpt2", "encoder": "sentence-transformers/all-MiniLM-L6-v2", "smollm2": MODEL}
+MODELS = {"decoder": "distilbert/distilgpt2", "encoder": "sentence-transformers/all-MiniLM-L6-v2"}
 
 CHOOSING = ("banking8-320", "trec-320", "sst2-320")
 """The tables on which the defaults were chosen."""
 
-REPORTED = ("banking-640", "banking-2000", "trec-2000", "sst2-2000")
+REPORTED = ("banking-640",)
 
 RECIPES = {"head": "trainable: head", "adamw": "optimizer: adamw", "calibrated": "trainable: calibrated"}
 

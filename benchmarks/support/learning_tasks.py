@@ -26,7 +26,6 @@ TASKS = {
     "trec-roberta": ["task.kind=classification", "max_steps=60", "model=FacebookAI/roberta-base", ALL_HELD_OUT],
     "e2e": [*_E2E, "max_steps=30"],
     "e2e-300": [*_E2E, "max_steps=300", "delay=0"],
-    "e2e-1000": [*_E2E, "max_steps=1000", "delay=0"],
     "e2e-1.7b": [*_E2E, "max_steps=100", f"model={LARGER_MODEL}", "max_eval_samples=64"],
 }
 """Keys of each task's run. Its data are in the folder of its name, without a suffix such as `-300`."""
