@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zoray.errors import ConfigError, DataError, ModelError
+from zoray.plurals import counted
 from zoray.run_file.row_length import leaves_data
 from zoray.schema import RunConfig
 from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
@@ -94,7 +95,7 @@ class DefaultPass:
         self.waits_for_gpus = bool(config.gpus_per_replica) and not names
         devices = " and ".join(names or ["GPUs"]) if config.gpus_per_replica else "CPUs"
         text = f"{self.key} is not given: {size} is the default for examples of about {self.tokens[1]:.0f} tokens"
-        passes = f"so a step has {len(sized.passes)} passes"
+        passes = f"so a step has {counted(len(sized.passes), 'pass')}"
         if self.waits_for_gpus and (on_slow_gpu := self.size_on(config, ["L4"])) < size:
             remedy = "The cluster's GPUs decide when the run starts" if gpus is None else "Name it in accelerator_type"
             _log.warning("%s on a GPU of unknown kind, and %d on an L4. %s", text, on_slow_gpu, remedy)
