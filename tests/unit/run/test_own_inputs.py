@@ -229,11 +229,15 @@ def test_the_same_step_exports_without_any_one_file(harm, takes_best, in_bucket,
         try:
             assert files_of(folder.address, tmp_path, True) == expected, name
         except ZorayError as error:
-            failures[name] = str(error)
+            failures[name] = error
         said = capsys.readouterr().err
         if name in ("config.yaml", "ledger/commits.bin") or (takes_best and "evaluations" in name):
             assert "warning" in said, name
         write(name, content)
+    if in_bucket and harm != "deleted":  # it says who has the run, so only the user may fall back to the one before
+        newest = max(name for name in names if name.startswith("manifest/"))
+        error = failures.pop(newest)
+        assert error.where.endswith(newest) and "delete that object" in error.advice.lower()
     assert not failures
 
 

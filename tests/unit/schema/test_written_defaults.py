@@ -14,6 +14,7 @@ from launch.runtime.threads import with_shared_cores
 from tests.support.advice import write_inputs
 from zoray.errors import ConfigError
 from zoray.run_file.load import from_document
+from zoray.run_file.small_data import SMALL_BATCH
 from zoray.run_file.yaml12 import Document
 from zoray.schema import RunConfig
 from zoray.schema.fixed import fixed_keys
@@ -130,6 +131,8 @@ def changes_by_writing(folder, keys):
         pair = {(name,): defaults[name,] for name in ("learning_rate", "warmup_steps")}
         for name in ("learning_rate", "warmup_steps", "warmup_ratio"):
             cases[name] |= pair
+    if config.batch_size == SMALL_BATCH:  # only a run without max_steps counts its examples
+        cases["max_steps"] |= cases["batch_size"]
     for name, values in cases.items():
         try:
             other = resolved(folder, written(keys, values))

@@ -175,9 +175,9 @@ def test_a_run_follows_its_schedule(kind: str) -> None:
         for step, size in enumerate(sizes):
             examples = trained.examples(rows, step)
             in_passes = [sum(map(len, batches)) for batches in passes[step]]
-            if kind == "fzoo":  # all directions share a batch
+            if kind == "fzoo":  # each direction gets the same batch
                 examples = set(examples)
-                assert in_passes == [2] * math.ceil(size / 2) and len(examples) == 2
+                assert in_passes == [2 * min(2, size - first) for first in range(0, size, 2)] and len(examples) == 2
             else:
                 assert in_passes == [per_unit * min(2, size - first) for first in range(0, size, 2)]
             assert sorted(examples) == sorted(ids_after(config.seed, rows, read, len(examples)))
