@@ -119,6 +119,8 @@ class Joining:
             if not isinstance(error, replica.reported):
                 self._cannot_join(name, error)
             return
+        if replica.has_ended:  # it was stuck until its last reply, and its successor has joined meanwhile
+            return
         self._fleet.journal.note_refusal("")
         hosts = self._fleet.members.hosts_of(name)
         arrives = "is adopted by the new coordinator" if worked else "joins"

@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 
+from actors.fleet.failed_passes import FailedPasses
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.cluster import PEERS
 from tests.support.simulation.faults import Faults
@@ -212,6 +213,20 @@ def test_a_replica_that_wakes_up_in_its_start_leaves_if_its_successor_works():
     world = steady(1, 99, Faults(1))
     world.at(1.0, lambda: world.replicas["r0"].freeze(60.0))
     assert said(world.run(), "r0 leaves") and len(world.ends) == 1
+
+
+def test_so_does_one_that_wakes_up_in_the_last_request_of_its_start(monkeypatch):
+    world = steady(1, 99, Faults(1))
+    ask = FailedPasses.ask
+
+    async def ask_a_frozen_one(self, replica):
+        if replica.name == "r1":
+            world.replicas["r1"].freeze(60.0)
+        await ask(self, replica)
+
+    monkeypatch.setattr(FailedPasses, "ask", ask_a_frozen_one)
+    after_step(world, 3, 0.3, lambda: world.replicas["r0"].crash())
+    assert said(world.run(), "r1 leaves") and not said(world, "r1 joins") and len(world.ends) == 1
 
 
 @pytest.mark.release
