@@ -66,7 +66,8 @@ class Watchdog:
         loads = self._has_loaded()
         if request is None or now - request.began < INTERVAL:
             return None
-        frames = sys._current_frames()
+        # This call's own frame would form a cycle, which keeps the tensors of all frames until a garbage collection.
+        frames = sys._current_frames() | {threading.get_ident(): sys._getframe(1)}
         # Libraries load and prepare a model without a word. A hung GPU keeps a core busy too.
         is_start = request.name != "work"
         prepares = (is_start and computes and not _uses_gpu()) or any(map(_is_compiling, frames.values()))

@@ -375,24 +375,25 @@ def read_error(data: bytes, tame: Filter | None = None) -> Exception:
 
 def _write(name: str, value: object) -> bytes:
     blobs: list[bytes] = []
-
-    def plain(value: object) -> object:
-        if isinstance(value, bytes):
-            blobs.append(value)
-            return {"$bytes": len(value)}
-        if isinstance(value, BaseModel):
-            return plain(value.model_dump())
-        if is_dataclass(value):
-            return {field.name: plain(getattr(value, field.name)) for field in fields(value)}
-        if isinstance(value, Mapping):
-            if all(isinstance(key, str) and not key.startswith("$") for key in value):
-                return {key: plain(entry) for key, entry in value.items()}
-            return {"$items": plain(list(value.items()))}
-        return list(map(plain, value)) if isinstance(value, list | tuple) else value
-
     # Unlike pydantic's JSON, this keeps NaN and unpaired surrogates. `float` is for the scalars of numpy and torch.
-    text = json.dumps([name, plain(value)], separators=(",", ":"), default=float).encode()
+    text = json.dumps([name, _plain(value, blobs)], separators=(",", ":"), default=float).encode()
     return b"".join([_MARK, _LENGTH.pack(len(text)), text, *blobs])
+
+
+def _plain(value: object, blobs: list[bytes]) -> object:
+    """Return a value as JSON can hold it, and move its bytes to `blobs`."""
+    if isinstance(value, bytes):
+        blobs.append(value)
+        return {"$bytes": len(value)}
+    if isinstance(value, BaseModel):
+        return _plain(value.model_dump(), blobs)
+    if is_dataclass(value):
+        return {field.name: _plain(getattr(value, field.name), blobs) for field in fields(value)}
+    if isinstance(value, Mapping):
+        if all(isinstance(key, str) and not key.startswith("$") for key in value):
+            return {key: _plain(entry, blobs) for key, entry in value.items()}
+        return {"$items": _plain(list(value.items()), blobs)}
+    return [_plain(item, blobs) for item in value] if isinstance(value, list | tuple) else value
 
 
 def _read(data: bytes, types: Mapping[str, Any], expected: str, tame: Filter | None = None) -> object:

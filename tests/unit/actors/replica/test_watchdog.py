@@ -1,5 +1,11 @@
 """What a process says of its progress, and that it runs a repeated call only once."""
 
+import gc
+import sys
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
 import pytest
 
 from actors.cluster.server import ReplicaServer
@@ -14,6 +20,13 @@ def dog(monkeypatch):
     monkeypatch.setattr(watchdog, "INTERVAL", 0.0)
     monkeypatch.setattr(watchdog, "_bytes_moved", lambda: 0)
     return watchdog.Watchdog()
+
+
+@pytest.fixture
+def without_collections():
+    gc.disable()
+    yield
+    gc.enable()
 
 
 def advances(dog, work=lambda: None):
@@ -33,6 +46,27 @@ def test_work_and_waits_with_time_left_count_and_a_standstill_shows_where_it_is(
             stacks = dog.look(True).stacks  # a secret in this line
             assert "test_watchdog.py" in stacks and "secret" not in stacks
             assert ".py" not in dog.look(False).stacks
+
+
+@pytest.mark.parametrize("between_looks", [pulse.advance, lambda: None], ids=["progress", "standstill"])
+def test_a_look_keeps_no_memory_of_the_pass_that_it_has_seen(dog, without_collections, between_looks):
+    def run_pass():
+        block = np.zeros(8)
+        with ThreadPoolExecutor(1) as beside:
+            assert beside.submit(dog.look, True).result()
+            between_looks()
+            assert beside.submit(dog.look, True).result()
+        return weakref.ref(block)
+
+    with dog.during("work"):
+        assert run_pass()() is None
+
+
+def test_a_written_reply_keeps_no_memory_of_its_bytes(without_collections):
+    message = bytes(1000)
+    before = sys.getrefcount(message)
+    records.write_reply(message)
+    assert sys.getrefcount(message) == before
 
 
 @pytest.mark.parametrize(("name", "uses_gpu", "counts"), [("load", 0, True), ("load", 1, False), ("work", 0, False)])
