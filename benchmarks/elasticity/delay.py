@@ -11,8 +11,7 @@ Runs with and without a delay read the same examples with the same keys, and are
 takes one core and no Ray. FOLDER remembers it, so it is not repeated, and commands that run side by side share the
 work. The figures compare all runs that FOLDER has.
 
-The short run of SmolLM2 is `--parts e2e --steps 96 --dtype bfloat16`. Its gap seems due to its length and not to its
-dtype: from step 48 to 96, a delay raises the training loss by 0.018 in float32, and by 0.022 in bfloat16.
+The short run of SmolLM2 is `--parts e2e --steps 96 --dtype bfloat16`.
 """
 
 from __future__ import annotations
