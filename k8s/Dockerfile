@@ -6,8 +6,8 @@
 #   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu     no GPUs, and a few gigabytes smaller
 # `--target zoray` leaves out the model and the data of k8s/overlays/cpu (270 MB).
 
-# Any Debian with `python` 3.11 or later and its `pip`.
-ARG BASE=python:3.11-slim-bookworm
+# Any Debian with `python` 3.14 and its `pip`.
+ARG BASE=python:3.14-slim-bookworm
 
 
 # The dependencies as a list, so that other changes of pyproject.toml do not install them again.

@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make lint
 
   test:
@@ -42,7 +42,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # For SeaweedFS and the Kubernetes API server.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -65,7 +65,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make install
       - run: .venv/bin/python -m pytest tests/unit/system/test_macos.py tests/integration/test_macos.py
       - run: make quickstart
@@ -86,15 +86,14 @@ jobs:
           - {target: test-environments}
           - {target: lowest}
           - {target: newest}
-          - {target: other-rays}
           - {target: release-pods}
           - {target: simulate MINUTES=30}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      # For the newest Python with a CPU build of torch.
+          python-version-file: .python-version
+      # For the servers and programs that tests start.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

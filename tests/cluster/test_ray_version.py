@@ -1,4 +1,4 @@
-"""What depends on the version of Ray. `make other-rays` runs it with the oldest and the newest."""
+"""What depends on the version of Ray. `make lowest newest` runs it with the oldest and the newest."""
 
 from __future__ import annotations
 

@@ -1,23 +1,26 @@
 #!/bin/bash
 # Builds k8s/Dockerfile without a registry of images: with buildah, on a base that debootstrap makes. As root.
 #   image.sh WORK    writes WORK/zoray.tar, the image localhost/zoray:test. WORK keeps the layers for the next build.
-# The image has torch for CPUs and the extra `s3`, and not the example.
+# The image has the torch that this machine's pip chooses, and the extra `s3`, but not the example.
 set -euo pipefail
 work=$1
 root=$(cd "$(dirname "$0")/../.." && pwd)
-base=localhost/python:3.11
+python=$(cat "$root/.python-version")
+base=localhost/python:$python
 
 buildah() {
     command buildah --root "$work/layers" --runroot "$work/layers-run" --storage-driver overlay "$@"
 }
 
-# Stands in for python:3.11-slim-bookworm: Debian, with `python` and `pip` in /usr/local.
+# Stands in for python:VERSION-slim-bookworm: Debian, with `python` and `pip` in /usr/local.
 make_base() {
     local container folder
     container=$(buildah from scratch)
     folder=$(buildah mount "$container")
-    debootstrap --variant=minbase --include=python3-venv bookworm "$folder" >/dev/null
-    chroot "$folder" python3 -m venv /usr/local
+    debootstrap --variant=minbase --include=ca-certificates bookworm "$folder" >/dev/null
+    rm -rf "${folder:?}/usr/local"
+    micromamba create --quiet --yes --always-copy --prefix "$folder/usr/local" --relocate-prefix /usr/local \
+        --override-channels --channel conda-forge "python=$python" python-gil pip
     rm -rf "$folder"/var/cache/apt/archives/*.deb "$folder"/usr/share/{doc,locale,man}/*
     buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$container"
     buildah commit --quiet --rm "$container" "$base"
@@ -43,19 +46,10 @@ for key, value in settings.items():
 END
 }
 
-# Prints PyTorch's index of builds for CPUs, unless pip finds such a build as it is set up.
-torch_index() {
-    local versions
-    versions=$(python3 -m pip index versions torch 2>/dev/null)
-    grep -qF "$(sed -n 's/^torch==//p' "$root/constraints.txt")+cpu" <<<"$versions" \
-        || echo https://download.pytorch.org/whl/cpu
-}
-
 buildah inspect --type image "$base" &>/dev/null || make_base
 mapfile -t options < <(pip_options)
 buildah build --layers --isolation chroot --pull-never --file "$root/k8s/Dockerfile" --target zoray "${options[@]}" \
-    --build-arg BASE=$base --build-arg EXTRAS=s3 --build-arg TORCH_INDEX="$(torch_index)" \
-    --iidfile "$work/built" --tag localhost/zoray:test "$root"
+    --build-arg BASE=$base --build-arg EXTRAS=s3 --iidfile "$work/built" --tag localhost/zoray:test "$root"
 if ! cmp --silent "$work/built" "$work/exported"; then
     rm -f "$work/zoray.tar" "$work/exported"
     # The one format that buildah does not compress, which would take minutes.

@@ -38,7 +38,7 @@ def run_ci(folder, recipes=None, sample="", node="true", heading="What did not r
     check.parent.mkdir(parents=True)
     check.write_text(f"#!/bin/sh\n{node}\n")
     check.chmod(0o755)
-    environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environment = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(["bash", folder / ".ci" / "run", *parts], env=environment, capture_output=True, text=True)
     return done.returncode, done.stdout.partition(heading)[2]
 

@@ -151,7 +151,7 @@ def record(value, blobs=b""):
         (record(["CatchUp", {"commits": {"$bytes": -1}}]), "cut short"),
         (record(["Claim", {"tenant": "a", "epoch": "first"}]), "epoch"),
         (record(["ChooseDtype", {"config": {**CONFIG.model_dump(), "max_steps": 0}}]), "config.max_steps"),
-        (b"R" + struct.pack("<I", 10**5) + b"[" * 10**5, "recursion"),
+        (b"R" + struct.pack("<I", 10**5) + b"[" * 10**5, "while decoding a JSON array"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
