@@ -13,6 +13,7 @@ import io
 import logging
 import os
 import random
+import re
 import sys
 import sysconfig
 import zlib
@@ -30,6 +31,9 @@ from zoray.user_code.pickles import forget_pickles
 _TAKING = frozenset({"pop", "popleft", "popitem", "remove"})
 _CHANGING = _TAKING | {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "discard", "clear"}
 """The methods that change a container."""
+
+_JOINED = re.compile(r"((?:LOAD|STORE)_FAST\w*)_((?:LOAD|STORE)_FAST\w*)")
+"""The name of an instruction for two local variables."""
 
 _NOT_FOR_FORKS = {
     "threading": ("Thread",),
@@ -159,7 +163,7 @@ class Variables:
                 if following.opname != "BINARY_SUBSCR" and following.argrepr != "[]":
                     self._not_keys.add(step.argval)
             elif "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
-                self.locals.update([step.argval] if isinstance(step.argval, str) else step.argval)
+                self.locals.add(step.argval)
         # The steps of `a.b[c].append` all begin where `a` does.
         named = [step for step in steps if step.positions and step.positions.col_offset is not None]
         for _, chain in groupby(sorted(named, key=_beginning), _beginning):
@@ -258,10 +262,22 @@ def forget_own_modules() -> None:
 
 def instructions(code: CodeType) -> Iterator[dis.Instruction]:
     """Yield the instructions of a function, with those of its comprehensions and inner functions."""
-    yield from dis.get_instructions(code)
+    steps = list(dis.get_instructions(code))
+    for step, following in zip(steps, [*steps[1:], steps[-1]], strict=True):
+        yield from _halves(step, following)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from instructions(constant)
+
+
+def _halves(step: dis.Instruction, following: dis.Instruction) -> Iterator[dis.Instruction]:
+    """Yield an instruction, or the two that Python has joined in it. It has only the position of the first."""
+    if not (joined := _JOINED.fullmatch(step.opname)):
+        yield step
+        return
+    yield step._replace(opname=joined[1], argval=step.argval[0])
+    begins = following if following.opname.endswith("_ATTR") else step
+    yield step._replace(opname=joined[2], argval=step.argval[1], positions=begins.positions)
 
 
 def _beginning(step: dis.Instruction) -> tuple[int, int]:

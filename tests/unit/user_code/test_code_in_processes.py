@@ -129,6 +129,10 @@ LOG = "class Log:\n def __init__(self): self.calls = []\n def add(self): self.ca
         ("X = {'n': 0}\ndef tool():\n X['n'] += 1; return X['n']", "X"),
         ("X = [1, 2]\nclass tool:\n def reset(self): self.task = X.pop()", "X"),
         ("class tool:\n n = 0\n def reset(self): type(self).n += 1; return self.n", "tool.n"),
+        # Python loads `self` in one instruction with the variable before it.
+        (f"{LOG}\nLog.put = lambda self, n: [self.add() for _ in n]\ntool, reward = L.put, L.size", "Log.calls"),
+        (f"{LOG}\ndef put(self, n): self.calls[0] = n\nLog.put = put\ntool, reward = L.put, L.size", "Log.calls"),
+        ("X = [1]\ndef tool(a, b): return max(a, b, X.pop())", "X"),
         ("class tool:\n n = 0\n def step(self): self.n += 1; return self.n", None),
         ("class tool:\n deck = []\n def reset(self): self.deck = [1]\n def step(self): self.deck.pop()", None),
         ("X = 0\ndef tool():\n global X; X += 1", None),
