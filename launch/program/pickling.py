@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
+from launch.program.annotations import evaluate_annotations, readable_annotations, with_class_annotations
 from zoray.errors import ConfigError, reason
 from zoray.user_code.functions import copied, folder_of_own
 from zoray.user_code.pickles import STUB
@@ -236,6 +237,8 @@ class _Uses:
         """Return whether an attribute of a class is the program's, and not one that Python or a library has made."""
         if not (_is_special(name) or name == "_abc_impl" or issubclass(owner, enum.Enum | tuple)):
             return not isinstance(value, MemberDescriptorType)
+        if name == "__annotate_func__":
+            return False
         function = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
         if not isinstance(function, FunctionType) or function.__code__.co_filename == "<string>":
             return False
@@ -258,6 +261,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return resolve_name, ("os:environ",)
         if isinstance(value, functools.cached_property):  # it has a lock
             return type(value), (value.func,), {"attrname": value.attrname}
+        if isinstance(value, typing.ForwardRef):  # it may have all variables of its module
+            return typing.ForwardRef, (value.__forward_arg__,)
         if isinstance(value, ModuleType):
             uses.modules.add(value.__name__)
             if uses.is_own(value.__name__):
@@ -283,13 +288,19 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             arguments = (value.__wrapped__, value.cache_parameters())
             return (lambda function, parameters: functools.lru_cache(**parameters)(function)), arguments
         if is_own and isinstance(value, type):
-            return cloudpickle.cloudpickle._dynamic_class_reduce(value)
+            return with_class_annotations(value, cloudpickle.cloudpickle._dynamic_class_reduce(value))
         reduced = self._dynamic_function_reduce(value) if is_own else super().reducer_override(value)
         if reduced is NotImplemented:
             uses.modules.add(module)
         elif isinstance(value, FunctionType):
             return self._with_globals(value, reduced)
+        elif len(reduced) > 2:  # a class with its attributes, and not a built-in one
+            return with_class_annotations(value, reduced)
         return reduced
+
+    def _dynamic_function_reduce(self, function: FunctionType) -> Any:
+        with readable_annotations(function):
+            return super()._dynamic_function_reduce(function)
 
     def _with_globals(self, function: FunctionType, reduced: Any) -> Any:
         """Note what a function uses. If it is of a module, return it with that module's variables as its globals."""
@@ -298,7 +309,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         uses.modules.update(imports)
         uses.holders.update(filter(uses.is_own, imports))
         uses.names.update(step.argval for step in instructions(function.__code__) if isinstance(step.argval, str))
-        _evaluate_annotations(function, reduced)
+        evaluate_annotations(function, reduced)
         module = function.__globals__.get("__name__")
         if not uses.is_own(module) or vars(sys.modules[str(module)]) is not function.__globals__:
             return reduced
@@ -347,14 +358,6 @@ def _names_in_definition(node: ast.AST) -> Iterator[str]:
     for child in ast.iter_child_nodes(node):
         if child not in later:
             yield from _names_in_definition(child)
-
-
-def _evaluate_annotations(function: FunctionType, reduced: Any) -> None:
-    """Pickle the types that annotations name. As texts they would need globals that only the program has."""
-    if any(isinstance(annotation, str) for annotation in function.__annotations__.values()):
-        with suppress(Exception):  # a name may exist for type checkers alone
-            _, attributes = reduced[2]
-            attributes["__annotations__"] = typing.get_type_hints(function, include_extras=True)
 
 
 def _imports(code: CodeType) -> Iterator[str]:

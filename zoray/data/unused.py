@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable, Iterator
 from functools import cached_property
@@ -20,6 +19,7 @@ from zoray.schema.tasks.reward import RewardTask
 from zoray.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
 from zoray.system.files import File
 from zoray.user_code.functions import import_name, is_model
+from zoray.user_code.signatures import parameters_of
 
 _TOKEN_COLUMN = re.compile(
     r"(.*_)?((input|token|type|position|prompt|completion|label|word)_ids|offset_mapping|seq_lengths"
@@ -74,7 +74,7 @@ def taken_by_code(task: TaskSection) -> list[str] | None:
                 function = environment.reset
             else:
                 function = import_name(name, "task", task.functions_dir)
-            parameters = inspect.signature(function).parameters
+            parameters = parameters_of(function)
         except (ConfigError, TypeError, ValueError):  # the run reports it when it loads the code
             return None
         if any(parameter.kind is parameter.VAR_KEYWORD and parameter.name != "_" for parameter in parameters.values()):

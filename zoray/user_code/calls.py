@@ -13,6 +13,7 @@ from typing import Any
 
 from zoray.errors import reason
 from zoray.masking import mask_secrets
+from zoray.user_code.signatures import parameters_of
 
 _log = logging.getLogger(__name__)
 
@@ -156,7 +157,7 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 def accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of the keyword arguments that a function takes."""
-    parameters = inspect.signature(function).parameters
+    parameters = parameters_of(function)
     takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     return {name: value for name, value in arguments.items() if takes_all or name in parameters}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 import sys
 import zlib
@@ -11,6 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import MethodType
 from typing import Any
+
+from zoray.user_code.signatures import parameters_of
 
 _DEPTH = 6
 _VALUES = 2000
@@ -40,7 +41,7 @@ def seed_generators(environment: object, seed: int) -> None:
 
 def seed_argument(reset: Callable[..., Any], row: Mapping[str, Any], seed: int) -> dict[str, int]:
     """Return the argument for a `reset` that takes a seed as Gymnasium's does, unless the data have one."""
-    parameter = inspect.signature(reset).parameters.get("seed")
+    parameter = parameters_of(reset).get("seed")
     return {"seed": seed % 2**31} if parameter and parameter.default is None and "seed" not in row else {}
 
 

@@ -5,7 +5,6 @@ A call shows the judge two completions of a prompt, or all of a group. Its verdi
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -17,6 +16,7 @@ from zoray.user_code.calls import accepted, call_all, describe, is_async, log_tr
 from zoray.user_code.early_calls import EarlyCall
 from zoray.user_code.functions import import_function
 from zoray.user_code.rewards import FunctionProcess
+from zoray.user_code.signatures import parameters_of
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class JudgeProcess(FunctionProcess):
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
         super().__init__(name, seconds, folder, "task.judge", _AT_ONCE)
         function, _ = import_function(name, "task.judge", folder)
-        self._parameters = inspect.signature(function).parameters
+        self._parameters = parameters_of(function)
         self._at_once = _AT_ONCE if is_async(function) else 1
         self.takes_thoughts = "thoughts" in self._parameters
         self.ranks = not _takes_pairs(function)
@@ -131,7 +131,7 @@ def _show(call: Call, function: Callable[..., Any]) -> Any:
 
 
 def _arguments(function: Callable[..., Any], call: Call) -> dict[str, object]:
-    takes_thoughts = "thoughts" in inspect.signature(function).parameters
+    takes_thoughts = "thoughts" in parameters_of(function)
     thoughts: dict[str, object] = {"thoughts": list(call.thoughts)} if takes_thoughts else {}
     given = {**thoughts, **call.cells, "prompt": call.prompt}
     if _takes_pairs(function):
@@ -171,4 +171,4 @@ def _as_list(level: Any) -> list[Any]:
 
 
 def _takes_pairs(function: Callable[..., Any]) -> bool:
-    return {"first", "second"} <= inspect.signature(function).parameters.keys()
+    return {"first", "second"} <= parameters_of(function).keys()

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, cast
 from zoray.errors import ConfigError, reason
 from zoray.user_code.calls import describe, required
 from zoray.user_code.functions import import_function, import_name
+from zoray.user_code.signatures import parameters_of
 from zoray.user_code.values import dumps
 
 ENVIRONMENT = "task.environment"
@@ -83,7 +84,7 @@ class Toolbox:
             advice = "give a class, or a function that returns an instance: each episode needs its own"
             raise ConfigError(f"{self.environment} is not a class or a function.", where=ENVIRONMENT, advice=advice)
         with suppress(ValueError):  # a built-in class has no signature
-            if needed := required(inspect.signature(factory).parameters.values()):
+            if needed := required(parameters_of(factory).values()):
                 what = f"{self.environment} is made without arguments, and needs {needed[0]!r}."
                 advice = "give it a default, or let the class take it in reset, as a column"
                 raise ConfigError(what, where=ENVIRONMENT, advice=advice)
@@ -105,7 +106,7 @@ class Toolbox:
     def has_step(self) -> bool:
         """Return whether the environment has `step(text)`. With other arguments, `step` is a tool, as it is in TRL."""
         step = getattr(self.environment_class(), "step", None)
-        parameters = list(inspect.signature(step).parameters.values())[1:] if inspect.isfunction(step) else []
+        parameters = list(parameters_of(step).values())[1:] if inspect.isfunction(step) else []
         names = [each.name for each in parameters if (each.name, each.kind) != ("thought", each.KEYWORD_ONLY)]
         return names == ["text"]
 
@@ -167,7 +168,7 @@ class Toolbox:
     def check_columns(self, columns: Collection[str]) -> None:
         """Raise ConfigError if `reset` needs an argument that is not among the columns of the data."""
         environment: Any = self.environment_class()
-        parameters = list(inspect.signature(environment.reset).parameters.values())[1:] if environment else []
+        parameters = list(parameters_of(environment.reset).values())[1:] if environment else []
         if missing := [name for name in required(parameters) if name not in columns]:
             what = f"The reset of {self.environment} needs {missing[0]!r}; the columns are {', '.join(columns)}."
             advice = f"give the training and held-out data a column {missing[0]!r}, or rename the argument"

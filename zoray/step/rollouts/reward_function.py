@@ -24,6 +24,7 @@ from zoray.system.sandbox import require_sandbox
 from zoray.user_code.calls import is_async
 from zoray.user_code.functions import SOURCE, import_function, import_name, is_model
 from zoray.user_code.rewards import NO_REWARD, Arguments, Result, RewardProcess
+from zoray.user_code.signatures import parameters_of
 from zoray.user_code.variables import Variables, unshared
 
 _log = logging.getLogger(__name__)
@@ -122,7 +123,7 @@ class RewardFunction(Scorer):
 
     def _match_references(self, config: RunConfig, task: Reward) -> None:
         """Give the row's reference to a required `answer` or `reference` that is no column, if the rows have one."""
-        parameters = inspect.signature(self._function).parameters
+        parameters = parameters_of(self._function)
         required = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
         names = [name for name in REFERENCE_NAMES if name in required and name not in task.columns]
         if not names:
@@ -143,7 +144,7 @@ class RewardFunction(Scorer):
         Raises:
             ConfigError: An argument cannot be given.
         """
-        parameters = inspect.signature(self._function).parameters
+        parameters = parameters_of(self._function)
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         given: tuple[str, ...] = (*ARGUMENTS, "environments") if has_environment else ARGUMENTS
         self._takes_thoughts = "thoughts" in parameters and "thoughts" not in columns
