@@ -59,7 +59,7 @@ def free_resources() -> dict[str, dict[str, float]]:
     for _, node, bundle in _reservations():
         for kind in bundle.keys() & free.get(node, {}).keys():
             free[node][kind] -= bundle[kind]
-    in_all = ray.available_resources()  # type: ignore[no-untyped-call]
+    in_all = ray.available_resources()
     return {node: {kind: min(own[kind], in_all.get(kind, 0.0)) for kind in own} for node, own in free.items()}
 
 

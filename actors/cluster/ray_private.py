@@ -1,7 +1,7 @@
 """All uses of Ray's private parts, each for something that Ray has no option or public function for.
 
 Any release of Ray may remove them, so each is optional: `find` warns of a missing one, and the run goes on without it.
-`make other-rays` checks that the oldest and the newest Ray have them all.
+`make lowest newest` checks that the oldest and the newest Ray have them all.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ def without_data_autoscaler() -> AbstractContextManager[object]:
     from ray.data import ExecutionResources
 
     def all_resources() -> Any:
-        return ExecutionResources.from_resource_dict(ray.cluster_resources())  # type: ignore[no-untyped-call]
+        return ExecutionResources.from_resource_dict(ray.cluster_resources())
 
     idle = SimpleNamespace(
         try_trigger_scaling=_do_nothing, on_executor_shutdown=_do_nothing, get_total_resources=all_resources

@@ -58,7 +58,8 @@ class Declared:
 
 def _declared(name: str, keys: dict[str, Any]) -> Declared:
     panel = Panel(**keys["panel"]) if "panel" in keys else None
-    return Declared(name, **keys | {"labels": tuple(keys.get("labels", ())), "panel": panel})
+    converted: dict[str, Any] = {"labels": tuple(keys.get("labels", ())), "panel": panel}
+    return Declared(name, **keys | converted)
 
 
 _TABLE = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))

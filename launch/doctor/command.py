@@ -54,7 +54,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     except ResourceError as error:
         report.failed("Ray", "head", error)
     else:
-        if path is None and ray.cluster_resources().get("GPU"):  # type: ignore[no-untyped-call]
+        if path is None and ray.cluster_resources().get("GPU"):
             config = sample_config(["gpus_per_replica=1", *overrides])
         config = asyncio.run(check_cluster(config, embedded, report))
     print(f"\nReport to paste into a bug:\n{report.text(_facts(config, installed_versions()))}")

@@ -130,7 +130,7 @@ class Guest:
 
         self._embedded = embedded
         self._own_ray = OwnRay()
-        gpus = int(ray.cluster_resources().get("GPU", 0))  # type: ignore[no-untyped-call]
+        gpus = int(ray.cluster_resources().get("GPU", 0))
         terms = on_machines(self._accepted, self._offer, gpus)
         config = terms.config
         count = config.replicas * len(terms.owners)

@@ -99,7 +99,7 @@ class SitePolicy(DataPolicy):
 
     def _group(self, workers: dict[str, Any], name: str, site: SiteConfig) -> dict[str, Any]:
         # KubeRay gives a group's `labels` to Ray's nodes, and the autoscaler reads them, but not those of `ray start`.
-        group = deepcopy(workers) | {"groupName": name, "labels": {SITE_LABEL: name}}
+        group: dict[str, Any] = deepcopy(workers) | {"groupName": name, "labels": {SITE_LABEL: name}}
         pod = group["template"]["spec"]
         pod.setdefault("nodeSelector", {})[SITE_LABEL] = name
         container = pod["containers"][0]

@@ -297,7 +297,7 @@ def _run(
             display.say(describe_connect())
             sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)
-            resources = ray.cluster_resources()  # type: ignore[no-untyped-call]
+            resources = ray.cluster_resources()
             if default_pass is not None and default_pass.waits_for_gpus:
                 current = config = default_pass.applied(config, gpu_types(resources))
                 folder.write_config(config)

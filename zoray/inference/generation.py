@@ -171,8 +171,8 @@ def advance(generations: Sequence[Generation], logits: torch.Tensor, agreed: Cal
     Args:
         agreed: `Network.agreed`, which gives all shards the same likeliest tokens.
     """
-    tokens: list[int]
-    largest, tokens = agreed([values.tolist() for values in logits.max(1)])
+    likeliest: tuple[list[float], list[int]] = agreed([values.tolist() for values in logits.max(1)])
+    largest, tokens = likeliest
     for row, (generation, value) in enumerate(zip(generations, largest, strict=True)):
         if not math.isfinite(value):
             generation.end("error", FloatingPointError("its outputs are not finite"))

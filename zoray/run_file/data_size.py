@@ -183,7 +183,8 @@ def _tokens(encoder: Encoder, rows: list[Row]) -> Iterator[Sequence[int]]:
     if isinstance(task, ClassificationTask):  # its encoder only reads rows
         texts = [cells[task.text_column] for cells, _ in rows]
         pairs = [cells[task.text_pair_column] for cells, _ in rows] if task.text_pair_column else None
-        return iter(tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length)["input_ids"])
+        tokens: list[list[int]] = tokenize_texts(encoder.tokenizer, texts, pairs, task.max_length)["input_ids"]
+        return iter(tokens)
     examples = encoder.finish(example for chunk in row_chunks(iter(rows)) for example in encoder.encode(iter(chunk)))
     return (example["tokens"] for example in examples)
 

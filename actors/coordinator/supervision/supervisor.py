@@ -186,8 +186,9 @@ class Supervisor:
         if self._active is None:
             raise _TermEnded(f"cannot start on Ray's head, or {self._folder.store.out_of_reach} there")
         resume = self._folder.store.has_ledger()
-        self.progress = self._follow(self._active.actor.prepare.remote(resume, term=self._term))
-        return self.progress
+        progress: Progress = self._follow(self._active.actor.prepare.remote(resume, term=self._term))
+        self.progress = progress
+        return progress
 
     def _follow(self, call: Any, standby: bool = False) -> Any:
         """Wait for the result of a call to the coordinator, and poll it meanwhile, which shows that it lives.
@@ -231,8 +232,8 @@ class Supervisor:
             if self._active is not None:
                 self._candidates.unusable.add(self._active.node)  # Ray lists a silent machine for another minute
             raise _TermEnded(f"has not replied for {timeout:g} s")
-        status: RunStatus
-        status, changes = ray.get(call)
+        reply: tuple[RunStatus, Any] = ray.get(call)
+        status, changes = reply
         self._folder.store.adopt(changes)
         return status
 

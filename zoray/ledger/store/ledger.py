@@ -194,7 +194,8 @@ class BucketLedger(Ledger):
         (content,) = self._slots.read([last])
         if content is None:
             return last
-        self._marker, self._longest = _PREFIX.unpack_from(content)
+        prefix: tuple[int, int] = _PREFIX.unpack_from(content)
+        self._marker, self._longest = prefix
         (marker,) = self._slots.read([self._marker])
         if marker is None:
             return self._marker

@@ -48,9 +48,10 @@ class FusedLayers:
         self._adapted = {module: _Adapter(module) for module in model.modules() if _is_plain_lora(module)}
         self.inside = {module for layer in self._adapted for module in layer.modules()}
         self.inside -= {layer.base_layer for layer in self._adapted}
-        self._frozen: dict[nn.Module, Callable[..., Any]] = {
-            module: forward for module in model.modules() if (forward := lean_forward(module))
-        }
+        self._frozen: dict[nn.Module, Callable[..., Any]] = {}
+        for module in model.modules():
+            if forward := lean_forward(module):
+                self._frozen[module] = forward
         head = getattr(model, "get_output_embeddings", lambda: None)()
         if head is not None and is_frozen_linear(head):
             self._frozen[head] = FrozenHead(head)

@@ -239,7 +239,7 @@ class TaskSection(Section):
     @property
     def forms(self) -> list[Self]:
         """Return the section for each form that a file may have, this one first."""
-        shared = self.model_dump() | {"other_forms": []}
+        shared: dict[str, Any] = self.model_dump() | {"other_forms": []}
         others = [self.model_validate(shared | keys) for keys in self.other_forms]
         for form in others:
             form._first_form = self

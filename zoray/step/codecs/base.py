@@ -386,7 +386,8 @@ def robust_mean(values: npt.NDArray[_Float], how: Aggregation) -> npt.NDArray[_F
     """Return the trimmed mean over the first axis. The median is the trimmed mean that keeps one or two."""
     at_each_end = (len(values) - 1) // 2 if how == "median" else max(1, int(_TRIMMED_SHARE * len(values)))
     kept = np.sort(values, axis=0)[at_each_end:-at_each_end]
-    return np.asarray(sum(kept) / len(kept))  # row after row: the order of numpy's own sum is not promised
+    total: Any = sum(kept)  # row after row: the order of numpy's own sum is not promised
+    return np.asarray(total / len(kept))
 
 
 def count_outliers(squared_distances: npt.NDArray[np.float64]) -> int:

@@ -109,7 +109,8 @@ def _product(left: Floats, right: Floats, factor: float = 1.0) -> Floats:
     """Return factor * left @ right in fixed point: all three hold integers, in units of 1 / `_ONE`."""
     product = left @ right
     product *= factor / _ONE
-    return np.rint(product, out=product)
+    rounded: Floats = np.rint(product, out=product)
+    return rounded
 
 
 def _max_normalized(matrices: Floats) -> Floats:
