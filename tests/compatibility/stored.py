@@ -14,7 +14,8 @@ Prefer `--adapter`, since CPUs round a merge differently.
 - The adapter that v7-kept continues is gone on purpose, and its base had a chat template that tests/model lacks.
 - v8-classes has the classes Zebra, apple and Éclair, in that order.
 - v8-owned has moved since it became the owner of snapshots/v8-owned.
-- v9-python was stored by the program in 0.9.0/program. The paths in its pickles were made relative afterwards.
+- v9-python and v10-python were stored by the program in 0.9.0/program. The paths in their pickles were made relative
+  afterwards.
 - v10-chats has scores and a delay, and v10-from-run continues it by SPSA. The base model's path in the adapter's files
   leads nowhere, and stays because their digest covers it.
 """
@@ -41,13 +42,13 @@ RUNS = {
 KEYS = {"v3-private": "key", "v9-private": "v9-key"}
 """The folder of each private run's key."""
 
-RUNS_PICKLES = sys.version_info[:2] == (3, 11)
-"""Whether this Python can run the stored bytecode."""
+PICKLED_BY = {"v4-python": (3, 11), "v9-python": (3, 11), "v10-python": (3, 14)}
+"""The Python that can run the bytecode of each run of `zoray.train`. `make lowest` has the older one."""
 
 
 def runnable(names):
-    """Leave out the runs of `zoray.train` where their pickles cannot run."""
-    return [name for name in names if RUNS_PICKLES or not name.endswith("-python")]
+    """Leave out the runs whose pickles are of another Python."""
+    return [name for name in names if PICKLED_BY.get(name, sys.version_info[:2]) == sys.version_info[:2]]
 
 
 def copy_runs(copy):

@@ -1,29 +1,36 @@
-"""The classes that 0.9.0 has pickled for v9-python load, wherever Zoray's private modules are by now."""
+"""The classes that a release has pickled on this Python load, wherever Zoray's private modules are by now."""
 
 import io
 import pickle
 import pickletools
+import re
 
 import cloudpickle
 import pytest
 from pydantic import ValidationError
 
 import zoray
-from tests.compatibility.stored import HERE, RUNS_PICKLES
+from tests.compatibility.stored import HERE, runnable
 from zoray.user_code.functions import copied
 from zoray.user_code.moved import Unpickler
 from zoray.user_code.pickles import STUB, read_stub, stub_path
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RUNS_PICKLES, reason="the bytecode is that of Python 3.11")]
+pytestmark = pytest.mark.slow
 
-CODE = next(HERE.glob("0.9.0/v9-python/inputs/code-*"))
+(RUN,) = runnable(["v9-python", "v10-python"])
+CODE = next(HERE.glob(f"*/{RUN}/inputs/code-*"))
 ENTRIES = read_stub(stub_path(CODE, STUB))
 
 
 def moved(content):
     """Return a pickle whose private modules no longer exist. The length stays, since a pickle records it."""
-    assert b"zoray._core." in content
-    return content.replace(b"zoray._core.", b"zoray._gone.")
+    gone, count = re.subn(rb"zoray\.(_core|step|spsa|schema|data|user_code)\.", _renamed, content)
+    assert count
+    return gone
+
+
+def _renamed(package):
+    return b"zoray." + b"_" * len(package[1]) + b"."
 
 
 def stored(name):
@@ -56,7 +63,7 @@ def test_the_function_that_imports_a_copied_module_is_found():
     content = (CODE / ENTRIES["parts:PerExample"]["file"]).read_bytes()
     texts = [text for _, text, _ in pickletools.genops(moved(content)) if isinstance(text, str)]
     module = texts[texts.index("copied") - 1]
-    assert module.startswith("zoray._gone.") and Unpickler(io.BytesIO()).find_class(module, "copied") is copied
+    assert module.startswith("zoray.__") and Unpickler(io.BytesIO()).find_class(module, "copied") is copied
 
 
 @pytest.mark.parametrize(("module", "name"), [("zoray._gone.functions", "nothing"), ("other._gone.base", "Encoder")])

@@ -15,17 +15,21 @@ from launch.results.export import export
 from launch.results.stored import open_run
 from launch.stored.summary import stored_status
 from launch.training.train import resume
-from tests.compatibility.stored import HERE, KEYS, RUNS, RUNS_PICKLES, exported, longer, runnable, tensors, verified
+from tests.compatibility.stored import HERE, KEYS, PICKLED_BY, RUNS, exported, longer, runnable, tensors, verified
 from tests.support.commands import ZORAY
 from tests.support.local_run import LocalRun
 from tests.support.without_ray import without_ray
+from zoray.errors import ConfigError
 from zoray.run.folder import RunFolder
 from zoray.schema.fixed import fixed_keys
 from zoray.system.release import FORMAT
 
 pytestmark = pytest.mark.slow
 
-REPLAYED = [name for name in RUNS if name != "v9-python" or RUNS_PICKLES]  # its optimizer is a pickle
+WITH_CLASSES = ["v9-python", "v10-python"]
+"""Their optimizer is a pickle, without which their steps cannot be replayed."""
+
+REPLAYED = [name for name in RUNS if name not in WITH_CLASSES] + runnable(WITH_CLASSES)
 
 QUANTIZED = [name for name, run in RUNS.items() if run.get("quantized")]
 
@@ -136,7 +140,7 @@ def assert_resumed(run, capsys):
     assert digests[stored["steps"]] == stored["digest"] != digests[stored["steps"] + 2]
 
 
-ON_RAY = ["v4-python", "v4-pace", "v8-pipeline", "v9-python"]
+ON_RAY = ["v4-python", "v4-pace", "v8-pipeline", *WITH_CLASSES]
 
 
 @pytest.mark.every(5)
@@ -149,7 +153,7 @@ def test_a_stored_run_resumes(runs, name, capsys):
     assert_resumed(runs / name, capsys)
 
 
-@pytest.mark.parametrize("name", in_ci(runnable(ON_RAY), ["v9-python"]))
+@pytest.mark.parametrize("name", in_ci(runnable(ON_RAY), WITH_CLASSES))
 def test_a_stored_run_resumes_on_ray(runs, name, shared_ray, capsys):
     folder = RunFolder(runs / name)
     keys = fixed_keys(folder.config([longer(name)]))
@@ -158,3 +162,12 @@ def test_a_stored_run_resumes_on_ray(runs, name, shared_ray, capsys):
     assert yaml.safe_load(folder.config_path.read_text())["format"] == FORMAT
     assert fixed_keys(folder.config()) == keys
     assert_resumed(runs / name, capsys)
+
+
+def test_a_run_of_another_python_names_it_and_keeps_its_steps(runs):
+    name = next(name for name in WITH_CLASSES if not runnable([name]))
+    ledger = (runs / name / "ledger/commits.bin").read_bytes()
+    with without_ray(), pytest.raises(ConfigError) as raised:
+        resume(str(runs / name), [longer(name)])
+    assert "{}.{}".format(*PICKLED_BY[name]) in raised.value.advice
+    assert (runs / name / "ledger/commits.bin").read_bytes() == ledger
