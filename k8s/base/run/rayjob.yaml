@@ -22,7 +22,7 @@ spec:
   ttlSecondsAfterFinished: 300 # keeps the Ray cluster and its logs for a while
 
   rayClusterSpec:
-    rayVersion: 2.60.0         # of the image
+    rayVersion: 2.61.0         # of the image
     authOptions:
       mode: token              # KubeRay makes the token, in a Secret with the name of the RayCluster
     enableInTreeAutoscaling: true
