@@ -54,7 +54,7 @@ def take_embeddings(model: Any, config: ModelKeys) -> None:
     if rows and not tensors:
         _log.warning("the adapter has added tokens, and no embeddings: their rows begin as the mean of the others")
     names = ModelNames(model)
-    trained = tuple(map(names.ending, adapter_settings(keys).modules_to_save))
+    trained = [each for name in adapter_settings(keys).modules_to_save for each in names.endings(name, tensors)]
     for name, tensor in tensors.items():
         parameter = parameters[name]
         is_trained = any(f"{module}." in name for module in trained)  # peft makes a copy for those

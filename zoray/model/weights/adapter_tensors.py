@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -63,9 +63,15 @@ class ModelNames:
         candidates = self._by_short_path[self._short_path(name)]
         return candidates[0] if len(candidates) == 1 else name
 
-    def ending(self, name: str) -> str:
-        """Return an entry of `modules_to_save`, which is a module's name or its end."""
-        return name if any(module.endswith(name) for module in self._modules) else self.module(name)
+    def endings(self, name: str, saved: Collection[str]) -> set[str]:
+        """Return what an entry of `modules_to_save` stands for in an adapter with the tensors `saved`.
+
+        It is a module's name or its end. Before 0.22, peft also took the end of a word, as `norm` of `input_layernorm`.
+        """
+        found = {module for module in self._modules if module.endswith(name)}
+        by_part = {module for module in found if f".{module}".endswith(f".{name}")}
+        by_word = {module for module in found - by_part if any(each.startswith(f"{module}.") for each in saved)}
+        return {name if by_part else self.module(name), *by_word}
 
     def tensor(self, name: str) -> str:
         """Return the name of a tensor of another class."""

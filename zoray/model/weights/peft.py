@@ -1,14 +1,15 @@
 """Makes `peft` adapt exactly the modules that a configuration names, and merges its adapters into a model's weights.
 
 In many mixtures of experts, `peft` takes every `gate_proj`, `up_proj` and `down_proj` for the routed experts, even by
-its full name. Dense layers and shared experts would lose their adapters without an error.
+its full name. Without an error, the routed experts would get adapters, and before `peft` 0.22, dense layers and shared
+experts would lose theirs.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -27,18 +28,31 @@ _SAMPLED_WEIGHTS = 1 << 18
 """Number of a layer's weights from which that share is estimated."""
 
 
+def _convert(settings: Any, model: Any) -> None:
+    """Change the targets of a `peft.LoraConfig` as `peft` does for a model."""
+    with suppress(ImportError):  # older versions convert nothing
+        from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
+
+        convert_peft_config_for_transformers(settings, model, None)
+
+
 def misread_names(model: Any) -> set[str]:
     """Return the last parts of module names that `peft` takes for the routed experts of this model."""
     import peft
 
-    try:
-        from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
-    except ImportError:  # older versions convert nothing
-        return set()
     names = {name for fused, parts in FUSED_EXPERTS.items() for name in (fused, *parts)}
     trial = peft.LoraConfig(target_modules=sorted(names))
-    convert_peft_config_for_transformers(trial, model, None)
+    without_layers: Any = nn.Module()  # so that all versions of peft give the same answer
+    without_layers.config = model.config
+    _convert(trial, without_layers)
     return names - set(trial.target_modules or ())
+
+
+def keep_misreading(model: Any, settings: Any) -> None:
+    """Let the `misread_names` of a `peft.LoraConfig` stand for the routed experts alone, as before `peft` 0.22."""
+    if settings.target_modules and (endings := misread_names(model)):
+        _convert(settings, model)
+        settings.target_modules = {name for name in settings.target_modules if name.rpartition(".")[2] not in endings}
 
 
 @contextmanager

@@ -155,6 +155,9 @@ def add_adapters(
     """
     import peft
 
+    from zoray.model.weights.peft import keep_misreading, literal_names
+    from zoray.step.trainables.targets import resolve_targets
+
     adapters = peft.LoraConfig(
         r=lora.r,
         lora_alpha=lora.lora_alpha,
@@ -164,24 +167,15 @@ def add_adapters(
     )
     try:
         if Trait.PEFT_TARGETS in traits:
-            return peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
-        return _wrap(model, adapters)
+            keep_misreading(model, adapters)
+        else:
+            resolve_targets(model, adapters)
+        with literal_names(model):
+            adapted: nn.Module = peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
+        return adapted
     except ValueError as error:
         matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
         what = f"LoRA adapters cannot be added: {reason(error)}."
         advice = f"Name endings of modules such as {shorten(matrices)}"
         advice += "." if lora.target_modules == "all-linear" else "; or use all-linear."
         raise ConfigError(what, where="trainable.lora.target_modules", advice=advice) from error
-
-
-def _wrap(model: Any, settings: Any) -> nn.Module:
-    """Add adapters to those layers of the language model that a `peft.LoraConfig` asks for."""
-    import peft
-
-    from zoray.model.weights.peft import literal_names
-    from zoray.step.trainables.targets import resolve_targets
-
-    resolve_targets(model, settings)
-    with literal_names(model):
-        adapted: nn.Module = peft.get_peft_model(model, settings, autocast_adapter_dtype=False)
-    return adapted

@@ -86,7 +86,7 @@ class SavedAdapter:
         tensors = self._placed_tensors(names, task_type)
         self._check_token_rows(model, names)
         try:
-            settings = self._peft_config(task_type, heads, names)
+            settings = self._peft_config(task_type, heads, names, tensors)
             fit_targets(settings, model, self._tensors, tensors)
             with literal_names(model):
                 wrapped: nn.Module = peft.get_peft_model(model, settings, autocast_adapter_dtype=False)
@@ -174,7 +174,9 @@ class SavedAdapter:
                 advice = "Call save_pretrained of the PeftModel, without torch.compile, DDP or FSDP around or in it."
                 raise self._misfit(f"peft does not read names such as {name}", advice)
 
-    def _peft_config(self, task_type: str | None, heads: Collection[str], names: ModelNames) -> Any:
+    def _peft_config(
+        self, task_type: str | None, heads: Collection[str], names: ModelNames, saved: Collection[str]
+    ) -> Any:
         import peft
 
         keys = self._settings.model_dump()
@@ -182,7 +184,7 @@ class SavedAdapter:
         if weights and not isinstance(keys["target_modules"], str):  # undoes `loadable_settings`
             keys["target_modules"] = [*(keys["target_modules"] or ()), *(n.removesuffix(".weight") for n in weights)]
             keys["target_parameters"] = [name for name in keys["target_parameters"] if name not in weights] or None
-        whole = sorted({*map(names.ending, self._settings.modules_to_save), *heads})
+        whole = sorted(set(heads).union(*(names.endings(name, saved) for name in self._settings.modules_to_save)))
         return peft.LoraConfig(**keys, task_type=task_type, modules_to_save=whole or None)
 
     def _first_weights(

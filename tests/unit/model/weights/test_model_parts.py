@@ -69,6 +69,13 @@ def test_llama_starts_as_with_pefts_targets(targets: Any, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("traits", "adapted"), [([], (True, False)), ([Trait.PEFT_TARGETS], (False, True))])
+def test_dense_layers_or_routed_experts(traits: list[Trait], adapted: tuple[bool, bool], tmp_path: Path) -> None:
+    names = "".join(trained("GLM-4.5", tmp_path, *traits, trainable=lora("all-linear")))
+    assert (".shared_experts.down_proj." in names, ".experts." in names) == adapted
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"estimator": "backprop"}, {"optimizer": "adamw"}])
 def test_the_top_blocks_are_blocks(keys: dict[str, str], tmp_path: Path) -> None:
     names = trained("Gemma 3n", tmp_path, backprop_blocks=2, **keys)

@@ -136,6 +136,14 @@ def test_the_text_class_of_a_multimodal_model(family, tmp_path):
     check_continued(adapter, with_adapter(base, adapter), tmp_path, **ADAMW)
 
 
+def test_the_end_of_a_word_in_modules_to_save(tmp_path):
+    base = make_model("llama", tmp_path)
+    adapter = save_adapter(base, tmp_path / "sft", modules_to_save=["norm", "input_layernorm"])
+    theirs = with_adapter(base, adapter)
+    edit(adapter, modules_to_save=["norm"])  # as earlier versions of peft have read it
+    check_continued(adapter, theirs, tmp_path, **ADAMW)
+
+
 def test_the_class_without_a_head_and_the_keys_of_other_trainers(tmp_path, caplog):
     base = make_model("llama", tmp_path)
     adapter = save_adapter(base, tmp_path / "sft", AutoModel, task_type=None)
