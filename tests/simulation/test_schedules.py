@@ -15,6 +15,7 @@ from tests.support.paths import ROOT
 from tests.support.simulation.__main__ import main
 from tests.support.simulation.clock import NEVER
 from tests.support.simulation.faults import Faults
+from tests.support.simulation.growth import GrowingSimulation, growing
 from tests.support.simulation.model import Problem, spsa
 from tests.support.simulation.replica import DEFECTS, PHASES
 from tests.support.simulation.scenarios import SIX_STEPS, after_step, any_schedule, schedules, short_run, steady
@@ -83,7 +84,12 @@ def test_a_resume_counts_the_skipped_steps_that_are_compacted():
 def test_a_pass_that_fails_on_a_sites_only_working_machine_ends_the_run(monkeypatch, lifted):
     """The limit on a site's deaths and the limit on a pass's errors each end it without the other."""
     monkeypatch.setattr(f"actors.{lifted}", NEVER)
-    end = any_schedule(719478670).run().ends[0]
+    world = GrowingSimulation(0, growing(sites="xy", max_steps=6), Faults(2, machines="abcd"))
+    unable, working = (machine for machine in world.cluster.workers if machine.site == "y")
+    unable.defect = "raises in load"
+    working.defect = "raises in pass"
+    world.judge = lambda finish: (world.ends.append(finish), setattr(world, "finished", True))
+    (end,) = Simulation.run(world, until=50_000.0).ends
     assert end.reason == "failed" and "CUBLAS_STATUS_EXECUTION_FAILED" in end.text
 
 
