@@ -163,7 +163,7 @@ def test_a_text_gets_no_second_bos_token(model_of, tmp_path):
     case = Case(model_of(family.name), [{"prompt": f"{family.bos}Go."}], scripts, task={"chat": False})
     ours = Zoray(case, tmp_path)
     tokens = [step.samples[0].tokens for step in (ours.step, Trl(case, tmp_path).step())]
-    assert judge(ours.config, *tokens, {"special_tokens_once": lambda given: given[1:]}).differences
+    assert tokens[0] == tokens[1]
 
 
 def test_columns_with_the_names_of_arguments_and_dates(model_of, tmp_path):
