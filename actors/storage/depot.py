@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from zoray.run.own_files import SNAPSHOTS, is_own, remove_snapshot
 from zoray.run.retention import has_room, is_complete, remove_incomplete
+from zoray.system import presence
 from zoray.system.deleting import Proof, remove_tree
 from zoray.system.files import FOLDER_MODE, flush_to_disk, free_bytes
 
@@ -81,8 +82,8 @@ class Depot:
         target = self._local(path)
         draft = self._folder_of(transfer, path) / f"{step}-{target.name}"
         is_last = offset + len(piece.content) == size
-        if offset and not draft.exists():
-            if is_last and target.exists():  # the reply to this call was lost
+        if offset and not presence.exists(draft):
+            if is_last and presence.exists(target):  # the reply to this call was lost
                 return True
             raise OSError("the transfer has stalled for so long that the head has deleted its first pieces")
         whole = size * int(named["shards"] or 1)  # all shards' parts are of about one size
@@ -114,7 +115,7 @@ class Depot:
         """Return `size` bytes of a file, or fewer at its end."""
         source = self._local(path)
         held = self._folder_of(transfer, path) / source.name
-        if held.exists():
+        if presence.exists(held):
             os.utime(held.parent)
             source = held
         with source.open("rb") as file:

@@ -14,6 +14,7 @@ from actors.transport.records import printable
 from zoray.errors import ConfigError, RunError
 from zoray.model.weights.bucket import local_name
 from zoray.system import files as stores
+from zoray.system import presence
 from zoray.user_code.copies import digest_of, imported_files, keep_code
 from zoray.user_code.functions import has_module
 
@@ -69,7 +70,8 @@ class Code:
             source = self.model_folders[key]
             folder = keep_code({**files, ".source": str(source).encode()})
             for file in source.iterdir():
-                if file.is_file() and file.suffix not in (".py", ".json") and not (folder / file.name).is_symlink():
+                is_data = presence.is_file(file) and file.suffix not in (".py", ".json")
+                if is_data and not (folder / file.name).is_symlink():
                     (folder / file.name).symlink_to(file.absolute())
             keys[key] = str(folder)
 
@@ -118,7 +120,7 @@ def require_trust(code: Code, run: str, trust: bool, pin: str | None) -> None:
     if not code.names and not pin:
         return
     record = stores.cache_root() / "pins" / hashlib.sha256(run.encode()).hexdigest()[:32]
-    pinned = pin or (record.read_text() if trust and record.exists() else code.digest)
+    pinned = pin or (record.read_text() if trust and presence.exists(record) else code.digest)
     if pinned != code.digest:
         what = f"The run's code has changed: it has the pin {code.digest}, and this guest has accepted {pinned}."
         raise RunError(what, where=run, advice="join without --trust and --pin, which shows the new code")
@@ -145,7 +147,7 @@ def _functions(value: Any, key: str) -> Iterator[tuple[str, str]]:
 
 def _add_model(code: Code, key: str, model: str, revision: object) -> None:
     folder = Path(local_name(model, weights=True)).expanduser()
-    if folder.is_dir():
+    if presence.is_dir(folder):
         code.names.append(f"trust_remote_code: the {key}'s own code")
         code.model_folders[key] = folder
         code.model_files[key] = _read(folder, [*folder.glob("*.py"), *folder.glob("*.json")], may_link=True)
@@ -162,4 +164,4 @@ def _read(folder: Path, paths: list[Path], may_link: bool = False) -> dict[str, 
             raise RunError(
                 f"The run's code names a file outside its folder: {printable(str(path))}.", where=str(folder)
             )
-    return {str(path.relative_to(folder)): path.read_bytes() for path in paths if path.is_file()}
+    return {str(path.relative_to(folder)): path.read_bytes() for path in paths if presence.is_file(path)}

@@ -44,6 +44,7 @@ from zoray.step.loading.task import load_task
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Worker
 from zoray.system import files as stores
+from zoray.system import presence
 from zoray.system.deleting import Proof, remove_tree
 
 _BASE = "base"
@@ -110,7 +111,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
 def _open(run: str, output_dir: str) -> OldRun:
     meant = RunFolder.meant_by(run, output_dir)
     # `RunFolder.find` refuses an old run, and says what is wrong with any other place.
-    folder = RunFolder(meant.path.resolve()) if meant.config_path.is_file() else RunFolder.find(run, output_dir)
+    folder = RunFolder(meant.path.resolve()) if presence.is_file(meant.config_path) else RunFolder.find(run, output_dir)
     folder.require_ledger()
     return OldRun(folder.path, {int(row["step"]): str(row["digest"]) for row in folder.rows("digests")})
 
@@ -260,7 +261,7 @@ def _write_state(folder: RunFolder, replica: Replica, step: int, done: bool) -> 
 
 def _copy_records(old: OldRun, folder: RunFolder) -> None:
     for path in (old.path / "config.yaml", old.path / "log.txt", *old.path.glob("metrics/*.jsonl")):
-        if path.exists():
+        if presence.exists(path):
             copy = folder.path / _ORIGINAL / path.relative_to(old.path)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, copy)

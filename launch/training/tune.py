@@ -36,7 +36,7 @@ from zoray.run_file.recipe_choice import describe_method, method_keys
 from zoray.run_file.yaml12 import read_document
 from zoray.schema import RunConfig
 from zoray.schema.fixed import changed
-from zoray.system import strict_json
+from zoray.system import presence, strict_json
 from zoray.system.deleting import Proof
 from zoray.system.files import local_or
 
@@ -273,7 +273,7 @@ class Search:
             {**self._config.model_dump(exclude=_NOT_IN_TRIALS), **fixed, **schedule, **keys}
         )
         folder = RunFolder(self._study / name)
-        resume = (folder.ledger / "commits.bin").exists()
+        resume = presence.exists(folder.ledger / "commits.bin")
         if resume:
             folder.store.require_proof()
             self._require_same_run(folder.config(), config)

@@ -18,6 +18,7 @@ from zoray.data.chat.template import ChatTemplate
 from zoray.errors import ModelError, reason
 from zoray.ledger.header import Prompting
 from zoray.model.weights.source import find, model_file, read_config
+from zoray.system import presence
 from zoray.system.deleting import Proof, remove_file
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ def stop_tokens_of(config: DataConfig, prompting: Prompting | None, tokenizer: A
 
 def _save_stops(config: DataConfig, trained: Sequence[int], tokenizer: Any, folder: Path) -> list[str]:
     path = folder / _GENERATION_CONFIG
-    settings = json.loads(path.read_bytes()) if path.exists() else base_generation(config)
+    settings = json.loads(path.read_bytes()) if presence.exists(path) else base_generation(config)
     stops = list(dict.fromkeys([*_eos_tokens(settings), *trained]))
     if set(stops) == set(_eos_tokens(settings)):
         return []

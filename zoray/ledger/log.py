@@ -38,6 +38,7 @@ from zoray.ledger.framing import (
     frame_at,
 )
 from zoray.ledger.header import Header
+from zoray.system import presence
 from zoray.system.deleting import Proof, remove_file
 from zoray.system.files import flush_to_disk, new_files
 
@@ -120,7 +121,7 @@ class Ledger(AbstractContextManager["Ledger"]):
     def create(cls, folder: Path | str, header: Mapping[str, Any], *, files: Files = _OS) -> Ledger:
         """Make a folder with an empty ledger, and open the ledger for writing."""
         path = Path(folder) / "commits.bin"
-        if path.exists():
+        if presence.exists(path):
             raise LedgerError("there is a ledger already", where=str(path), advice="resume that run, or name another")
         with disk_errors("cannot create the ledger", path), new_files(str(folder)) as staging:
             (staging / path.name).write_bytes(encode_header(header))
@@ -407,7 +408,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             return b""
         except LedgerError:
             path = Path(self.floor_folder, SPARE)
-            if not path.exists():
+            if not presence.exists(path):
                 raise
         spare = path.read_bytes()
         self.floor, self.stored_header = decode_start(spare, str(path))

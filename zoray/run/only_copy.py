@@ -18,6 +18,7 @@ from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import SPARE_CONFIG
 from zoray.run.retention import MANIFEST, MOMENTS, Shelf, part_names, snapshot_names, snapshot_place
 from zoray.system import files as stores
+from zoray.system import presence
 
 
 class SnapshotError(LedgerError):
@@ -48,10 +49,10 @@ def stored_digests(place: str) -> Digests:
             starts = json.loads(file.metadata()["starts"])
             total += sum(tensor_digest(key, file.get_tensor(key), start) for key, start in starts.items())
         digests = Digests(f"{total % 2**64:016x}")
-        if (local / MOMENTS).exists():
+        if presence.exists(local / MOMENTS):
             file = safe_open(local / MOMENTS, framework="pt")
             total += sum(moments_digest({key: file.get_tensor(key)}) for key in file.offset_keys())
-        if (local / MANIFEST).exists():
+        if presence.exists(local / MANIFEST):
             digests = Digests(digests.weights, f"{total % 2**64:016x}")
     return digests
 

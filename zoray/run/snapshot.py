@@ -48,7 +48,7 @@ from zoray.spsa.directions import ParamSpec
 from zoray.spsa.update.digest import tensor_digest
 from zoray.spsa.update.reference import Shard
 from zoray.system import files as stores
-from zoray.system import pulse
+from zoray.system import presence, pulse
 from zoray.system.devices import trim_heap
 
 _log = logging.getLogger(__name__)
@@ -402,7 +402,7 @@ class _Weights:
 
     def __init__(self, folder: Path, unneeded: Container[str]) -> None:
         self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
-        has_moments = MOMENTS not in unneeded and (folder / MOMENTS).exists()
+        has_moments = MOMENTS not in unneeded and presence.exists(folder / MOMENTS)
         self.moments = load_file(folder / MOMENTS) if has_moments else {}
         for part in part_names(folder):
             if part in unneeded:

@@ -23,6 +23,7 @@ from glob import glob
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from zoray.system import presence
 from zoray.system.deleting import Proof, remove_tree, temporary_folder
 from zoray.system.file_clients import Client, as_pattern, connect
 
@@ -242,7 +243,7 @@ def local_copy(path: str) -> str:
     parent, _, name = path.partition("://")[2].rpartition("/")
     for file in files:
         target = copy / file.path.partition("://")[2].removeprefix(parent).lstrip("/")
-        if ".." not in target.relative_to(copy).parts and not target.exists():
+        if ".." not in target.relative_to(copy).parts and not presence.exists(target):
             with new_files(str(target.parent)) as staging:
                 download([file], staging)
     return str(copy / name)
@@ -284,7 +285,7 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
         umask = os.umask(0o022)  # it can only be read by setting it
         os.umask(umask)
         for file in files:
-            if file.is_file():
+            if presence.is_file(file):
                 with suppress(OSError):  # on Azure Files and other SMB mounts, the mount sets all modes
                     file.chmod(FILE_MODE & ~umask)  # safetensors lets only the owner read
                 with file.open("rb") as written:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from zoray.errors import ConfigError
+from zoray.system import presence
 from zoray.system.files import cache_root, new_files
 from zoray.user_code.pickles import STUB, files_of, read_stub, stub_path
 
@@ -28,7 +29,7 @@ def keep_code(files: Mapping[str, bytes]) -> Path:
     folder = cache_root() / "code" / digest_of(files)
     for name, content in files.items():
         path = folder / name
-        if not path.is_file() or path.read_bytes() != content:
+        if not presence.is_file(path) or path.read_bytes() != content:
             with new_files(str(path.parent)) as staging:
                 (staging / path.name).write_bytes(content)
     return folder
@@ -47,7 +48,7 @@ def imported_files(folder: Path, modules: Sequence[str]) -> list[Path]:
         parts = pending.pop().split(".")
         packages = [folder.joinpath(*parts[:depth], "__init__.py") for depth in range(1, len(parts) + 1)]
         for file in (*packages, folder.joinpath(*parts[:-1], f"{parts[-1]}.py")):
-            if file.is_file() and file not in files:
+            if presence.is_file(file) and file not in files:
                 files.append(file)
                 pending += imports_of(file, file.parent.relative_to(folder).parts)
                 for entry in read_stub(file).values():

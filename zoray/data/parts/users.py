@@ -17,6 +17,7 @@ from typing import NamedTuple
 from filelock import FileLock, Timeout
 
 from zoray.ledger.store.base import CONFIG, RUN_ID
+from zoray.system import presence
 from zoray.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
 from zoray.system.files import FOLDER_MODE, cache_root, create_file, is_uri, resolved
 
@@ -72,7 +73,7 @@ def note_use(folder: Path) -> None:
     if user := _user.get():
         content = json.dumps(user).encode()
         note = folder / _NOTES / hashlib.sha256(content).hexdigest()[:32]
-        if not note.exists():
+        if not presence.exists(note):
             note.parent.mkdir(FOLDER_MODE, exist_ok=True)
             with draft_in(note.parent) as draft:
                 with create_file(draft) as file:
@@ -91,7 +92,7 @@ class CachedTokens:
     def own_bytes(self) -> int:
         """Return the size of those that no other run uses."""
         own = filter(self._is_own, self._folders)
-        return sum(path.stat().st_size for folder in own for path in folder.rglob("*") if path.is_file())
+        return sum(path.stat().st_size for folder in own for path in folder.rglob("*") if presence.is_file(path))
 
     def remove(self) -> None:
         """Delete the folders that no other run uses, and the run's notes in the others."""

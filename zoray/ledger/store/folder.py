@@ -40,7 +40,7 @@ from zoray.ledger.store.base import (
 from zoray.ledger.store.folder_lock import FolderLock, held_by, was_locked
 from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import FolderMailboxes, Mailboxes
-from zoray.system import direct_http, strict_json
+from zoray.system import direct_http, presence, strict_json
 from zoray.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
 from zoray.system.files import close_to_others, flush_to_disk, make_folder, nearest_existing, new_files
 
@@ -67,7 +67,7 @@ class FolderStore(RunStore):
         self.log_place = self.locate(LOG)
 
     def exists(self) -> bool:
-        return self.path.is_dir()
+        return presence.is_dir(self.path)
 
     def run_names(self) -> list[str]:
         return sorted(path.parent.name for path in self.path.glob(f"*/{CONFIG}"))
@@ -122,7 +122,7 @@ class FolderStore(RunStore):
         return None
 
     def has(self, name: str) -> bool:
-        return (self.path / name).is_file()
+        return presence.is_file(self.path / name)
 
     def write(self, name: str, content: bytes) -> None:
         path = self.path / name
@@ -173,7 +173,7 @@ class FolderStore(RunStore):
 
     def forget(self, name: str, after: int) -> None:
         path = self.path / name
-        if not path.exists():
+        if not presence.exists(path):
             return
         # Rows are in the order of their steps. Cutting off the last ones takes no time, and no room on a full disk.
         with path.open("r+b") as file:
@@ -206,7 +206,7 @@ class FolderStore(RunStore):
                 file.truncate()
 
     def has_ledger(self) -> bool:
-        return (self.path / self.ledger_file).exists()
+        return presence.exists(self.path / self.ledger_file)
 
     def needs_migration(self) -> bool:
         with suppress(OSError), (self.path / self.ledger_file).open("rb") as file:

@@ -16,6 +16,7 @@ from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import RunStore, StorageError
 from zoray.ledger.store.bucket import BucketStore
 from zoray.ledger.store.ledger import HEADER, BucketLedger
+from zoray.system import presence
 
 _HEADER_END = bytes(4)
 """How the header of every record ends: with the upper half of its step."""
@@ -37,7 +38,8 @@ class _InFile(Ledger):
         self._committed = committed
         commits = folder / "commits.bin"
         spare = folder.parent / FOLDER / SPARE
-        is_lost = spare.exists() and (not commits.exists() or commits.stat().st_size < spare.stat().st_size)
+        size = commits.stat().st_size if presence.exists(commits) else -1
+        is_lost = presence.exists(spare) and size < spare.stat().st_size
         # The spare is a ledger without records.
         files = Files(open=lambda _, flags: os.open(spare, flags)) if is_lost else Files()
         super().__init__(folder, writable=False, repair=False, files=files, quick=True)

@@ -25,6 +25,7 @@ from zoray.model.weights.shards import save_in_shards
 from zoray.model.weights.source import find, matching_files, model_file, read_config, tokenizer_keys, weight_files
 from zoray.model.weights.stored_tensors import Places
 from zoray.schema.replica_keys import ModelKeys
+from zoray.system import presence
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
@@ -155,7 +156,7 @@ def save_tokenizer(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, folder
     # transformers may choose the class by the model's name or type, and an adapter's folder has neither.
     own_class = saved["tokenizer_class"].replace("TokenizersBackend", "PreTrainedTokenizerFast")
     candidates = [stored | {"tokenizer_class": own_class}]
-    if "tokenizer_class" in stored or (folder / "config.json").exists():
+    if "tokenizer_class" in stored or presence.exists(folder / "config.json"):
         candidates.insert(0, stored)
     with TemporaryDirectory() as temporary:
         trial = Path(temporary)
@@ -199,7 +200,7 @@ def copy_processor(config: ModelKeys, folder: Path) -> None:
     outdated = {"chat_template.json"} if getattr(config.task, "chat_template", None) else set()
     kept = matching_files(tokenizer_keys(config), _PROCESSOR_FILES) if config.tokenizer_copy else []
     for file in (*kept, *matching_files(config, _PROCESSOR_FILES)):
-        if file.name not in outdated and not (folder / file.name).exists():
+        if file.name not in outdated and not presence.exists(folder / file.name):
             shutil.copyfile(file, folder / file.name)
 
 
@@ -234,7 +235,7 @@ def copy_tensors(config: ModelKeys, names: Collection[str], folder: Path) -> Non
     save_file(load_file(files[-1]) | tensors, extended, {"format": "pt"})
     extended.replace(files[-1])
     index_file = folder / "model.safetensors.index.json"
-    if index_file.exists():
+    if presence.exists(index_file):
         index = json.loads(index_file.read_bytes())
         index["weight_map"] |= dict.fromkeys(tensors, files[-1].name)
         index["metadata"]["total_size"] += sum(tensor.nbytes for tensor in tensors.values())

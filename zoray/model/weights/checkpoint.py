@@ -42,6 +42,7 @@ from zoray.schema.replica_keys import ModelKeys
 from zoray.schema.traits import Trait
 from zoray.shards.base import ALIGNMENT
 from zoray.shards.disk import is_on_disk
+from zoray.system import presence
 from zoray.system.devices import device_failed, out_of_memory
 
 if TYPE_CHECKING:
@@ -311,7 +312,7 @@ def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
     """Return all tensors of a model's safetensors files, as they are stored."""
     files = set(folder.glob("*.safetensors"))
     index = folder / "model.safetensors.index.json"
-    if index.exists():
+    if presence.exists(index):
         files = {folder / file for file in json.loads(index.read_text())["weight_map"].values()}
     return {key: tensor for file in sorted(files) for key, tensor in load_file(file).items()}
 

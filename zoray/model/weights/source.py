@@ -31,6 +31,7 @@ from zoray.model.weights.diagnosis import SAVE_TOKENIZER, cause_in_tokenizer
 from zoray.model.weights.quiet import quiet
 from zoray.schema import RunConfig
 from zoray.schema.replica_keys import AdapterKeys, SourceKeys
+from zoray.system import presence
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -66,7 +67,7 @@ def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     code = {"trust_remote_code": config.trust_remote_code}
     if os.path.isdir(folder):  # Path.is_dir raises PermissionError under another user's private folder
         check_folder(folder)
-        if is_whole and not (folder / "config.json").exists():
+        if is_whole and not presence.exists(folder / "config.json"):
             advice = (
                 "To continue it, name it as from_adapter, and its base model as model. As any other model, merge it "
                 "into its base model (merge_and_unload) and save that."
@@ -248,7 +249,7 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
     """
     model = source["pretrained_model_name_or_path"]
     if "revision" not in source:
-        return Path(model, name) if Path(model, name).exists() else None
+        return Path(model, name) if presence.exists(Path(model, name)) else None
     from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import EntryNotFoundError
 
@@ -282,7 +283,7 @@ def matching_files(config: SourceKeys, patterns: Collection[str]) -> list[Path]:
             raise ModelError(what, where="model", advice="Check the network and HF_TOKEN.") from error
     settings = model_file(source, "config.json") or model_file(source, ADAPTER_CONFIG)
     assert settings is not None
-    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
+    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if presence.is_file(file)})
 
 
 def _has_hub(source: Mapping[str, Any]) -> bool:
@@ -394,7 +395,7 @@ def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> s
             path = try_to_load_from_cache(name, ADAPTER_CONFIG, revision=revision)
         if isinstance(path, str):
             folder = Path(path).parent
-            if not weights or any((folder / file).exists() for file in WEIGHTS):
+            if not weights or any(presence.exists(folder / file) for file in WEIGHTS):
                 return folder.name
     return None
 

@@ -15,6 +15,7 @@ from zoray.ledger.header import Header
 from zoray.model.weights.seq2seq import is_seq2seq
 from zoray.model.weights.source import find, model_file, read_config
 from zoray.schema import RunConfig
+from zoray.system import presence
 
 _FILE = "generation_config.json"
 
@@ -68,7 +69,7 @@ def generation_note(config: RunConfig, header: Header) -> str:
 def remove_unused(config: RunConfig, header: Header, folder: Path) -> list[str]:
     """Take these settings out of the export of a run that is scored by its completions. Return a line about that."""
     path = folder / _FILE
-    names = list(turned_off(config, header)) if config.task.generates and path.exists() else []
+    names = list(turned_off(config, header)) if config.task.generates and presence.exists(path) else []
     if not names:
         return []
     # With `_from_model_config`, transformers may go back to the values of config.json.

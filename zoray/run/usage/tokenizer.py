@@ -11,6 +11,7 @@ from zoray.model.weights.quiet import quiet
 from zoray.run.usage.conventions import context_length, input_length, pair_separator
 from zoray.schema import RunConfig
 from zoray.schema.tasks.supervised import ClassificationTask
+from zoray.system import presence
 
 _SETTINGS = "tokenizer_config.json"
 _BACKEND = "tokenizer.json"
@@ -46,7 +47,7 @@ def fit_tokenizer(config: RunConfig, tokenizer: Any, folder: Path) -> list[str]:
 
 def _add_separator(config: RunConfig, tokenizer: Any, separator: str, folder: Path) -> bool:
     """Let the tokenizer put a separator into each pair, and return True; or leave its files as they are."""
-    if not (folder / _BACKEND).exists() or not hasattr(tokenizer, "backend_tokenizer"):
+    if not presence.exists(folder / _BACKEND) or not hasattr(tokenizer, "backend_tokenizer"):
         return False
     stored = {name: json.loads((folder / name).read_bytes()) for name in (_BACKEND, _SETTINGS)}
     expected = tokenizer(_PAIR[0], separator + _PAIR[1])
