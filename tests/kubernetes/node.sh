@@ -128,8 +128,8 @@ isolate() {
     mkdir lib log
     mount --bind lib /var/lib
     mount --bind log /var/log
-    mkdir /var/lib/containerd
-    mount -t tmpfs tmpfs /var/lib/containerd  # 4 GB of images, which a disk takes minutes to write and to delete
+    # An image's 6 GB of unpacked files, which a disk takes minutes to write and to delete. Its archive stays on disk.
+    mount --mkdir -t tmpfs tmpfs /var/lib/containerd/io.containerd.snapshotter.v1.overlayfs
     mount -t tmpfs tmpfs /run
     mount --make-rshared /  # among our own mounts: unshare has cut them off from the machine's
     ip link set lo up
