@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from importlib.util import find_spec
 from math import ceil
 from typing import Any
 
@@ -53,6 +54,9 @@ CUDA = 512 * _MIB
 
 _CUDA_ON_HOST = 3 * _GIB
 """Bytes of the driver, cuBLAS, NCCL and Triton on the host, in each process that uses a GPU."""
+
+_UNUSED_CUDA = 210 * _MIB
+"""Bytes that the imports take more with PyPI's torch and Triton than with a build for CPUs."""
 
 _COMPILER = 2 * _GIB
 """Bytes of torch.compile in the replica's process."""
@@ -303,6 +307,8 @@ def _libraries(config: RunConfig) -> dict[str, int]:
     sizes = {"libraries": PROCESS}
     if config.gpus_per_replica > 0:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
+    elif find_spec("nvidia"):  # a part of PyPI's torch, whose own import takes seconds
+        sizes["libraries"] += _UNUSED_CUDA
     if config.compiled and config.memory.rules.is_whole:
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
     if config.engine_rule.has_server:
