@@ -69,8 +69,8 @@ _DRAWS = 20
 
 Table = Literal["steps", "evaluations", "digests", "scaling", "events", "checks"]
 
-_COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",)}
-"""The columns without which a row is damaged, in the tables that choose a step or a snapshot."""
+_COLUMNS = {"digests": ("step", "digest"), "evaluations": ("step",), "steps": ("step",)}
+"""The columns without which a row is damaged."""
 
 _OF_EVALUATION = {"loss", "standard_error", "loss_sum", "square_sum", "part_losses", "metric_sums"}
 """The columns of an evaluation with numbers that may not be finite."""
@@ -381,9 +381,7 @@ class RunFolder:
         whole_lines = islice(self.lines(table, start), 1 if start else 0, None)
         for line in whole_lines:
             with suppress(ValueError):  # a crash cut the line short
-                row = read_row(table, line)
-                if isinstance(row, dict) and all(column in row for column in _COLUMNS.get(table, ())):
-                    yield row
+                yield read_row(table, line)
 
     def lines(self, table: Table, start: int = 0) -> Iterator[bytes]:
         """Yield the lines of a table from a byte on."""
@@ -423,7 +421,9 @@ def table_name(table: Table) -> str:
 def read_row(table: Table, line: bytes) -> Any:
     """Parse a line of a table, or raise a `ValueError`. A figure that is stored as null is NaN again."""
     row = json.loads(line)
-    if b"null" not in line or not isinstance(row, dict):
+    if not isinstance(row, dict) or any(column not in row for column in _COLUMNS.get(table, ())):
+        raise ValueError(f"the line is no row of {table}")
+    if b"null" not in line:
         return row
     return _with_nan(row) if table == "steps" else _evaluation_with_nan(row) if table == "evaluations" else row
 

@@ -125,6 +125,12 @@ def test_a_folder_is_not_taken_for_zorays_by_its_names(tmp_path, names):
 
 
 @pytest.mark.slow
+def test_other_json_in_a_table_is_no_row(tmp_path):
+    names = ["runs/a/config.yaml", "runs/a/metrics/steps.jsonl"]
+    assert play(tmp_path, names, [*VERBS[:4], "plot a --to page.html", "plot a --to plot.png"]) == []
+
+
+@pytest.mark.slow
 def test_results_replace_earlier_results_and_nothing_else(tmp_path):
     assert play(tmp_path, ELSEWHERE, [VERBS[1], *VERBS[10:]]) == []
     for verb, name in (("plot a --to", "new.png"), ("plot a --to", "new.html"), ("ledger a --parquet", "new.parquet")):

@@ -64,7 +64,7 @@ class World:
 
     def train(self, place, shelf):
         run = self.root / place / "a"
-        if run.exists():
+        if run.exists() or (shelf and (self.root / shelf / "a/step-3").exists()):  # both are refused
             return
         if shelf:  # as the refusal of a second run advises
             shutil.rmtree(self.root / shelf / "a/step-2", ignore_errors=True)
