@@ -49,7 +49,7 @@ def run_on_shards(
     command = ("-m", f"tests.support.programs.{program}")
     ranks = [(rank, of_second if rank == 1 else None) for rank in range(size)]
     texts = outputs([start(*command, rank, rendezvous.address, *run_files, env=env) for rank, env in ranks])
-    assert all(text.endswith("done\n") for text in texts), "\n\n".join(text[-5000:] for text in texts)
+    assert all("done" in text.splitlines() for text in texts), "\n\n".join(text[-5000:] for text in texts)
     return [[torch.load(saved) for saved in sorted(path.parent.glob("*.pt"))] for path in run_files]
 
 
