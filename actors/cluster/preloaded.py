@@ -4,6 +4,7 @@ LIBRARIES = (
     "actors.cluster.server",
     "torch",
     "transformers.modeling_utils",
+    "transformers.modeling_layers",
     "transformers.models.auto.modeling_auto",
     "transformers.models.auto.tokenization_auto",
     "zoray.step.loading.load",
