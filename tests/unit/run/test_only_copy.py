@@ -361,12 +361,14 @@ BUGS = {
 
 
 @pytest.mark.release
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(world, place, monkeypatch, bug):
     module, name, spoil = BUGS[bug]
     monkeypatch.setattr(module, name, spoil(getattr(module, name)))
     with pytest.raises(ZorayError, match=r"out of reach|cannot be used|record"):
-        play(world, place, 60)
+        for batch in range(3):  # each version of Hypothesis draws other histories, and a batch may lack a rare one
+            play(world, place, 60, batch=batch)
 
 
 @pytest.fixture
