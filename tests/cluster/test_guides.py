@@ -26,7 +26,7 @@ from zoray.run.folder import RunFolder
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800)]
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-SETUP = ("python3 -m venv", "pip install", "export ", "ray get-auth-token")
+SETUP = ("python3.14 -m venv", "pip install", "export ", "ray get-auth-token")
 """What the cluster's environment has already."""
 
 PARTIAL_CREDIT = """
