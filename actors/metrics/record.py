@@ -139,7 +139,7 @@ class _Rows:
 
 def _parse(table: Table, line: bytes) -> Row:
     with suppress(ValueError):  # a crash has cut the line short
-        if isinstance(row := read_row(table, line), dict) and "step" in row:
+        if "step" in (row := read_row(table, line)):
             return row
     return {}
 
