@@ -27,7 +27,7 @@ def length(completions):
 @pytest.fixture
 def programs(monkeypatch):
     """The server's programs. The client, which the tests' environment lacks, is on the PYTHONPATH."""
-    folder = of_conda_forge("mlflow", "python=3.14", "mlflow")
+    folder = of_conda_forge("mlflow", "mlflow>=3")
     client = folder.with_name("client")
     if not client.exists():
         options = ["--quiet", f"--target={client}", f"--constraint={ROOT / 'constraints.txt'}"]
