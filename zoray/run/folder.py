@@ -418,7 +418,7 @@ def table_name(table: Table) -> str:
     return f"metrics/{table}.jsonl"
 
 
-def read_row(table: Table, line: bytes) -> Any:
+def read_row(table: Table, line: bytes) -> dict[str, Any]:
     """Parse a line of a table, or raise a `ValueError`. A figure that is stored as null is NaN again."""
     row = json.loads(line)
     if not isinstance(row, dict) or any(column not in row for column in _COLUMNS.get(table, ())):
