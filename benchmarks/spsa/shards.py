@@ -1,4 +1,4 @@
-"""ZeRO-3 shards beside whole replicas and beside transformers' Trainer.
+"""ZeRO-3 shards beside whole replicas.
 
     python -m benchmarks.spsa.shards DATA [PART ...]
 
@@ -6,12 +6,9 @@ DATA is the folder of data sets. Every process has one thread, and the commands 
 
 - speed: `calibrated` on SST-2, five steps and two evaluations of 64 rows, on two resident replicas and on two shards,
   twice in turn. The first step overlaps an evaluation, and does not count.
-- ledgers: the same run also with one shard, with four, and streamed. It implies `speed`.
 - memory: one step of SPSA on SmolLM2-1.7B, resident and on two shards. The peak includes the loading.
-- trainer: steps of LoRA with AdamW on 8 rows of E2E. The first two steps of each side do not count.
 
 A step of SPSA takes one broadcast for each block and shard, and each shard waits for the slower one at every block.
-The Trainer keeps the whole model for its backward pass, while Zoray's shards hold two blocks.
 """
 
 from __future__ import annotations
@@ -22,7 +19,6 @@ import os
 import re
 import statistics
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -32,22 +28,12 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.support.commands import start
-from benchmarks.support.common import LARGER_MODEL, MODEL, ROOT, sized
+from benchmarks.support.common import LARGER_MODEL, MODEL, sized
 from benchmarks.support.figures import Figure, compared, record
-from benchmarks.support.whole_command import read_e2e, write_data
-from tests.support.ports import free_ports
 from zoray.run.folder import RunFolder
 
 TWO_SHARDS = {"kind": "zero3", "shards": 2}
 PAIRS = sized(2, 1)
-TRAINER_STEPS = sized(8, 3)
-WARM_UP = 2
-
-TRAINER_SETTINGS = {
-    "DeepSpeed's defaults": {},
-    "gathering by blocks": {"leaf_module": {"classes": ["LlamaDecoderLayer"]}},
-}
-"""Keys of `zero_optimization`. Both go without checkpointing, and keep the whole model for the backward pass."""
 
 
 class Ran(NamedTuple):
@@ -62,11 +48,6 @@ class Ran(NamedTuple):
     def steps(self) -> list[float]:
         """Return the seconds of each step."""
         return [row["seconds"] for row in self.folder.rows("steps")]
-
-    @property
-    def ledger(self) -> bytes:
-        """Return the header and the commits."""
-        return b"".join(path.read_bytes() for path in sorted((self.folder.path / "ledger").iterdir()))
 
 
 def train(work: Path, name: str, **keys: Any) -> Ran:
@@ -102,8 +83,8 @@ def sst2(data: Path) -> dict[str, Any]:
     return keys | {"max_steps": 5, "max_eval_samples": 64}
 
 
-def speed(work: Path, data: Path, with_ledgers: bool) -> list[Figure]:
-    """Time two shards beside two resident replicas, and compare the ledgers."""
+def speed(work: Path, data: Path) -> list[Figure]:
+    """Time two shards beside two resident replicas."""
     sharded: list[Ran] = []
     resident: list[Ran] = []
     for number in range(PAIRS):
@@ -111,16 +92,10 @@ def speed(work: Path, data: Path, with_ledgers: bool) -> list[Figure]:
         resident.append(train(work, f"resident-{number}", **sst2(data), replicas=2))
     steps = [[seconds for ran in side for seconds in ran.steps[1:]] for side in (sharded, resident)]
     commands = [statistics.mean(ran.seconds for ran in side) for side in (sharded, resident)]
-    figures = [
+    return [
         Figure("step", **compared(*map(statistics.median, steps)), means=[statistics.mean(side) for side in steps]),
         Figure("command", **compared(*commands)),
     ]
-    if with_ledgers:
-        stores = {"one": {"kind": "zero3"}, "four": {"kind": "zero3", "shards": 4}, "streamed": {"kind": "streamed"}}
-        others = [train(work, name, **sst2(data), memory=store) for name, store in stores.items()]
-        count = len({ran.ledger for ran in (*resident, *sharded, *others)})
-        figures.append(Figure("ledgers", ledgers="identical" if count == 1 else "different"))
-    return figures
 
 
 def memory(work: Path, data: Path) -> list[Figure]:
@@ -139,51 +114,13 @@ def memory(work: Path, data: Path) -> list[Figure]:
     ]
 
 
-def trainer(work: Path, data: Path) -> list[Figure]:
-    """Time LoRA on two shards beside the Trainer's fastest setting. Both read the same 8 rows in each step."""
-    write_data(work, read_e2e(data / "e2e" / "train.jsonl")[:8], [])
-    keys = {"task": {"train": "train.jsonl"}, "optimizer": "adamw", "batch_size": 8, "max_steps": TRAINER_STEPS}
-    ours = train(work, "lora", **keys, per_pass_batch_size=4, memory=TWO_SHARDS)
-    keeping = train(work, "lora-kept", **keys, per_pass_batch_size=4, memory=TWO_SHARDS, gradient_checkpointing=False)
-    assert keeping.ledger == ours.ledger
-    lora = ours.folder.config().trainable.lora
-    adapter = {"r": lora.r, "lora_alpha": lora.lora_alpha, "target_modules": lora.target_modules}
-    theirs, setting = min((trainer_step(work, adapter, zero), name) for name, zero in TRAINER_SETTINGS.items())
-    checkpointed, kept = (statistics.median(ran.steps[WARM_UP:]) for ran in (ours, keeping))
-    return [Figure("trainer", **compared(kept, theirs), checkpointed=checkpointed, setting=setting)]
-
-
-def trainer_step(work: Path, adapter: dict[str, Any], zero: dict[str, Any]) -> float:
-    """Return the median seconds of a step of `benchmarks.support.zero3_peer` in two processes."""
-    arguments = [MODEL, work, str(TRAINER_STEPS), json.dumps(adapter), json.dumps(zero)]
-    launcher = [
-        "torch.distributed.run",
-        "--nproc-per-node=2",
-        "--master-addr=127.0.0.1",
-        f"--master-port={free_ports(1)[0]}",
-    ]
-    variables = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
-    # With these, glibc reuses freed memory, which spares the Trainer page faults.
-    variables["GLIBC_TUNABLES"] = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=99999999999"
-    command = [sys.executable, "-m", *launcher, "-m", "benchmarks.support.zero3_peer", *arguments]
-    subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=True)
-    seconds = json.loads((work / "seconds.json").read_text())
-    print(zero, seconds)
-    return statistics.median(seconds[WARM_UP:])
-
-
 def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=lambda path: Path(path).resolve())
-    parser.add_argument("parts", nargs="*", default=["ledgers", "memory", "trainer"])
+    parser.add_argument("parts", nargs="*", default=["speed", "memory"])
     args = parser.parse_args()
-    parts = {
-        "speed": lambda work, data: speed(work, data, with_ledgers=False),
-        "ledgers": lambda work, data: speed(work, data, with_ledgers=True),
-        "memory": memory,
-        "trainer": trainer,
-    }
+    parts = {"speed": speed, "memory": memory}
     for part in args.parts:
         with TemporaryDirectory() as work:
             record(__file__, parts[part](Path(work), args.data))

@@ -69,7 +69,7 @@ ARGUMENTS = {
     "spsa.head": ["DATA"],
     "spsa.memory": ["DATA --trainable subspace --rounds 1"],
     "spsa.mezo_table": ["DATA FOLDER --passes 600"],
-    "spsa.shards": ["DATA ledgers", "DATA memory", "DATA trainer"],
+    "spsa.shards": ["DATA speed", "DATA memory"],
     "spsa.step": [""],
     "spsa.zeroth_order": ["DATA FOLDER"],
 }
