@@ -14,6 +14,7 @@ from launch.terminal.console import plain_console
 from zoray.errors import RunError
 from zoray.ledger.log import Ledger
 from zoray.ledger.store.base import LOG, StorageError
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder, Table, table_name
 from zoray.run.kept_inputs import copy_of
 from zoray.run.only_copy import SnapshotError, faults, secure, write_spares
@@ -63,7 +64,8 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
             if isinstance(error, OSError):
                 raise StorageError(f"The run cannot be copied: {error}.", where=target.address) from error
             raise
-    plain_console().print(f"{ledger.next_step} steps of {source.name} are copied to {target.address}")
+    verb = "is" if ledger.next_step == 1 else "are"
+    plain_console().print(f"{in_steps(ledger.next_step)} of {source.name} {verb} copied to {target.address}")
 
 
 def _copy_floor(source: Ledger, source_shelf: Shelf, target: Ledger, target_shelf: Shelf) -> None:

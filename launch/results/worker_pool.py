@@ -205,7 +205,7 @@ def _with_timeout(replies: Iterator[tuple[int, bytes]], lender: Any) -> Iterator
                 advice = "add a machine, or fetch the run with `zoray copy`, and use it here"
                 raise ResourceError(what, advice=advice) from None
             if alone > _QUIET_SECONDS and not was_alone:
-                _say("no worker has been at work for a minute: waiting for one with room")
+                _say("no worker has been at work for a minute: waiting for one to start, or to have room")
             was_alone = alone > _QUIET_SECONDS
             continue
         if reply is None:

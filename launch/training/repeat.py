@@ -21,6 +21,7 @@ from launch.training.guest_lead import other_job
 from launch.training.train import Stopped, continue_run, is_being_prepared, train
 from zoray.errors import ConfigError, RunError, ZorayError
 from zoray.ledger.floor import FOLDER
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder, StorageError
 from zoray.run.kept_inputs import COPY_NAME
 from zoray.run.origin import ORIGIN
@@ -242,6 +243,6 @@ def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig
     epochs = {"num_train_epochs": begun.num_train_epochs, "expected_examples": begun.expected_examples}
     kept = config.model_copy(update={"learning_rate": rate, **epochs})
     if config.learning_rate not in (None, kept.peak_rate) and not changed(begun, kept):
-        default = f"a new run of {config.max_steps} steps would have {config.peak_rate:g}"
+        default = f"a new run of {in_steps(config.max_steps)} would have {config.peak_rate:g}"
         plain_console(stderr=True).print(f"note: the run keeps its learning_rate of {kept.peak_rate:g}; {default}")
     return kept

@@ -29,6 +29,7 @@ from launch.runtime.threads import with_shared_cores
 from zoray.errors import ConfigError, RunError, ZorayError
 from zoray.ledger.log import Ledger
 from zoray.model.weights.source import pin_revision
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder
 from zoray.run.own_files import remove_run, remove_snapshot
 from zoray.run_file.load import RunFile
@@ -224,7 +225,8 @@ class Search:
 
     def run(self, trials: Sequence[Trial], steps: int) -> list[Result]:
         """Train trials up to a step. Return the losses of their evaluations there."""
-        self._console.print(f"{steps} steps of each of {len(trials)} trials")
+        which = "1 trial" if len(trials) == 1 else f"each of {len(trials)} trials"
+        self._console.print(f"{in_steps(steps)} of {which}")
         results = []
         for trial in trials:
             keys = {name: value for name, value in trial._asdict().items() if name not in self._config.unused_keys}

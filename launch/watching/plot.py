@@ -21,6 +21,7 @@ from launch.terminal.console import plain_console
 from launch.watching.comparison import differences, flat_keys
 from launch.watching.pages import labels, page_data
 from zoray.errors import ConfigError, RunError, shorten
+from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder
 from zoray.step.rollouts.statistics import OF_FUNCTION, by_function
 from zoray.system.files import create_file, local_or
@@ -71,7 +72,7 @@ def _picture(folders: Sequence[RunFolder], differing: list[str]) -> bytes:
         if len(records) == 1:
             (record,) = records.values()
             _draw_run(axes, record)
-            title = f"{record.status.run}: {record.steps[-1]['step'] + 1} steps"
+            title = f"{record.status.run}: {in_steps(record.steps[-1]['step'] + 1)}"
         else:
             _draw_runs(axes, records)
             title = f"the runs differ in {shorten(differing) or 'no key'}"

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from zoray.errors import ConfigError
 from zoray.ledger.header import Mechanisms, SampledSums
+from zoray.plurals import in_steps
 from zoray.privacy.rows import RowHashes
 
 NEW_KEY = "`zoray keygen` makes a key for a new run, whose epsilon adds to this one's for rows that both read."
@@ -50,7 +51,7 @@ class BudgetTerms:
 
     def __str__(self) -> str:
         sampled = f"units of {self.unit!r}" if self.unit else "rows"
-        steps = ", then ".join(f"{len(phase.steps)} steps of {phase.size}" for phase in self.phases)
+        steps = ", then ".join(f"{in_steps(len(phase.steps))} of {phase.size}" for phase in self.phases)
         return f"{steps} {sampled} at epsilon {self.epsilon:g} and delta {self.delta:g}"
 
     @property
@@ -194,7 +195,7 @@ def calibrated(terms: BudgetTerms) -> BudgetTerms:
     while not suffices(high):
         high *= 2
         if high > _MOST_NOISE:
-            what = f"No noise keeps {terms.steps} steps within epsilon {terms.epsilon:g}."
+            what = f"No noise keeps {in_steps(terms.steps)} within epsilon {terms.epsilon:g}."
             raise refusal(what, where="privacy.epsilon", advice="Raise it, or lower max_steps.")
     factor = 1.5
     while factor > 1.003:

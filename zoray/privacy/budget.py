@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 
 from zoray.errors import ConfigError
+from zoray.plurals import in_steps
 from zoray.privacy.account import Account
 from zoray.privacy.accounting import NEW_KEY, BudgetTerms, refusal, spent
 from zoray.privacy.key import explained
@@ -63,7 +64,7 @@ class Budget:
             charges = self._read_charges()
             while own not in self._charged:
                 if charges < min(at_least, self.terms.steps):
-                    what = f"The run has {at_least} steps, and its key records only {charges}."
+                    what = f"The run has {in_steps(at_least)}, and its key records only {charges}."
                     advice = "Give all replicas the key's one folder: not a copy on each machine, and no backup."
                     raise refusal(what, advice=advice)
                 slot = self._free_slot(size or self.terms.batch_size)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from zoray.errors import ConfigError, DataError, ModelError, shorten
-from zoray.plurals import counted
+from zoray.plurals import counted, in_steps
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
 from zoray.run_file.row_length import fill_in_length
 from zoray.run_file.small_data import batch_for_few_examples
@@ -93,7 +93,7 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
     if data.get("max_steps") is None:
         _fill_in_steps(data, where)
     elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
-        _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
+        _log.warning("the run has %s: max_steps wins over num_train_epochs", in_steps(data["max_steps"]))
     if data.get("learning_rate") is None:
         _fill_in_rate(data, where, head)
 
@@ -316,7 +316,8 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     data["max_steps"] = config.steps_for(data["expected_examples"])
     if epochs is not None:
         about = "about " if is_estimate else ""
-        _log.warning("%d steps are %s%g epochs, at %s per step", data["max_steps"], about, epochs, per_step)
+        steps = "1 step is" if data["max_steps"] == 1 else f"{data['max_steps']} steps are"
+        _log.warning("%s %s%g %s, at %s per step", steps, about, epochs, "epoch" if epochs == 1 else "epochs", per_step)
         return
     epoch = "about one epoch" if is_estimate else "one epoch"
     _log.warning("max_steps is not given: %d is %s, at %s per step", data["max_steps"], epoch, per_step)
