@@ -70,7 +70,7 @@ class Summary:
         print(f"\nThe {_SLOWEST} slowest tests, in seconds:")
         for name, seconds in self.seconds.most_common(_SLOWEST):
             print(f"{seconds:6.1f}  {name}")
-        print("\nThe parts, of which kubernetes-image and lint run beside others:", *self.times, sep="\n")
+        print("\nThe parts, of which kubernetes-image runs beside others:", *self.times, sep="\n")
 
     def show(self, allowed: list[str]) -> bool:
         """Print the list, then pytest's closing lines with the failures last. Return whether CI has passed."""

@@ -112,6 +112,11 @@ def test_the_linters_have_ended_before_any_test_begins(tmp_path):
     assert run_ci(tmp_path, recipes)[0] == 0
 
 
+def test_the_quick_tests_are_timed_without_the_images_build_beside_them(tmp_path):
+    building = "until test -e test-slow.done; do sleep 0.01; done; touch $@.done"
+    assert run_ci(tmp_path, {"kubernetes-image": building, "test": "test -e kubernetes-image.done"})[0] == 0
+
+
 @pytest.mark.every(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
