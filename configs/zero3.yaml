@@ -3,6 +3,7 @@
 # `make quickstart` runs it on an embedded Ray. On a cluster:
 #   make install && . .venv/bin/activate    # has DeepSpeed, which is the extra `zero3`
 #   python configs/quickstart/prepare.py
+#   ray get-auth-token --generate
 #   ray start --head --num-cpus 4        # or a cluster that has these paths; there, add gpus_per_replica=1
 #   zoray submit configs/zero3.yaml run_name=films --address 127.0.0.1:8265
 #   zoray scale films 2 --address 127.0.0.1:8265
