@@ -123,6 +123,11 @@ def test_the_wait_after_a_429_counts_as_progress(hub, sleeps):
     assert sleeps and all(sleeps) and pulse.is_waiting()
 
 
+def test_a_timeout_of_years_for_the_hub_is_accepted(hub, sleeps, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 10**9)
+    assert model_file(find(model_config("some/model", revision=COMMIT).model_keys), "config.json").exists()
+
+
 def test_a_503_for_a_file_is_a_busy_hub(hub, sleeps):
     hub.refusals = [(503, {})] * 100
     keys = model_config("some/model", revision=COMMIT).model_keys
