@@ -1,11 +1,11 @@
 """Measure the time from a new machine's arrival until its first pass has ended, beside a plain script.
 
-    python -m benchmarks.elasticity.new_machine resident|shards [--model MODEL] [--pairs 3]
+    python -m benchmarks.elasticity.new_machine [--model MODEL] [--pairs 2]
 
 A run's only machine is taken away. While the run waits, benchmarks/support/plain_pass.py imports its libraries, loads
 the model and runs one pass. Then a new raylet comes, with no warm process and an empty cache of tokens. Its time runs
 from the end of `ray start` to the next commit, and a step is one pass for each process. `with_ray` includes
-`ray start`. A pass has as many directions and rows as one of configs/zero3.yaml. Each process has one thread.
+`ray start`. The replica has two shards of one thread, and a pass is as large as one of configs/zero3.yaml.
 
 Both sides find the model's files on the machine, which must be idle.
 """
@@ -30,6 +30,7 @@ from benchmarks.support.common import MODEL, SUPPORT
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.raylets import Job, Raylets
 
+SHARDS = 2
 DIRECTIONS = 8
 ROWS = 2
 LENGTH = 32
@@ -56,20 +57,17 @@ def take_away(cluster: Raylets, machine: psutil.Process) -> None:
             process.kill()
 
 
-def measure(folder: Path, kind: str, model: str, pairs: int) -> Figure:
+def measure(folder: Path, model: str, pairs: int) -> Figure:
     """Time the two sides in turn."""
-    processes = 2 if kind == "shards" else 1
     keys = [*settings(folder), f"model={model}", "replicas=1", "threads_per_replica=1", f"task.max_length={LENGTH}"]
-    keys += [f"directions={processes * DIRECTIONS}", f"directions_per_pass={DIRECTIONS}"]
-    keys += [f"per_direction_batch_size={ROWS}"]
-    if kind == "shards":
-        keys.append("memory={kind: zero3, shards: 2}")
+    keys += [f"directions={SHARDS * DIRECTIONS}", f"directions_per_pass={DIRECTIONS}"]
+    keys += [f"per_direction_batch_size={ROWS}", f"memory={{kind: zero3, shards: {SHARDS}}}"]
     plain = []
     ours = []
     with_ray = []
     with Raylets() as cluster:
-        machine = cluster.add(processes)
-        job = Job(folder, kind, keys)
+        machine = cluster.add(SHARDS)
+        job = Job(folder, "shards", keys)
         try:
             job.go_on(1)
             for number in range(pairs):
@@ -79,7 +77,7 @@ def measure(folder: Path, kind: str, model: str, pairs: int) -> Figure:
                 step = job.step
                 os.environ["ZORAY_CACHE"] = str(folder / f"cache-{number}")
                 began = time.time()
-                machine = cluster.add(processes)
+                machine = cluster.add(SHARDS)
                 arrived = time.time()
                 job.go_on(1)
                 committed = rows(job.path)[step]["time"]
@@ -89,18 +87,17 @@ def measure(folder: Path, kind: str, model: str, pairs: int) -> Figure:
         finally:
             job.process.kill()
             job.process.wait()
-    return Figure(kind, **paired(ours, plain), with_ray=statistics.median(with_ray))
+    return Figure("shards", **paired(ours, plain), with_ray=statistics.median(with_ray))
 
 
 def main() -> None:
-    """Measure one kind of replica, and record its figure."""
+    """Measure, and record the figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("kind", choices=("resident", "shards"))
     parser.add_argument("--model", default=MODEL, help="a name on the hub, or an absolute path")
-    parser.add_argument("--pairs", type=int, default=3, help="number of times that both sides run")
+    parser.add_argument("--pairs", type=int, default=2, help="number of times that both sides run")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        figure = measure(Path(folder), options.kind, options.model, options.pairs)
+        figure = measure(Path(folder), options.model, options.pairs)
     record(__file__, [figure], is_trial=options.model != MODEL)
 
 

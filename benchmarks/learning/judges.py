@@ -45,10 +45,10 @@ def judge() -> list[Figure]:
     """Train the quickstart with a judge that only says which of two completions has more of its reward."""
     figures = []
     for seed in SEEDS:
-        run = LocalRun(configure("quickstart", f"seed={seed}", "task.reward=null", f"task.judge={JUDGE}"))
+        run = LocalRun(configure(f"seed={seed}", "task.reward=null", f"task.judge={JUDGE}"))
         list(run.steps())
         win_rate = -evaluate(run).loss
-        rewarded = LocalRun(configure("quickstart", f"seed={seed}"))
+        rewarded = LocalRun(configure(f"seed={seed}"))
         rewarded.model.load_state_dict(run.model.state_dict())
         figures.append(Figure(f"judge-{seed}", reward=held_out(rewarded)[0], win_rate=win_rate))
     return figures
@@ -81,7 +81,7 @@ def distill() -> list[Figure]:
     """Distill with each seed. TRL gets the same adapter, rate, steps and number of completions."""
 
     def distillation(seed: int) -> RunConfig:
-        return configure("quickstart", *DISTILLATION, f"teacher={TEACHER}", *FEW_STEPS, f"seed={seed}")
+        return configure(*DISTILLATION, f"teacher={TEACHER}", *FEW_STEPS, f"seed={seed}")
 
     teacher = AutoModelForCausalLM.from_pretrained(TEACHER, dtype=torch.float32)
     # One run measures all adapters, so they get the same prompts and random numbers.

@@ -22,12 +22,10 @@ from zoray.schema import RunConfig
 SEEDS = sized((0, 1, 2), (0, 1))
 
 
-def configure(example: str, *keys: str) -> RunConfig:
-    """Return the configuration of an example, without a delay."""
-    keys = ("delay=0", *FEW_STEPS, *keys)
-    if example == "quickstart":
-        return load(ROOT / "configs" / "quickstart" / "one-word.yaml", ["max_eval_samples=200", *keys])
-    return load(ROOT / "configs" / "reward" / f"{example}.yaml", keys)
+def configure(*keys: str) -> RunConfig:
+    """Return the configuration of `make quickstart-reward`, without a delay."""
+    run_file = ROOT / "configs" / "quickstart" / "one-word.yaml"
+    return load(run_file, ["max_eval_samples=200", "delay=0", *FEW_STEPS, *keys])
 
 
 def held_out(run: LocalRun) -> tuple[float, float]:
@@ -52,9 +50,9 @@ def train(config: RunConfig) -> tuple[float, float]:
 def main() -> None:
     """Measure, and record the figure."""
     torch.set_num_threads(1)
-    config = configure("quickstart")
+    config = configure()
     before, _ = held_out(LocalRun(config))
-    rewards, shares = zip(*(train(configure("quickstart", f"seed={seed}")) for seed in SEEDS), strict=True)
+    rewards, shares = zip(*(train(configure(f"seed={seed}")) for seed in SEEDS), strict=True)
     figure = Figure("quickstart", before=before, rewards=rewards, steps=config.max_steps, commonest=max(shares))
     record(__file__, [figure])
 

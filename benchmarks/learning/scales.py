@@ -8,10 +8,6 @@ missing.
 
 - E2E with `adamw`: the fall of the eval loss, beside that of LoRA of rank 8 on all linear layers.
 - SST-2 with SPSA, and no backward pass: the accuracy before and after, on the same examples.
-- The peak resident memory of two such steps, after loading, beside that of inference on the same examples. It has as
-  many rows at a time, and Zoray's products, which take less memory than those of bitsandbytes.
-
-Memory is that of the whole process, in which libraries take more than this model's weights.
 """
 
 from __future__ import annotations
@@ -28,23 +24,14 @@ from typing import Any
 
 import torch
 
-from benchmarks.support.common import MODEL, SUPPORT, commit, peak_memory, reset_peak_memory
-from benchmarks.support.figures import Figure, compared, record
+from benchmarks.support.common import MODEL, SUPPORT, commit
+from benchmarks.support.figures import Figure, record
 from tests.support.local_run import LocalRun
-from zoray.model.forward.batch import join_batches
-from zoray.model.weights.checkpoint import align, load_checkpoint
-from zoray.model.weights.quiet import quiet
-from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
-from zoray.step.loading.load import load_model, make_batches
-from zoray.step.loading.task import load_task
-from zoray.system.devices import trim_heap
 
 RANK = 8
 """LoRA's rank. On E2E it learns more than the default of 2, and it has more weights than the model has scales."""
-
-MEMORY_STEPS = 2
 
 _TASKS = {
     "e2e": ["task.kind=causal_lm", "task.prompt={facts}\nText:", "optimizer=adamw", "batch_size=8"],
@@ -79,35 +66,6 @@ def predictions(data: Path, keys: list[str]) -> dict[str, Any]:
     before = are_right()
     steps = len(list(run.steps()))
     return {"before": before, "after": are_right(), "examples": steps * run.config.plan.examples}
-
-
-def training_peak(data: Path, keys: list[str]) -> float:
-    """Peak MiB of a replica's self-check and its steps."""
-    config = configure(data, "sst2", keys)
-    task = load_task(config, load_tokenizer(config))
-    model = load_model(config)
-    trim_heap()
-    reset_peak_memory()
-    list(LocalRun(config, task, model).steps())
-    return peak_memory()
-
-
-def inference_peak(data: Path, keys: list[str]) -> float:
-    """Peak MiB of predicting the next token for the rows of those steps, with a model that has nothing to train."""
-    config = configure(data, "sst2", [*keys, "trainable=lora"])
-    task = load_task(config, load_tokenizer(config))
-    with quiet():
-        model = load_checkpoint(config.model_keys).model
-    align(model)  # as a replica does: it drops the mapping of the checkpoint
-    batches = make_batches(config, task, model)
-    trim_heap()
-    reset_peak_memory()
-    for step in range(config.max_steps):
-        for number in range(len(config.passes)):
-            rows = join_batches(2 * batches.of_pass(step, number))
-            with torch.no_grad():
-                model(rows["input_ids"], attention_mask=rows["attention_mask"], logits_to_keep=1)
-    return peak_memory()
 
 
 Measure = Callable[[Callable[[Path, list[str]], Any], list[str]], Any]
@@ -155,12 +113,6 @@ def _percent(values: list[int]) -> tuple[float, float]:
     return 100 * statistics.mean(values), 100 * statistics.stdev(values) / math.sqrt(len(values))
 
 
-def memory(measure: Measure, steps: int) -> Figure:
-    """The figure of SPSA's memory."""
-    training, inference = (measure(peak, [f"max_steps={steps}"]) for peak in (training_peak, inference_peak))
-    return Figure("memory", **compared(training, inference))
-
-
 def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -168,18 +120,15 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--adamw-steps", type=int, default=100)
     parser.add_argument("--spsa-steps", type=int, default=50)
-    parser.add_argument("--memory-steps", type=int, default=MEMORY_STEPS)
     parser.add_argument("--e2e-examples", type=int, default=200, help="held-out ones")
     parser.add_argument("--sst2-examples", type=int, default=872, help="held-out ones")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
     os.environ["OMP_NUM_THREADS"] = "1"
-    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for both sides
     measure = remembering(args.data, args.folder)
     figures = [
         beside_lora(measure, args.adamw_steps, args.e2e_examples),
         accuracy(measure, args.spsa_steps, args.sst2_examples),
-        memory(measure, args.memory_steps),
     ]
     record(__file__, figures)
 

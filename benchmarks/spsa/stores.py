@@ -6,18 +6,15 @@ DATA is the folder of data sets. Two processes of one thread run in a network na
 are two replicas (`resident`, `streamed`), or the two shards of one (`zero3`, `pipeline`). The slow link is that
 namespace's loopback at 100 Mbit/s, which both directions share. Bytes are counted there, with their headers.
 
-- steps: the passes of `calibrated` on SST-2, of 8 directions: 4 in a step, and also 16. All kinds run the same three
-  steps in turn, after one to warm up.
-- tokens: 24 greedy tokens for 16 prompts, with their prefill, three times in turn, beside one resident process.
-- memory: the start and one pass of `calibrated` on SmolLM2-1.7B. Each process reads a copy of the model that is not in
-  the page cache, and the kernel counts the bytes that it reads from the disk while it loads.
+- steps: four passes of `calibrated` on SST-2, of 8 directions. All kinds run the same three steps in turn, after one to
+  warm up.
+- memory: the peak of the start and one pass of `calibrated` on SmolLM2-1.7B, without mapped files.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import statistics
 import subprocess
 import sys
@@ -28,11 +25,9 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import psutil
-import torch
 from huggingface_hub import snapshot_download
 from torch import distributed
 
@@ -41,7 +36,6 @@ from actors.replica.actor import ReplicaActor
 from benchmarks.spsa.shards import sst2
 from benchmarks.support.common import LARGER_MODEL, MODEL
 from benchmarks.support.figures import Figure, compared, current_origin, paired, record
-from zoray.model.weights.seq2seq import generate
 from zoray.schema import RunConfig
 from zoray.shards.process_group import Rendezvous, join_process_group
 from zoray.step.records import Kind
@@ -49,7 +43,7 @@ from zoray.step.records import Kind
 SHARDS = {"pipeline": 2, "resident": 1, "streamed": 1, "zero3": 2}
 LINKS = {"loopback": "pfifo", "slow": "tbf rate 100mbit burst 256kb latency 100ms"}
 REPEATS = 3
-NEW_TOKENS = 24
+PASSES = 4
 FILES = ["*.json", "model.safetensors"]
 
 
@@ -74,7 +68,7 @@ def run_passes(actor: ReplicaActor, passes: int, step: int) -> None:
     )
 
 
-def in_turn(name: str, link: str, works: Mapping[str, Callable[[int], object]]) -> list[Figure]:
+def in_turn(link: str, works: Mapping[str, Callable[[int], object]]) -> list[Figure]:
     """Return the seconds of each kind beside those of `resident`, and its megabytes."""
     if distributed.get_rank() == 0:
         subprocess.run(f"tc qdisc replace dev lo root {LINKS[link]}".split(), check=True)
@@ -90,7 +84,7 @@ def in_turn(name: str, link: str, works: Mapping[str, Callable[[int], object]]) 
             seconds[kind].append(time.perf_counter() - started)
             sent[kind].append((psutil.net_io_counters().bytes_sent - before) / 1e6)
     return [
-        Figure(f"{name}-{link}-{kind}", **paired(seconds[kind], seconds["resident"]), mb=statistics.mean(sent[kind]))
+        Figure(f"{link}-{kind}", **paired(seconds[kind], seconds["resident"]), mb=statistics.mean(sent[kind]))
         for kind in works
     ]
 
@@ -102,33 +96,12 @@ def steps(data: Path) -> list[Figure]:
     for actor in actors.values():
         actor.join(actor.handshake(file, by_row=True).header, bytes(32), {})
         run_passes(actor, 2, REPEATS)
-    short = {kind: partial(run_passes, actor, 4) for kind, actor in actors.items()}
-    long = {kind: partial(run_passes, actors[kind], 16) for kind in ("pipeline", "resident")}
-    return [*in_turn("4", "loopback", short), *in_turn("4", "slow", short), *in_turn("16", "slow", long)]
+    works = {kind: partial(run_passes, actor, PASSES) for kind, actor in actors.items()}
+    return [figure for link in LINKS for figure in in_turn(link, works)]
 
 
-def tokens(data: Path) -> list[Figure]:
-    """Time generation, with the cuts of a run that has rewards."""
-    task = {"kind": "reward", "prompts": str(data / "sst2" / "validation.jsonl"), "prompt": "{sentence}", "chat": False}
-    task["reward"] = "tests.support.reward_functions:variety"
-    keys = {"task": task, "method": "evolution", "trainable": "lora", "max_steps": 1}
-    actors = {kind: loaded(kind, keys) for kind in ("pipeline", "resident")}
-    for actor in actors.values():
-        actor.handshake(by_row=True)
-    batch = actor.loaded.task.batch(list(range(16)))
-
-    @torch.no_grad()
-    def run(kind: str, _: int) -> None:
-        if distributed.get_rank() < SHARDS[kind]:
-            length = {"min_new_tokens": NEW_TOKENS, "max_new_tokens": NEW_TOKENS}
-            model = actors[kind].checked.worker.replica.model
-            generate(model, batch["prompt_ids"], batch["prompt_mask"], use_cache=True, do_sample=False, **length)
-
-    return in_turn("tokens", "slow", {kind: partial(run, kind) for kind in actors})
-
-
-def footprint(kind: str, data: Path) -> tuple[float, float]:
-    """Return this process's peak of MiB without mapped files, and the MiB that it has read to load the model."""
+def footprint(kind: str, data: Path) -> float:
+    """Return this process's peak of MiB without mapped files."""
     process = psutil.Process()
     peak = 0
 
@@ -140,17 +113,10 @@ def footprint(kind: str, data: Path) -> tuple[float, float]:
             time.sleep(0.05)
 
     threading.Thread(target=watch, daemon=True).start()
-    with TemporaryDirectory() as folder:
-        shutil.copytree(folder_of(LARGER_MODEL), folder, dirs_exist_ok=True)
-        with Path(folder, "model.safetensors").open("rb") as file:
-            os.fsync(file.fileno())
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        before = process.io_counters().read_bytes
-        actor = loaded(kind, sst2(data) | {"model": folder, "trainable": {"calibrated": {"examples": 8}}})
-        read = process.io_counters().read_bytes - before
-        actor.handshake(actor.make_trainable_file(), by_row=True)
-        run_passes(actor, 1, 0)
-    return peak / 2**20, read / 2**20
+    actor = loaded(kind, sst2(data) | {"model": folder_of(LARGER_MODEL), "trainable": {"calibrated": {"examples": 8}}})
+    actor.handshake(actor.make_trainable_file(), by_row=True)
+    run_passes(actor, 1, 0)
+    return peak / 2**20
 
 
 def as_rank(address: str, size: int, work: Callable[[], Any], rank: int) -> Any:
@@ -169,16 +135,16 @@ def in_processes(work: Callable[[], Any], size: int = 2) -> list[Any]:
 
 def memory(data: Path) -> list[Figure]:
     """Compare the larger shard with a resident replica."""
-    peaks, reads = zip(*in_processes(partial(footprint, "pipeline", data)), strict=True)
-    ((peak, read),) = in_processes(partial(footprint, "resident", data), 1)
-    return [Figure("peak", **compared(max(peaks), peak)), Figure("read", **compared(max(reads), read))]
+    peaks = in_processes(partial(footprint, "pipeline", data))
+    (whole,) = in_processes(partial(footprint, "resident", data), 1)
+    return [Figure("peak", **compared(max(peaks), whole))]
 
 
 def main() -> None:
     """Measure, and record the figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=lambda path: Path(path).resolve())
-    parser.add_argument("parts", nargs="*", default=["steps", "tokens", "memory"])
+    parser.add_argument("parts", nargs="*", default=["steps", "memory"])
     args = parser.parse_args()
     if not os.environ.get("IN_OWN_NETWORK"):
         for model in (MODEL, LARGER_MODEL) if "memory" in args.parts else (MODEL,):
@@ -186,10 +152,9 @@ def main() -> None:
         os.environ.update(IN_OWN_NETWORK="1", HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
         os.execvp("unshare", ["unshare", "--net", *sys.orig_argv])
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    timed = {"steps": steps, "tokens": tokens}
     for part in args.parts:
         origin = current_origin()
-        figures = memory(args.data) if part == "memory" else in_processes(partial(timed[part], args.data))[0]
+        figures = memory(args.data) if part == "memory" else in_processes(partial(steps, args.data))[0]
         for figure in figures:
             figure.origin = origin
         record(__file__, figures)

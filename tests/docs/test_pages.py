@@ -40,10 +40,10 @@ def test_the_figures_of_the_readmes_claims_are_those_that_were_measured() -> Non
     _, scaling, listed, *_ = README.read_text("utf-8").partition(".svg)")[2].split("\n\n")
     claims = re.sub(r"\]\(.*?\)|`.*?`|Llama-3-8B", "", listed)
     _, adamw, spsa, _ = table_rows(sections(README)["Three recipes"])
-    trainers = ("zoray-shards-delayed", "zoray-delayed", "torchft", "zoray-fixed")
+    trainers = ("zoray-shards-delayed", "zoray-delayed", "torchft")
     sources = [f"{{spot/hour-{name}/used:.0%}}" for name in trainers]
-    sources += ["{default_scaling/hour-default/used:.0%}", "{simulated_hour/gpus-delayed/used:.0%}"]
-    sources += ["{spot/hour-zoray-delayed/losses}"]
+    sources += ["{simulated_hour/cpus/used:.0%}", "{default_scaling/hour-default/used:.0%}"]
+    sources += ["{simulated_hour/gpus-delayed/used:.0%}", "{spot/hour-zoray-delayed/losses}"]
     stored = results.stored_figures()
     assert results.filled("{scale_command/adamw/ratio:.1f} times", stored) in scaling
     assert results.filled("{scaling/computing/ratio:.1f} times", stored) in scaling

@@ -66,7 +66,8 @@ class Evolution(Method):
 class Grouped(Evolution):
     """`Evolution` on one-sided slopes, where the directions of a pass share a batch (`gradients.groups`).
 
-    As with `Curvature`, steps are halved if the loss rises by more than chance.
+    As with `Curvature`, steps are halved if the loss rises by more than chance. It takes no rewards, because it learns
+    much less from them than `Evolution` does in the same time, although a direction needs only one evaluation.
     """
 
     estimator = "grouped"
