@@ -26,6 +26,7 @@ from launch.terminal.console import size
 from launch.terminal.run_time import RunTime, estimate
 from launch.watching.batch_advice import describe_plan, planned_steps
 from zoray.errors import ConfigError, ResourceError
+from zoray.plurals import counted
 from zoray.run_file.load import RunFile
 from zoray.run_file.recipe_choice import describe_training
 from zoray.run_file.yaml12 import in_yaml
@@ -235,7 +236,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     console = Console(highlight=False, soft_wrap=True)
     weights = sum(map(prod, shapes.values()))
     dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
-    batch = f"{config.plan.rows} examples of up to {config.task.max_length} tokens"
+    batch = f"{counted(config.plan.rows, 'example')} of up to {config.task.max_length} tokens"
     console.print(f"{with_submitted_names(config.model)}: {weights:,} weights in {dtype}, {batch}", markup=False)
     console.print(describe_training(config), markup=False)
     places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}

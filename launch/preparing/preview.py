@@ -400,7 +400,8 @@ class _Preview:
         yield f"tokens per {unit}: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
         if trained := sum(len(row.trained) for row in rows):
             yield f"trained tokens: {trained:,}; read: {sum(lengths):,}"
-        yield f"cut to task.max_length ({self._config.task.max_length}): {sum(row.cut for row in rows):,} examples"
+        cut = counted(sum(row.cut for row in rows), "example")
+        yield f"cut to task.max_length ({self._config.task.max_length}): {cut}"
         if self._classes is not None:
             names = self._classes.names
             numbers = [number for example in examples for number in example["label"]]

@@ -19,6 +19,7 @@ from launch.terminal.outcome import step_to_evaluate
 from zoray.errors import ConfigError
 from zoray.ledger.evaluation import Evaluation, Metric
 from zoray.ledger.log import Ledger
+from zoray.plurals import counted
 from zoray.run.class_report import ClassReporter
 from zoray.run.folder import RunFolder
 from zoray.run_file.file_forms import with_held_out_forms
@@ -46,8 +47,9 @@ def evaluate(
         print(strict_json.dumps({"step": step} | figures | metric_means(result, base) | by_class))
     else:
         if base:
-            plain_console().print(f"before training: held-out {base.text(metric)}, on {base.count} examples")
-        plain_console().print(f"step {step}: held-out {result.text(metric)}, on {result.count} examples")
+            examples = counted(base.count, "example")
+            plain_console().print(f"before training: held-out {base.text(metric)}, on {examples}")
+        plain_console().print(f"step {step}: held-out {result.text(metric)}, on {counted(result.count, 'example')}")
         report = {"step": step} | by_class
         for line in class_summary(report) + class_details(report):
             plain_console().print(line, emoji=False)

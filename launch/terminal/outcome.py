@@ -21,7 +21,7 @@ from zoray.errors import NumericsError, shorten
 from zoray.ledger.evaluation import LOSS, Evaluation, Metric, MetricSums, comparable_rows
 from zoray.ledger.floor import Floor
 from zoray.ledger.store.base import CONFIG
-from zoray.plurals import in_steps
+from zoray.plurals import counted, in_steps
 from zoray.run.folder import RunFolder, table_name
 from zoray.run.retention import best_of, best_step, eval_losses, left_out_steps
 from zoray.run.verdict import fault_of, start_is_best
@@ -40,7 +40,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     when = f"after {in_steps(max(evaluations))}" if max(evaluations) else "before the first step"
     probe_rows = comparable_rows(rows)[0].get("probe_rows")
     if first is last:
-        lines = [f"held-out {last.text(metric)} {when}, on {last.count} examples"]
+        lines = [f"held-out {last.text(metric)} {when}, on {counted(last.count, 'example')}"]
     else:
         earlier = f"after {min(evaluations)}" if min(evaluations) else "before"
         before = f"{metric.value(first.loss):.4f} {earlier}"
@@ -50,7 +50,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
             old_score = getattr(first, name) or 0.0
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
-                lines.insert(0, f"{text}, on {last.count} examples")
+                lines.insert(0, f"{text}, on {counted(last.count, 'example')}")
         lines[:0] = [_of_metric(*pair, when, earlier) for pair in zip(first.metrics, last.metrics, strict=False)]
     if probe_rows:
         lines.append(_beside_probe(probe_rows, first, last))
@@ -58,7 +58,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
         lines.append(overlap_sentence(count, max(count, last.count)))
     lines += class_summary(rows[-1], comparable_rows(rows)[0])
     for site, row in rows[-1].get("sites", {}).items():
-        lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
+        lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {counted(row['count'], 'example')}")
     best = better_than_last(folder, step)
     if best is not None:
         scores = [*(sums.text for sums in evaluations[best].metrics[:1]), metric.text(evaluations[best].loss)]

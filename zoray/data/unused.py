@@ -13,6 +13,7 @@ from zoray.data.chat.turns import MEDIA_KEYS
 from zoray.data.readers.columns import Cells, find_column, normalized_name
 from zoray.data.source import CONTINUED, class_names
 from zoray.errors import ConfigError, shorten
+from zoray.plurals import counted
 from zoray.schema.section import listed
 from zoray.schema.tasks.base import TaskSection
 from zoray.schema.tasks.reward import RewardTask
@@ -201,4 +202,5 @@ def cut_sentence(where: str, cut: int, total: int) -> str:
 
 def sample_sentence(count: int) -> str:
     """Return the sentence about held-out data that have more examples than are evaluated."""
-    return f"task.eval: evaluations use only a sample of {count:,} examples. Set max_eval_samples to null for all."
+    sample = counted(count, "example")
+    return f"task.eval: evaluations use only a sample of {sample}. Set max_eval_samples to null for all."
