@@ -60,6 +60,11 @@ def loaded(kind: str, keys: Mapping[str, Any]) -> ReplicaActor:
     return actor
 
 
+def join(actor: ReplicaActor, trainable_file: bytes | None) -> None:
+    """Check a replica, and let it join at step 0."""
+    actor.join(actor.handshake(trainable_file, by_row=True).header, bytes(32), {})
+
+
 def run_passes(actor: ReplicaActor, passes: int, step: int) -> None:
     """Run this process's share of a step's first passes."""
     items = [Item(Kind.PASS, step, part) for part in range(passes)]
@@ -94,7 +99,7 @@ def steps(data: Path) -> list[Figure]:
     actors = {kind: loaded(kind, sst2(data) | {"directions": 128}) for kind in SHARDS}
     file = actors["pipeline"].make_trainable_file()
     for actor in actors.values():
-        actor.join(actor.handshake(file, by_row=True).header, bytes(32), {})
+        join(actor, file)
         run_passes(actor, 2, REPEATS)
     works = {kind: partial(run_passes, actor, PASSES) for kind, actor in actors.items()}
     return [figure for link in LINKS for figure in in_turn(link, works)]
@@ -114,7 +119,7 @@ def footprint(kind: str, data: Path) -> float:
 
     threading.Thread(target=watch, daemon=True).start()
     actor = loaded(kind, sst2(data) | {"model": folder_of(LARGER_MODEL), "trainable": {"calibrated": {"examples": 8}}})
-    actor.handshake(actor.make_trainable_file(), by_row=True)
+    join(actor, actor.make_trainable_file())
     run_passes(actor, 1, 0)
     return peak / 2**20
 

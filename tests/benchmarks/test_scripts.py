@@ -7,6 +7,7 @@ import importlib
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from contextlib import suppress
 from unittest.mock import patch
@@ -71,6 +72,7 @@ ARGUMENTS = {
     "spsa.mezo_table": ["DATA FOLDER --passes 600"],
     "spsa.shards": ["DATA speed", "DATA memory"],
     "spsa.step": [""],
+    "spsa.stores": ["DATA"],
     "spsa.zeroth_order": ["DATA FOLDER"],
 }
 """The arguments of each command. FOLDER is a new one, and the rest is made by `make_tree`."""
@@ -81,7 +83,6 @@ NEEDS_ROOT = {
     "elasticity.unlike": "network namespaces",
     "size.head_pod": "a Kubernetes node",
     "speed.slow_link": "network namespaces with slow links",
-    "spsa.stores": "a network namespace with a slow link",
 }
 
 _SET_CHILD_SUBREAPER = 36
@@ -119,6 +120,8 @@ def skip_without_tools(script):
         pytest.skip(f"{script} needs user namespaces")
     if script == "elasticity.guests":
         seaweed.program()
+    if script == "spsa.stores" and (os.geteuid() or not shutil.which("tc")):
+        pytest.skip(f"{script} needs root and iproute2")
 
 
 def test_every_script_has_its_arguments_or_needs_root():
@@ -138,7 +141,8 @@ def test_a_script_that_needs_root_is_only_imported(script):
 @pytest.mark.parametrize(("script", "arguments"), [(name, line) for name in ARGUMENTS for line in ARGUMENTS[name]])
 def test_a_script_runs_to_its_end(script, arguments, tree, tmp_path, monkeypatch):
     skip_without_tools(script)
-    if script.startswith("elasticity"):  # these kill machines, and fork servers with them
+    # The first kill machines, and fork servers with them. The second executes its own command line again.
+    if script.startswith("elasticity") or script == "spsa.stores":
         monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
     places = {"FOLDER": tmp_path / "work"}
     words = [places.get(word, word) for word in shlex.split(arguments)]
