@@ -22,6 +22,7 @@ rows = tokenizer(text, return_tensors="pt").input_ids[0].unfold(0, 64, 64)
 
 
 def batch(step, part):
+    """Return the eight rows of one pass of a step."""
     ids = rows[torch.arange(8).add(128 * step + 8 * part) % len(rows)]
     return {"input_ids": ids, "labels": ids}
 
