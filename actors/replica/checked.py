@@ -115,22 +115,14 @@ def check_replica(
     return CheckedReplica(loaded, worker, batches, reply)
 
 
-def may_compile(config: RunConfig) -> bool:
-    """Return whether a replica may run its passes as compiled code."""
-    return config.compiled and config.memory.rules.is_whole
-
-
 def _platform(config: RunConfig, replica: Replica) -> str:
-    """Return a digest of all that the bits of a replica's passes depend on.
-
-    It is empty if its shards differ in that, or if it compiles, because it may stop doing so.
-    """
+    """Return a digest of all that the bits of a replica's passes depend on. It is empty if its shards differ."""
     from zoray.model.forward.self_check.findings import process_platform
 
     settings = repr([config.memory, config.gradient_checkpointing, config.threads_per_replica])
     own = process_platform(replica.model, config.device, settings)
     are_alike = set(replica.memory.from_all(own)) == {own}
-    return hashlib.sha256(own.encode()).hexdigest()[:16] if are_alike and not may_compile(config) else ""
+    return hashlib.sha256(own.encode()).hexdigest()[:16] if are_alike else ""
 
 
 def _check(config: RunConfig, worker: Worker, recorded: Mapping[str, str]) -> tuple[Prepared, tuple[str, str] | None]:

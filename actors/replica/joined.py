@@ -16,7 +16,7 @@ import psutil
 from actors.protocol.assign import AT_STOP
 from actors.protocol.messages import DigestValue, Failed, Item, Payload, Reply
 from actors.protocol.wire import decode_request, encode_replies, encode_reply, extent_of, items_of, missing_commits
-from actors.replica.checked import CheckedReplica, may_compile
+from actors.replica.checked import CheckedReplica
 from actors.replica.transfer_meter import TransferMeter
 from actors.replica.yielding import Yielding
 from actors.transport.link import EVALUATING
@@ -72,10 +72,10 @@ class JoinedReplica:
             self.replica.adopt_self_check(header)
         check_optimizer(header, self.replica, process.who)
         self.worker.follow(header)
-        blocks = [] if may_compile(config) else transformer_blocks(self._model)  # compiled code cannot pause halfway
-        for block in blocks or [self._model]:
+        blocks = transformer_blocks(self._model) or [self._model]
+        for block in blocks:
             block.register_forward_pre_hook(lambda *_: pulse.advance())
-        self._yielding = Yielding(genesis, blocks or [self._model], make_engine(config).processes())
+        self._yielding = Yielding(genesis, blocks, make_engine(config).processes())
         self._uploads = Uploads(process.snapshots, self.replica, kept_by_replica(config), config.compact)
         self._meter = _meter_of(config, self._model)
         self._genesis = genesis

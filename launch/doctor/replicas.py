@@ -148,10 +148,8 @@ class _TrialReplica:
     ) -> None:
         self._machines = machines
         self._name = "+".join(dict.fromkeys(machine.name for machine in machines))
-        self._run = config
-        self._run_compiles = config.compiled
         self._start_seconds = first.start_seconds
-        self._config = config.model_copy(update={"max_steps": 2})  # a short run is not compiled, which takes minutes
+        self._config = config
         self._device = config.device
         self._first = first
         self._processes = [machine.start(TrialProcess, needs) for machine in machines]
@@ -253,12 +251,11 @@ class _TrialReplica:
         return str((await self._call("check_prefetch", self._reply.header, timeout=_MODEL_TIMEOUT))[0])
 
     async def _time_step(self) -> str:
-        detail = (await self._call("time_step", self._reply.header, timeout=_MODEL_TIMEOUT))[0]
-        return f"{detail}; the run itself will be compiled" if self._run_compiles else str(detail)
+        return str((await self._call("time_step", self._reply.header, timeout=_MODEL_TIMEOUT))[0])
 
     async def _time_run(self) -> str:
         """Return the time of the run, if each of its replicas that the cluster has room for is as fast as this one."""
-        run = self._run
+        run = self._config
         reply = self._reply
         of_pass, update, first_batch, batch = (await self._call("time_steps", timeout=_MODEL_TIMEOUT))[0]
         shards = run.memory.shards

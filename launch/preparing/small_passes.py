@@ -28,7 +28,7 @@ def host_notes(config: RunConfig, shapes: ModelShapes, fits: Fits) -> Iterator[s
         return
     if config.task.generates:
         yield from _sampler_note(config)
-    elif not (config.compiled and config.memory.rules.is_whole):  # compiled passes are launched as a whole
+    else:
         yield from _size_note(config, shapes, fits)
 
 

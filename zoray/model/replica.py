@@ -122,19 +122,16 @@ class Replica:
         """Return the result of `run_self_check`, or None before the first probe."""
         return self.probers.result
 
-    def run_self_check(
-        self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
-    ) -> SelfCheck:
+    def run_self_check(self, batch: Batch, *, perturbed: Collection[str] | None = None) -> SelfCheck:
         """Try the faster ways to run perturbed forwards on a batch, and keep those that give the right losses.
 
         The main one is to run several directions in one forward. The first probe calls this. In a run, every replica
         calls it with the run's first batch.
 
         Args:
-            compiled: Whether to compile passes on GPUs. It takes minutes, and pays off over thousands of steps.
             perturbed: Names of the trained parameters that directions perturb. Default: None, for all.
         """
-        return self.probers.check(batch, compiled, perturbed)
+        return self.probers.check(batch, perturbed)
 
     def adopt_self_check(self, header: Header) -> None:
         """Follow the self-check in a ledger's header, even if this replica's own had another result.

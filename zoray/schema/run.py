@@ -51,9 +51,6 @@ _LENGTH_TOLERANCE = 0.02
 CRITICAL_DIRECTIONS = 256
 """Directions at which a step learns half of what any number could. A run cannot measure it; a benchmark has."""
 
-_COMPILED_FROM = 2000
-"""Least `max_steps` at which passes are compiled on GPUs."""
-
 
 class RunConfig(TopLevelKeys):
     """The validated keys of a run, with their defaults filled in (docs/configuration.md)."""
@@ -173,12 +170,6 @@ class RunConfig(TopLevelKeys):
     def minimizes_loss(self) -> bool:
         """Return whether passes measure a differentiable loss, and not a count or a score of generated text."""
         return self.objective == "loss" and self.task.has_targets
-
-    @property
-    def compiled(self) -> bool:
-        """Return whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
-        gains = self.max_steps >= _COMPILED_FROM and self.trainable_rule.compiles and self.task.has_targets
-        return self.gpus_per_replica > 0 and self.estimator == "spsa" and gains
 
     @property
     def checked_share(self) -> float:

@@ -102,7 +102,6 @@ class TrainableRules(NamedTuple):
         has_file: Whether the first replica computes something from the data, which the run keeps as core.safetensors.
         is_linear_probe: Whether all steps share their examples, which the frozen model reads once, and the output is
             a logit for each label.
-        compiles: Whether long runs on GPUs gain from compiled passes.
         takes_seq2seq: Whether it works with encoder-decoder models.
         chooses_spsa: Whether naming it is enough to train by SPSA, with a method from `zoray.schema.defaults`.
         trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
@@ -116,7 +115,6 @@ class TrainableRules(NamedTuple):
     is_adapter: bool = False
     has_file: bool = False
     is_linear_probe: bool = False
-    compiles: bool = True
     takes_seq2seq: bool = True
     chooses_spsa: bool = False
     trains_tokens: bool = False
@@ -140,12 +138,12 @@ TRAINABLES = {
         TrainableCalibrated, is_adapter=True, has_file=True, chooses_spsa=True, takes_head_start=True
     ),
     "head": TrainableRules(
-        is_adapter=True, has_file=True, is_linear_probe=True, compiles=False, takes_seq2seq=False, chooses_spsa=True
+        is_adapter=True, has_file=True, is_linear_probe=True, takes_seq2seq=False, chooses_spsa=True
     ),
     "subspace": TrainableRules(
-        TrainableSubspace, is_adapter=True, has_file=True, compiles=False, takes_seq2seq=False, chooses_spsa=True
+        TrainableSubspace, is_adapter=True, has_file=True, takes_seq2seq=False, chooses_spsa=True
     ),
-    "scales": TrainableRules(is_adapter=True, compiles=False, trains_scales=True, takes_head_start=True),
+    "scales": TrainableRules(is_adapter=True, trains_scales=True, takes_head_start=True),
 }
 """The values of `trainable`. Any other text selects weights, as `full` does."""
 

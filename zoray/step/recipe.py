@@ -134,7 +134,7 @@ def _spsa_recipe(config: RunConfig) -> Recipe:
     estimator = Spsa(curvature=variant == "two_sided_with_curvature", one_sided=variant == "one_sided")
     if variant == "grouped":
         estimator = GroupedSpsa(fisher=config.find_rate)
-    estimator = replace(estimator, epsilon=config.epsilon, compiled=config.compiled)
+    estimator = replace(estimator, epsilon=config.epsilon)
     codec = ScalarCodec(config.directions, config.assumed_noise_scale / plan.pass_width)
     optimizer = MethodOptimizer(config.method_rule)
     text = f"{counted(config.directions, 'direction')} × {_per_step(config, config.per_direction_batch_size)}"

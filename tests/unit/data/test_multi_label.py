@@ -15,7 +15,6 @@ from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES
 from zoray.data.class_labels.classes import read_classes
 from zoray.errors import DataError
-from zoray.model.forward.batch import pad_to_bucket
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
@@ -117,7 +116,6 @@ def test_the_export_has_the_loss_and_the_scores_of_the_run(tmp_path, model, keys
     exported = AutoModelForSequenceClassification.from_pretrained(tmp_path / "export")
     assert exported.config.problem_type == "multi_label_classification"
     batch = load_task(run.config, load_tokenizer(run.config)).batch(range(4))
-    assert torch.equal(pad_to_bucket(batch, 0)["labels"], batch["labels"])
     output = exported(**batch)
     assert output.loss.item() == pytest.approx(after.loss, abs=1e-4)
     pairs = [({i for i in range(3) if row[i] > 0}, set(right)) for row, right in zip(output.logits, SETS, strict=True)]

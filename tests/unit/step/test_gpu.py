@@ -50,18 +50,15 @@ def test_one_kernel_makes_the_update(dtype: torch.dtype) -> None:
     assert has_kernel(torch.device("cuda", 0), dtype)
 
 
-@pytest.mark.parametrize("compiled", [False, True])
-def test_probe_agrees_with_the_cpus(compiled: bool) -> None:
+def test_probe_agrees_with_the_cpus() -> None:
     on_cpu, batch = model(torch.float32), batch_of(1, length=32)
     cpu, gpu = Replica(on_cpu), Replica(copy.deepcopy(on_cpu).cuda())
-    gpu.run_self_check({name: values.cuda() for name, values in batch.items()}, compiled)
+    gpu.run_self_check({name: values.cuda() for name, values in batch.items()})
     for direction in range(4):
         mine = cpu.probe(0, direction, batch, 1e-2)
         theirs = gpu.probe(0, direction, {name: values.cuda() for name, values in batch.items()}, 1e-2)
         assert theirs.loss == pytest.approx(mine.loss, rel=1e-4)
         assert theirs.slope == pytest.approx(mine.slope, rel=0.02, abs=1e-3)
-    code = gpu.probers.checked.model.compiled
-    assert (code is not None and not code.failed) is compiled
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -177,24 +177,6 @@ def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) 
     return functional.pad(tensor, (0, 0) * (tensor.dim() - 2) + edge, value=value)
 
 
-def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Batch:
-    """Pad the batch's rows to the next of 8, 12, 16, 24, 32, 48, ..., because each width is compiled by itself.
-
-    Args:
-        longest: Most tokens that the model takes.
-    """
-    if "attention_mask" not in batch:
-        return batch
-    tokens = batch["attention_mask"].shape[1]
-    padded = dict(batch)
-    for name, tensor in batch.items():
-        # The labels of an encoder-decoder model have a width of their own. `words` has a column for each label word.
-        is_as_wide = tensor.dim() > 1 and tensor.shape[1] == tokens and name != "words"
-        if are_tokens(tensor) if name == "labels" else is_as_wide:
-            padded[name] = pad_to_width(name, tensor, _bucket(tensor.shape[1], longest), padding)
-    return padded
-
-
 def are_tokens(labels: torch.Tensor) -> bool:
     """Return whether labels are tokens, and not classes or numbers."""
     return labels.dim() == 2 and not labels.is_floating_point()
@@ -217,14 +199,6 @@ def _concatenate(name: str, tensors: list[torch.Tensor], padding: int) -> torch.
         width = max(tensor.shape[1] for tensor in tensors)
         tensors = [pad_to_width(name, tensor, width, padding) for tensor in tensors]
     return torch.cat(tensors)
-
-
-def _bucket(tokens: int, longest: int | None) -> int:
-    width = 8
-    while width < tokens:
-        is_power_of_two = width.bit_count() == 1
-        width += width // 2 if is_power_of_two else width // 3
-    return max(tokens, min(width, longest or width))
 
 
 class Divisible(dict[str, torch.Tensor]):

@@ -87,8 +87,6 @@ class LinearLayer(Layer):
         """Return the output, shape (..., out), for an input of shape (..., in)."""
         (x,), _ = self.with_rows((*args, *kwargs.values()), {})
         matrix, base, a, b = self._parts(x.dtype)
-        if torch.compiler.is_compiling():
-            return self._fused(x, matrix, base, a, b)
         depth, width = matrix.shape
         flat = x.reshape(-1, depth)
         if a is None:
@@ -102,16 +100,6 @@ class LinearLayer(Layer):
             out = along * a.unsqueeze(1) if base is None else torch.addcmul(base.unsqueeze(1), along, a.unsqueeze(1))
             out = add_linear(out.view(-1, width), flat, matrix.t())
         return out.view(*x.shape[:-1], width)
-
-    def _fused(self, x: torch.Tensor, matrix: torch.Tensor, base: Any, a: Any, b: Any) -> torch.Tensor:
-        """Return the same output from simple operations, which torch.compile can fuse with their neighbors."""
-        rows = x.reshape(self.slots.count, -1, len(matrix))
-        out = rows @ matrix
-        if a is not None:
-            out = out + (rows * b[:, None]).sum(-1, keepdim=True, dtype=torch.float32) * a[:, None]
-        if base is not None:
-            out = out + base[:, None]
-        return out.to(x.dtype).view(*x.shape[:-1], matrix.shape[1])
 
     def of_tokens(self, x: torch.Tensor, row: torch.Tensor) -> Callable[[slice], torch.Tensor]:
         """Return a function that computes a slice of the output features, (tokens, slice), for selected tokens.

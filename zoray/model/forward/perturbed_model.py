@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 from zoray.model.forward.adapters import lora_forwards
-from zoray.model.forward.compiled import CompiledForward
 from zoray.model.forward.layers import Layer, make_layer
 from zoray.model.forward.linear import linear_forwards
 from zoray.model.forward.modules import replaced_forwards
@@ -28,7 +27,6 @@ class PerturbedModel:
     Attributes:
         specs: Spec of each trained parameter. A tied one has one, whichever module uses it.
         layers: Layer of each module that uses trained parameters.
-        compiled: Forward of the whole model in a pass, if it is set.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, indirect: IndirectUses | None = None) -> None:
@@ -42,7 +40,6 @@ class PerturbedModel:
         self.specs = {named[spec.name]: spec for spec in directions.layout.specs}
         self._used_by_loss = {parameter: self.specs[parameter] for parameter in indirect.get(None, ())}
         self.layers: dict[nn.Module, Layer] = {}
-        self.compiled: CompiledForward | None = None
         self._adapters = lora_forwards(model)
         self._products = linear_forwards(model)
         for name, module in model.named_modules():
@@ -66,13 +63,9 @@ class PerturbedModel:
         return self._products if device.type == "cpu" else {}
 
     @contextmanager
-    def perturbed(
-        self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
-    ) -> Iterator[None]:
-        """Run the model at other points during the block, as compiled code if there is any and it may be used."""
+    def perturbed(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> Iterator[None]:
+        """Run the model at other points during the block."""
         forwards: dict[nn.Module, Callable[..., Any]] = {**self.products(device), **self._adapters, **self.layers}
-        if self.compiled and compiled:
-            forwards = {**self.layers, self.model: self.compiled}
         with self.slots.reserved():
             self.slots.write(points, epsilon, rows, device)
             with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):

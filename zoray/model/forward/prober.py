@@ -26,7 +26,6 @@ from zoray.model.forward.batch import (
     in_halves,
     join_batches,
     keep_up,
-    pad_to_bucket,
     split_batch,
 )
 from zoray.model.forward.loss import RowLosses
@@ -52,7 +51,6 @@ class Prober:
         by_row: Whether each row can be at its own point, so that all points run in one forward.
         can_pad: Whether rows can be padded to one width. It is False with a user's own loss, or without attention mask.
         shared_blocks: Frozen blocks below the first trained layer. They run once for all points that share a batch.
-        before_passes: Callback that gets the number of points, once, before the first pass.
         memory: The weight store. The self-check runs its trials through its `sweep`.
         shares_prefixes: Whether the rows of one point run as a tree where that pays (`forward.prefix_tree`).
     """
@@ -67,10 +65,8 @@ class Prober:
         self.by_row = False
         self.can_pad = True
         self.shared_blocks: list[torch.nn.Module] = []
-        self.before_passes: Callable[[int], None] | None = None
         settings = getattr(model.model, "config", None)
         self._padding = getattr(settings, "pad_token_id", None) or 0
-        self._longest = getattr(settings, "max_position_embeddings", None)
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """Return the mean cost at each point, on that point's batch.
@@ -78,17 +74,13 @@ class Prober:
         If the batches cannot share a forward, each gets its own. That fallback is not remembered: it changes the last
         bits, and a loss must not depend on which passes the replica has run before.
         """
-        prepare = self.before_passes
-        if prepare is not None:
-            self.before_passes = None
-            prepare(len(points))
         costs = self._costs(points, batches, epsilon)
         keep_up(batches[0], partial(self._idle, points[0], epsilon))
         return mean_losses(self.objective.compared(costs, batches))
 
     def _idle(self, point: Point, epsilon: float, batch: Batch) -> None:
         """Run a forward only because other shards gather weights from this one."""
-        with torch.no_grad(), self.model.perturbed([point], epsilon, count_rows(batch), batch_device(batch), False):
+        with torch.no_grad(), self.model.perturbed([point], epsilon, count_rows(batch), batch_device(batch)):
             self.objective.idle(self.model.model, batch, partial(self.run, batch))
 
     def _costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
@@ -124,7 +116,7 @@ class Prober:
 
     def _cost(self, point: Point, batch: Batch, epsilon: float) -> RowLosses:
         announce(batch)
-        (losses,) = self.forward([point], batch, [count_rows(batch)], epsilon, compiled=False)
+        (losses,) = self.forward([point], batch, [count_rows(batch)], epsilon)
         return self._minimized(losses, batch)
 
     def _minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
@@ -133,8 +125,6 @@ class Prober:
         return RowLosses(cost.sums, cost.counts, outputs=cost.outputs if self.objective.generates else None)
 
     def _whole_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
-        if self.model.compiled and len(points) == 1:  # one point alone would run uncompiled, and round differently
-            return self._whole_costs([*points] * 2, [*batches] * 2, epsilon)[:1]
         shapes = [{name: tensor.shape[1:] for name, tensor in batch.items()} for batch in batches]
         if self.by_row and len(points) > 1 and (self.can_pad or all(shape == shapes[0] for shape in shapes)):
             try:
@@ -153,14 +143,12 @@ class Prober:
         batch: Batch,
         sizes: Sequence[int],
         epsilon: float,
-        compiled: bool = True,
         run: Losses | None = None,
     ) -> list[RowLosses]:
         """Return the losses of a batch's rows, from one forward.
 
         Args:
             sizes: Number of rows at each point. With [2, 3], rows 0 and 1 are at the first point.
-            compiled: Whether compiled code may run, which takes minutes for each new shape.
             run: What runs the model in place of the prober's own loss.
         """
         uneven = len(set(sizes)) > 1
@@ -168,7 +156,7 @@ class Prober:
             points = [point for point, size in zip(points, sizes, strict=True) for _ in range(size)]
         with (
             torch.no_grad(),
-            self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch), compiled=compiled and not uneven),
+            self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch)),
         ):
             losses = self.objective.forward(self.model.model, batch, partial(run or self.run, batch))
         if uneven:  # this number of slots is rarely needed again
@@ -188,24 +176,17 @@ class Prober:
     def _joined_costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
         announce(batches[0])
         sizes = [count_rows(batch) for batch in batches]
-        batch = by_host(self._joined_batch, batches)
+        batch = by_host(partial(join_batches, padding=self._padding), batches)
         tree = None
-        if self.shares_prefixes and not self.model.compiled and all(other is batches[0] for other in batches):
+        if self.shares_prefixes and all(other is batches[0] for other in batches):
             tree = tree_if_it_pays(self.run, batches[0], copies=len(batches))
         with replaced_forwards(self._shared_forwards(batches, [1] * len(sizes) if tree else sizes)):
             losses = self.forward(points, batch, sizes, epsilon, run=tree)
         return list(map(self._minimized, losses, split_batch(batch, sizes)))
 
-    def _joined_batch(self, batches: Sequence[Batch]) -> Batch:
-        batch = join_batches(batches, self._padding)
-        return pad_to_bucket(batch, self._padding, self._longest) if self.model.compiled else batch
-
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
-        """Return replacement forwards with which the frozen lower blocks compute each distinct batch only once.
-
-        A compiled model gets none.
-        """
-        if self.model.compiled or not self.shared_blocks:
+        """Return replacement forwards with which the frozen lower blocks compute each distinct batch only once."""
+        if not self.shared_blocks:
             return {}
         starts: dict[int, int] = {}
         sources: list[int] = []

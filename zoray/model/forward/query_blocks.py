@@ -89,9 +89,7 @@ def _attention(
     eager = sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, _LongMask):
         return eager(module, query, key, value, mask, **kwargs)
-    compiler: Any = torch.compiler
-    in_blocks = compiler.disable(_in_blocks) if compiler.is_compiling() else _in_blocks
-    return in_blocks(partial(eager, **kwargs), module, query, key, value, mask), None
+    return _in_blocks(partial(eager, **kwargs), module, query, key, value, mask), None
 
 
 def _in_blocks(

@@ -30,7 +30,6 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
         epsilon: Size of the perturbation, by which each trained weight moves.
         curvature: Whether to also measure z'Hz, with the Hessian H, along a step's first direction. That takes one more
             loss.
-        compiled: Whether to compile passes on GPUs (see `Replica.run_self_check`).
         wanted_tree: Which work of a new run may compute a shared prefix once.
         prefix_tree: Which work does, from the ledger's header.
     """
@@ -38,7 +37,6 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
     epsilon: float = 1e-3
     one_sided: bool = False
     curvature: bool = False
-    compiled: bool = False
     wanted_tree: TreeUse | None = field(default=None, kw_only=True)
     prefix_tree: TreeUse | None = field(default=None, kw_only=True)
 
@@ -47,7 +45,7 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Run the replica's self-check, which chooses how perturbed forwards run."""
-        replica.run_self_check(data.first(), self.compiled)
+        replica.run_self_check(data.first())
         has_tree = replica.probers.follows_trees
         return {"prefix_tree": self.wanted_tree} if self.wanted_tree and has_tree else {}
 

@@ -1,8 +1,8 @@
 """How much memory a replica needs, from the shapes of its parameters alone, and the advice when it runs out.
 
 The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and the
-libraries. On CPUs it is within 20 % of measured peaks (benchmarks/size/plan.py). The sizes of CUDA, the compiler and
-vLLM are assumptions. They are generous, because a pod that exceeds its limit is killed.
+libraries. On CPUs it is within 20 % of measured peaks (benchmarks/size/plan.py). The sizes of CUDA and vLLM are
+assumptions. They are generous, because a pod that exceeds its limit is killed.
 """
 
 from __future__ import annotations
@@ -57,12 +57,6 @@ _CUDA_ON_HOST = 3 * _GIB
 
 _UNUSED_CUDA = 210 * _MIB
 """Bytes that the imports take more with PyPI's torch and Triton than with a build for CPUs."""
-
-_COMPILER = 2 * _GIB
-"""Bytes of torch.compile in the replica's process."""
-
-_COMPILER_WORKER = 512 * _MIB
-"""Bytes of each of its workers. There is one for each of the replica's threads."""
 
 _VLLM_SERVER = 2 * _GIB
 """Bytes of vLLM's API server."""
@@ -309,8 +303,6 @@ def _libraries(config: RunConfig) -> dict[str, int]:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
     elif find_spec("nvidia"):  # a part of PyPI's torch, whose own import takes seconds
         sizes["libraries"] += _UNUSED_CUDA
-    if config.compiled and config.memory.rules.is_whole:
-        sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
     if config.engine_rule.has_server:
         sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(EngineKeys.of(config)) * _VLLM_WORKER
         if not config.gpus_per_replica:

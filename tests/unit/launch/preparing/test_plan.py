@@ -50,15 +50,14 @@ def test_with_vllm_only_its_server_has_the_weights() -> None:
     assert sizes["weights, in vLLM's server"] == WEIGHTS and "weights" not in sizes
 
 
-def test_the_host_has_room_for_cuda_the_compiler_and_vllm() -> None:
+def test_the_host_has_room_for_cuda_and_vllm() -> None:
     def host(**keys: Any) -> float:
         small = {"embed.weight": (49152, 576), "layers.0.up.weight": (1536, 576)}
         return sum(needs(config(dtype="bfloat16", **keys), small).host.values()) / GIB
 
     on_gpu = host(gpus_per_replica=1)
     assert on_gpu > 3
-    compiled = [host(gpus_per_replica=1, max_steps=2000, threads_per_replica=threads) for threads in (1, 8)]
-    assert on_gpu + 2 < compiled[0] < compiled[1]
+    assert host(gpus_per_replica=1, max_steps=2000) == on_gpu
     task = {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:exact", "engine": "vllm"}
     cpu, one, four = (host(task=task, trainable={"lora": {"r": 1}}, gpus_per_replica=gpus) for gpus in (0, 1, 4))
     assert cpu > 4.6 + 2 and one > on_gpu + 4.6 and four > one + 3 * 4.6

@@ -161,18 +161,6 @@ def test_rows_do_not_see_each_other() -> None:
     assert torch.equal(one[: 2 * ROWS], other[: 2 * ROWS]) and not torch.equal(one[2 * ROWS :], other[2 * ROWS :])
 
 
-def test_slots_stay_where_they_are() -> None:
-    """Compiled code and CUDA graphs read them at the same address in each pass."""
-    replica = Replica(random(lambda: nn.Linear(8, 12)))
-    model = perturbed(replica, floats(5, 8))
-    found = set()
-    for step in range(3):
-        run(model, floats(5, 8), [((step, 0), 1), ((step, 0), -1)])
-        found.add(model.slots.factors(replica.layout.specs[1])[1].data_ptr())
-        run(model, floats(5, 8), POINTS)
-    assert len(found) == 1
-
-
 class Pair(NamedTuple):
     first: torch.Tensor
     rest: list[torch.Tensor]

@@ -9,7 +9,6 @@ Some things cannot be read off a model's code, so each is tried:
 | Which modules use the parameters of others? | `ask_indirect_uses` |
 | Does it keep the rows of a batch apart, so that all directions can share a forward? | `ask_by_row` |
 | Can its frozen blocks run once for both signs? | `ask_frozen_blocks` |
-| Does compiled code give the same losses? | `compile_if_correct` |
 
 The trials share their sweeps over the weights (`questions`). Those about rows and blocks take short rows.
 A later replica only confirms the answers (`findings`).
@@ -20,15 +19,13 @@ it.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from torch import nn
 
-from zoray.model.forward.batch import Batch, batch_device, shorten_rows
-from zoray.model.forward.compiled import CompiledForward
+from zoray.model.forward.batch import Batch, shorten_rows
 from zoray.model.forward.loss import LossFunction
 from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.objective import Objective
@@ -42,18 +39,10 @@ from zoray.model.forward.self_check.loss import find_loss, find_loss_beside
 from zoray.model.forward.self_check.questions import Question, answer
 from zoray.model.forward.self_check.rows import ask_by_row
 from zoray.model.forward.self_check.tree import ask_tree
-from zoray.model.forward.self_check.trials import EPSILON, POINTS
 from zoray.model.forward.self_check.turns import try_turns
-from zoray.shards.base import is_partitioned
 from zoray.shards.sweeps import Sweeps
 from zoray.spsa.directions import Directions
 from zoray.system.progress import expect_forwards
-
-_LOW_PRECISION_TOLERANCE = 0.25
-"""Share of a perturbation's effect. Code that ignores the perturbation, or its sign, is off by half or more."""
-
-_LARGE_EPSILON = 0.1
-"""Epsilon for weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as a new adapter's is."""
 
 _FORWARDS = 20
 """Usual number of forwards in all trials, for the lines of progress."""
@@ -82,7 +71,6 @@ def run_self_check(
     batch: Batch,
     loss: LossFunction | None,
     objective: Objective,
-    compiled: bool = False,
     by_row: bool | None = None,
     memory: Sweeps | None = None,
 ) -> tuple[Prober, SelfCheck]:
@@ -90,7 +78,6 @@ def run_self_check(
 
     Args:
         loss: The user's loss, or None for that of the batch's labels.
-        compiled: Whether to compile passes on GPUs.
         by_row: What the run has recorded. It replaces a comparison of losses, whose last bits depend on the device.
         memory: The model's weight store, if it has one.
 
@@ -99,7 +86,7 @@ def run_self_check(
     """
     memory = memory or Sweeps()
     findings = run_trials(model, directions, batch, loss, objective, by_row, memory)
-    return follow_findings(model, directions, batch, loss, objective, compiled, findings)
+    return follow_findings(model, directions, batch, loss, objective, findings)
 
 
 def run_trials(
@@ -111,7 +98,7 @@ def run_trials(
     by_row: bool | None,
     memory: Sweeps,
 ) -> Findings:
-    """Answer all questions but that of compiled code. The arguments are those of `run_self_check`."""
+    """Answer all questions. The arguments are those of `run_self_check`."""
     expect_forwards(_FORWARDS)
     losses: Losses
     short = batch
@@ -158,7 +145,6 @@ def follow_findings(
     batch: Batch,
     loss: LossFunction | None,
     objective: Objective,
-    compiled: bool,
     findings: Findings,
 ) -> tuple[Prober, SelfCheck]:
     """Return what `run_self_check` does, from the findings of this replica or of another. It runs no forward."""
@@ -167,15 +153,13 @@ def follow_findings(
     prober = findings.perturbing.make_prober(model, directions, losses)
     prober.can_pad = loss is None and "attention_mask" in batch
     prober.objective = objective
-    if compiled and prober.by_row and _may_take_shortcuts(loss, objective) and worth_compiling(model, batch):
-        prober.before_passes = partial(compile_if_correct, prober, batch)
     obstacle = findings.perturbing.obstacle
     reasons = () if obstacle is None else (f"a pass takes a forward for each direction and sign: {obstacle}",)
     return prober, SelfCheck(prober.by_row, findings.chunked, findings.shifted, reasons)
 
 
 def _may_take_shortcuts(loss: LossFunction | None, objective: Objective) -> bool:
-    """Return whether passes compute Zoray's loss. Generation reads the forward's signature, which compiling hides."""
+    """Return whether passes compute Zoray's loss."""
     return loss is None and not objective.generates
 
 
@@ -206,38 +190,3 @@ def evaluator(
     prober = Prober(PerturbedModel(model, directions), losses)
     prober.objective = objective
     return prober
-
-
-def worth_compiling(model: nn.Module, batch: Batch) -> bool:
-    """Return whether to compile: only resident weights on a GPU gain. A CPU would compile for minutes.
-
-    Weights that are streamed or sharded come and go, which no compiled code expects.
-    """
-    resident = not any(is_partitioned(p) or p.is_meta or hasattr(p, "host_values") for p in model.parameters())
-    return resident and batch_device(batch).type == "cuda"
-
-
-def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
-    """Run passes as compiled code from now on, if that gives the same losses on the first batch.
-
-    Args:
-        count: Number of points in a pass. Each number is compiled by itself.
-    """
-    model = prober.model.model
-    count = max(2, count)
-    points = (POINTS * count)[:count]
-    compiled = CompiledForward(model)
-
-    def losses(forward: CompiledForward | None, epsilon: float) -> list[float]:
-        prober.model.compiled = forward
-        return [mean.loss for mean in prober.losses(points, [batch] * count, epsilon)]
-
-    low_precision = trials.is_low_precision(model)
-    allowed = _LOW_PRECISION_TOLERANCE if low_precision else trials.tolerance(model)
-    for epsilon in (EPSILON, _LARGE_EPSILON) if low_precision else (EPSILON,):
-        expected = losses(None, epsilon)
-        errors = [abs(one - other) for one, other in zip(losses(compiled, epsilon), expected, strict=True)]
-        if all(error <= allowed * (max(expected) - min(expected)) for error in errors):
-            return
-    logging.getLogger(__name__).warning("passes run without torch.compile, whose losses differ by %.2g", max(errors))
-    prober.model.compiled = None

@@ -53,7 +53,7 @@ class Probers:
     _evaluator: Prober | None = field(default=None, init=False)
     _repeat: Callable[..., tuple[Prober, SelfCheck]] | None = field(default=None, init=False)
 
-    def check(self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None) -> SelfCheck:
+    def check(self, batch: Batch, perturbed: Collection[str] | None = None) -> SelfCheck:
         """Run the self-check of perturbed forwards on a batch. `Replica.run_self_check` explains the arguments."""
         layout = self.directions.layout
         specs = tuple(spec for spec in layout.specs if perturbed is None or spec.name in perturbed)
@@ -68,9 +68,9 @@ class Probers:
             if findings is None or not findings.hold_for_spsa(self.model, directions, batch, self.memory):
                 findings = run_trials(*subject, self.known_by_row, self.memory)
                 self.new_findings = findings if perturbed is None else None
-        self.checked, self.result = follow_findings(*subject, compiled, findings)
+        self.checked, self.result = follow_findings(*subject, findings)
         self.follows_trees = findings.follows_trees
-        self._repeat = partial(run_self_check, *subject, compiled, memory=self.memory)
+        self._repeat = partial(run_self_check, *subject, memory=self.memory)
         return self.result
 
     def adopt(self, by_row: bool | None) -> bool:
