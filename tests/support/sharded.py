@@ -19,7 +19,8 @@ from zoray.shards.process_group import Rendezvous
 
 
 def start(*words: object, env: Mapping[str, str] | None = None) -> subprocess.Popen[str]:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **(env or {})}
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+    environment = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", **(env or {})}
     if "ATEN_CPU_CAPABILITY" in (env or {}):  # a fork would have its server's kernels
         environment.pop("ZORAY_FORK_SERVER", None)
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}

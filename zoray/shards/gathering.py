@@ -160,9 +160,11 @@ class Gatherer:
         else:
             if self._stream is not None:  # wait for updates of the shards, and for the previous block's `unpack`
                 self._stream.wait_stream(torch.cuda.current_stream(self._device))
+            # torch 2.11 has only the second name, which 2.13 warns of.
+            gather = getattr(distributed, "all_gather_single", distributed.all_gather_into_tensor)
             with torch.cuda.stream(self._stream):
                 own = rows[self._rank].copy_(bundle.parts, non_blocking=True)
-                self._transfers = [distributed.all_gather_single(target, own, async_op=True)]
+                self._transfers = [gather(target, own, async_op=True)]
         self._rows = rows
         self._arriving = bundle
         self.received += (self._size - 1) * width

@@ -1,5 +1,7 @@
 """NCCL's process groups. gloo does their transfers, and the sanitizer sees those on a stream of their own."""
 
+from functools import partial
+
 from torch import distributed
 from torch._C import DisableTorchFunction
 from torch.utils._python_dispatch import _disable_current_modes
@@ -81,5 +83,5 @@ def install():
     distributed.isend = _on_host(distributed.isend, writes=False)
     distributed.irecv = _on_host(distributed.irecv, writes=True)
     distributed.all_gather_object = gather_objects
-    for name in _COLLECTIVES:
+    for name in filter(partial(hasattr, distributed), _COLLECTIVES):
         setattr(distributed, name, _imitated(getattr(distributed, name)))

@@ -48,7 +48,7 @@ def correct_dequantization() -> torch.library.Library:
 
     library = torch.library.Library("bitsandbytes", "IMPL")  # type: ignore[no-untyped-call]
     with warnings.catch_warnings(action="ignore"):  # that a kernel is replaced
-        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True)  # type: ignore[no-untyped-call]
+        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True, allow_override=True)  # type: ignore[no-untyped-call]
     return library
 
 
