@@ -1,5 +1,5 @@
 # The image of all pods: Zoray, Ray and the versions of constraints.txt. From the root of the tree:
-#   docker build -f k8s/Dockerfile -t zoray:0.10.0 .
+#   docker build -f k8s/Dockerfile -t zoray:0.11.0.dev0 .
 #
 # PyPI's torch is built for CUDA 13, which needs NVIDIA driver 580 or later on the nodes. For other builds:
 #   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126   older drivers

@@ -119,7 +119,8 @@ def _platform(config: RunConfig, replica: Replica) -> str:
     """Return a digest of all that the bits of a replica's passes depend on. It is empty if its shards differ."""
     from zoray.model.forward.self_check.findings import process_platform
 
-    settings = repr([config.memory, config.gradient_checkpointing, config.threads_per_replica])
+    kernels = [kernel.value for kernel, fault in replica.gpu_path.faults.items() if not fault]
+    settings = repr([config.memory, config.gradient_checkpointing, config.threads_per_replica, kernels])
     own = process_platform(replica.model, config.device, settings)
     are_alike = set(replica.memory.from_all(own)) == {own}
     return hashlib.sha256(own.encode()).hexdigest()[:16] if are_alike else ""

@@ -81,6 +81,9 @@ class JoinedReplica:
         self._genesis = genesis
         self._first_weights = FirstWeights(self.replica) if _can_go_back(config) else None
         self._head = self._load_snapshot(agreed, floor) or genesis
+        if self.replica.gpu_path.graphs.is_on:
+            with process.redaction.errors(), process.starting(self._model, "capturing CUDA graphs"):
+                self.worker.rehearse(range(self.replica.step, config.max_steps))
 
     def go_back(self, agreed: Agreed, floor: str = "") -> bool:
         """Return to the newest valid snapshot after a rewind, or to step 0, and return whether that was possible."""
@@ -221,6 +224,7 @@ class JoinedReplica:
         from zoray.model.forward.batch import forced_splits
 
         pulse.advance()
+        self._yielding.pause()  # a replay calls none of the blocks' hooks
         if item.kind is Kind.PASS:
             started = time.perf_counter()
             splits = forced_splits()

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from zoray.data.base import Task
 
 _LOGGERS_WITHOUT_DATA = (
-    "zoray.model.backward.runner.determinism",
+    "zoray.model.backward.determinism",
     "zoray.system.devices",
     "zoray.step.gradients.private",
     "zoray.step.loading.load",

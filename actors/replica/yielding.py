@@ -68,7 +68,7 @@ class Yielding:
         self._allowed = 0.0  # seconds that the current item may pause
         self._paused = 0.0
         for module in modules:
-            module.register_forward_pre_hook(self._pause)
+            module.register_forward_pre_hook(self.pause)
 
     @contextmanager
     def during(self, kind: Kind) -> Iterator[None]:
@@ -80,7 +80,7 @@ class Yielding:
 
         def watch() -> None:
             while not done.wait(_POLL_SECONDS):
-                self._pause()
+                self.pause()
 
         with ExitStack() as cleanup:
             if self._engine:
@@ -94,7 +94,8 @@ class Yielding:
         seconds = time.monotonic() - started
         self._computed[kind] = max(seconds - self._paused, seconds / (1 + _PAUSE_FACTOR))
 
-    def _pause(self, *_: Any) -> None:
+    def pause(self, *_: Any) -> None:
+        """Wait while a server works on a request, for as long as the current item may."""
         if self._paused >= self._allowed or not is_serving(self._genesis):
             return
         started = time.monotonic()

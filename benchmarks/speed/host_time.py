@@ -4,7 +4,8 @@
 
 No GPU is used. The model is a Llama with 32 layers of width 16 (`benchmarks.support.host_works`), so CPU time is mostly
 Python and dispatch, and a tiny kernel of the CPU stands in for a launch. All works run in turn in one process, in
-float32. Kernels and synchronizations are counted in bfloat16, on the tests' imitation of CUDA.
+float32. Kernels and synchronizations are counted in bfloat16, on the tests' imitation of CUDA, without
+Liger's kernels. So are the launches of a pass that is replayed. All else is of eager passes.
 
 The estimates scale these times to `HOST_FORWARD`, and take a GPU's time from its arithmetic and its memory's speed.
 """
@@ -33,7 +34,7 @@ from benchmarks.support import host_works
 from benchmarks.support.common import ROOT, sampled_load, sized
 from benchmarks.support.figures import Figure, paired, record
 from benchmarks.support.host_works import LAYERS, PEERS, Work, readings
-from zoray.model.forward import packing, prefix_tree
+from zoray.model.forward import packed_rows
 from zoray.shards.blocks import transformer_blocks
 
 ROUNDS = sized(21, 1)
@@ -108,7 +109,7 @@ def attend_as_on_a_gpu(query: Any, key: Any, value: Any, scale: float | None, ma
 def measure(folder: Path) -> dict[str, list[HostTime]]:
     """Time all works in turn, after a round that warms up."""
     host_works.write_runs(folder)
-    with patch.object(packing, "attend", attend_as_on_a_gpu), patch.object(prefix_tree, "attend", attend_as_on_a_gpu):
+    with patch.object(packed_rows, "attend", attend_as_on_a_gpu):
         works = host_works.peers(folder, "cpu", "float32") | host_works.passes(folder, "cpu", "float32")
         rounds = [{name: host_time(work) for name, work in works.items()} for _ in range(1 + ROUNDS)]
     return {name: [times[name] for times in rounds[1:]] for name in works}
@@ -175,6 +176,7 @@ def main() -> None:
             **paired(totals[name], totals[peer]),
             kernels=counts[name]["kernels"],
             waits=counts[name]["waits"],
+            **({"replayed": counts[name]["replayed"]} if "replayed" in counts[name] else {}),
             peer_kernels=counts[peer]["kernels"],
             peer_waits=counts[peer]["waits"],
             load=fmean(loads),

@@ -24,7 +24,7 @@ from tests.support.local_run import LocalRun
 from zoray.ledger.evaluation import Evaluation
 from zoray.model.forward.batch import Batch
 from zoray.model.forward.loss import RowLosses
-from zoray.model.forward.prefix_tree import TreeLoss
+from zoray.model.forward.packing import PackedLoss
 from zoray.model.weights.source import load_tokenizer
 from zoray.schema import RunConfig
 from zoray.schema.plan import SharedBatchPlan
@@ -131,7 +131,7 @@ class MezoTrainer:
         self._rate = rate
         self._task = load_task(config, load_tokenizer(config.model_keys))
         self.model = load_model(config).requires_grad_()
-        self._row_losses = TreeLoss(self.model, shifted=True, head=self.model.get_output_embeddings())
+        self._row_losses = PackedLoss(self.model, True, self.model.get_output_embeddings(), shares=True)
         self.passes = 0
 
     def steps(self, journal: Journal) -> Iterator[None]:

@@ -13,10 +13,12 @@ import logging
 import random
 import sys
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from statistics import median_low
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -27,8 +29,9 @@ import yaml
 
 from benchmarks.support.common import ROOT
 from tests.support.local_run import LocalRun
-from zoray.model.backward import fused, runner
-from zoray.model.forward import model_loss
+from zoray.model import gpu_path
+from zoray.model.backward import fused, headroom
+from zoray.model.forward import labels
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
 
@@ -81,8 +84,8 @@ def write_runs(folder: Path, layers: int = LAYERS, hidden: int = 16) -> None:
     }
     for name, rows in files.items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    labels = dict(enumerate(words[100:102]))
-    classes = {"kind": "classification", "train": "reviews.jsonl", "prompt": "{sentence}", "label_words": labels}
+    label_words = dict(enumerate(words[100:102]))
+    classes = {"kind": "classification", "train": "reviews.jsonl", "prompt": "{sentence}", "label_words": label_words}
     reward = {"kind": "reward", "prompts": "prompts.jsonl", "reward": "zoray.rewards:pattern", "chat": False}
     runs: dict[str, dict[str, object]] = {
         "calibrated": {"task": classes, "trainable": {"calibrated": {"examples": 16}}},
@@ -110,8 +113,8 @@ def as_for_a_large_model() -> Iterator[None]:
     with (
         warnings.catch_warnings(action="ignore"),
         patch.object(fused, "merges", lambda *_: False),
-        patch.object(runner, "free_bytes", lambda _: 1 << 40),
-        patch.object(model_loss, "_WIDEST", VOCABULARY // 8),  # Llama 3 has eight slices of its vocabulary
+        patch.object(headroom, "free_bytes", lambda _: 1 << 40),
+        patch.object(labels, "_WIDEST", VOCABULARY // 8),  # Llama 3 has eight slices of its vocabulary
     ):
         yield
 
@@ -171,25 +174,39 @@ def readings(work: Work, read: Callable[[], Any]) -> list[Any]:
 def count(folder: Path) -> dict[str, dict[str, int]]:
     """Return the kernels and synchronizations of each work with `LAYERS` layers, in bfloat16."""
     from tests.support import imitated_cuda
-    from tests.support.imitated_cuda.tensors import tally
+    from tests.support.imitated_cuda.streams import tally
 
     imitated_cuda.install()
-    patch("zoray.model.forward.attention._has_flash_attention", lambda *_: True).start()
     counts = []
     for layers in _COUNTED_LAYERS:
         inputs = folder / f"{layers} layers"
         write_runs(inputs, layers)
-        works = peers(inputs, "cuda", "bfloat16") | passes(inputs, "cuda", "bfloat16")
+        with patch.object(gpu_path, "Resident", type(None)):  # so no pass is captured
+            works = peers(inputs, "cuda", "bfloat16") | passes(inputs, "cuda", "bfloat16")
+        works["adamw"].run()  # the first call also uploads the tables of the rounding
         pairs = {name: readings(work, tally.copy)[:2] for name, work in works.items()}
         counts.append({name: after - before for name, (before, after) in pairs.items()})
+    replayed = {name: _replayed_launches(inputs, name, tally) for name in PEERS if name != "sampler"}
     if imitated_cuda.streams.faults:
         raise RuntimeError(f"A GPU would not run this: {imitated_cuda.streams.faults}")
     few, more = counts
     further = (LAYERS - _COUNTED_LAYERS[0]) / (_COUNTED_LAYERS[1] - _COUNTED_LAYERS[0])
-    return {
+    counted = {
         name: {what: round(tally[what] + further * (more[name][what] - tally[what])) for what in ("kernels", "waits")}
         for name, tally in few.items()
     }
+    return counted | {name: counted[name] | {"replayed": launches} for name, launches in replayed.items()}
+
+
+def _replayed_launches(folder: Path, name: str, tally: Counter[str]) -> int:
+    """Return the median launches of a run's first passes. Its depth does not change those of a replay."""
+    worker = LocalRun(config_of(folder, name, "dtype=bfloat16", "max_steps=8"), device="cuda").worker
+    launches = []
+    for step in range(7):
+        before = tally["kernels"]
+        worker.run_pass(step, 0)
+        launches.append(tally["kernels"] - before)
+    return median_low(launches)
 
 
 if __name__ == "__main__":

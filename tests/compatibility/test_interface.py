@@ -11,6 +11,11 @@ pytestmark = pytest.mark.slow
 
 GONE_ON_PURPOSE = {"key data_rules", "key model_rules", "command zoray log", "command zoray download"}
 
+WITH_THE_COMPILED_PATH = {
+    "parameter zoray.Replica.run_self_check(compiled)",
+    "place of zoray.Replica.run_self_check(perturbed)",
+}
+
 NOT_IN_ITS_MANUAL = {
     *(
         f"name zoray.{optimizer}.{hook}"
@@ -34,7 +39,7 @@ NOT_IN_ITS_MANUAL = {
 @pytest.mark.parametrize(("release", "listed"), [("0.9.0", GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL), ("0.10.0", set())])
 def test_nothing_else_of_the_interface_is_gone(release, listed):
     recorded = json.loads((Path(__file__).with_name(release) / "api.json").read_text())
-    assert set(gone(recorded, interface())) == listed
+    assert set(gone(recorded, interface())) == listed | WITH_THE_COMPILED_PATH
 
 
 def test_a_removed_key_is_noticed():

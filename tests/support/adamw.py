@@ -24,13 +24,19 @@ def flat(model):
     return torch.cat([parameter.detach().reshape(-1) for parameter in trained(model)])
 
 
+def packed(rounding, values, rotation):
+    """Return the scales and the slopes that a replica makes of an array."""
+    return rounding.split(rounding.pack(torch.from_numpy(values), torch.from_numpy(rotation.matrix), rotation.length))
+
+
 class Unrounded(Rounding):
     """Sends each slope as a float32."""
 
     block_bytes = 4 * 128
 
-    def pack(self, blocks, rotation):
-        return bytes(len(blocks)), (np.asarray(blocks) @ rotation.matrix / rotation.length).tobytes()
+    def pack(self, blocks, matrix, length):
+        slopes = (blocks @ matrix / length).contiguous().view(-1).view(torch.uint8)
+        return torch.cat([torch.zeros(len(blocks), dtype=torch.uint8), slopes])
 
     def unpack(self, scales, slopes, device):
         values = np.frombuffer(slopes, np.float32).reshape(len(scales), -1)
@@ -47,4 +53,4 @@ class UnroundedColumns(Columns):
         return np.ones(self.blocks, np.float32)
 
     def encode(self, values, rotation):
-        return Encoded(*Unrounded(self.bits).pack(values.T, rotation), np.square(values).sum(0))
+        return Encoded(*packed(Unrounded(self.bits), values.T, rotation), np.square(values).sum(0))

@@ -106,6 +106,7 @@ class LocalRun:
         header, *_ = [worker.prepare() for worker in workers]
         for worker in workers:
             worker.follow(header)
+        workers[0].rehearse(range(self.config.max_steps))
         return workers, header
 
     @property

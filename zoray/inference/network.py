@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import nn
 
-from zoray.model.forward.adapters import is_lora_linear, lora_forwards
+from zoray.model.forward.adapters import adapt, is_plain_lora
 from zoray.model.forward.linear import copied_forward, linear_forwards
-from zoray.model.forward.modules import is_linear, linear_weight, replaced_forwards
+from zoray.model.forward.modules import linear_weight, replaced_forwards
 from zoray.model.weights.checks import max_positions
 from zoray.shards.sweeps import Sweeps
 from zoray.spsa.directions import shape_of
@@ -56,6 +56,7 @@ class Network:
         self.probe = model if isinstance(model, LinearProbe) else None
         inner: Any = self.probe.model if self.probe else model
         self.model = inner
+        adapt(inner)
         self.device, self._is_whole, self.processes = placement or Placement(self.model.device, True, Sweeps())
         self.context = min(context, max_positions(self.model) or context)
         self.vocabulary: int = shape_of(self.model.get_input_embeddings().weight)[0]
@@ -68,7 +69,7 @@ class Network:
         """Let the model compute the fast way during the block. Only one thread may be in it."""
         with torch.no_grad():
             if self._forwards is None and self._is_whole:
-                self._forwards = linear_forwards(self.model) | lora_forwards(self.model) | _merged(self.model)
+                self._forwards = linear_forwards(self.model) | _merged(self.model)
             with replaced_forwards(self._forwards or {}):
                 yield
 
@@ -98,7 +99,7 @@ class Network:
 
 def _merged(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
     """Return a forward with a merged copy for each plain LoRA layer, if training would sample with such copies."""
-    layers: list[Any] = list(filter(_is_plain_lora, model.modules()))
+    layers: list[Any] = [layer for layer in model.modules() if is_plain_lora(layer) and not _has_hooks(layer)]
     weights = [linear_weight(layer.base_layer) for layer in layers]
     if not merges(sum(map(torch.numel, weights)), all(weight.dtype == torch.float32 for weight in weights)):
         return {}
@@ -110,9 +111,6 @@ def _merged(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
     return forwards
 
 
-def _is_plain_lora(layer: Any) -> bool:
-    """Return whether a module computes a linear layer plus one LoRA adapter, and nothing else."""
-    if not is_lora_linear(layer) or "forward" in vars(layer) or list(layer.lora_A) != ["default"]:
-        return False
-    has_hooks = any(module._forward_hooks for module in layer.modules())  # as the rows of new tokens have
-    return is_linear(layer.base_layer) and layer.lora_B["default"].bias is None and not has_hooks
+def _has_hooks(layer: nn.Module) -> bool:
+    """Return whether something adds to a layer's output, as the rows of new tokens do."""
+    return any(module._forward_hooks for module in layer.modules())

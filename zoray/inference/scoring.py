@@ -14,7 +14,7 @@ from zoray.inference.network import Network
 from zoray.inference.questions import Question, Reading
 from zoray.model.forward.batch import IGNORED, at_masks
 from zoray.model.forward.model_loss import ModelLoss
-from zoray.model.forward.prefix_tree import PrefixTree
+from zoray.model.forward.packed_rows import RowTree
 from zoray.system.devices import upload
 
 _CPU_TOKENS = 1024
@@ -106,10 +106,10 @@ class Scorer:
 
     def _of_tree(self, readings: Sequence[Reading]) -> Sequence[torch.Tensor]:
         device = self._network.device
-        tree = PrefixTree([reading.tokens for reading in readings], device)
-        paths = tree.paths(max(len(reading.tokens) for reading in readings))
+        tree = RowTree([reading.tokens for reading in readings])
+        paths = tree.paths(max(len(reading.tokens) for reading in readings)).to(device)
         nodes, places = torch.unique(paths[self._pairs(readings)], return_inverse=True)
-        logits = self._network.model(**tree.inputs(), use_cache=False, logits_to_keep=nodes).logits[0]
+        logits = self._network.model(**tree.on(device).inputs(), use_cache=False, logits_to_keep=nodes).logits[0]
         return self._at_targets(logits, places, readings)
 
     def _of_padded(self, readings: Sequence[Reading]) -> Sequence[torch.Tensor]:

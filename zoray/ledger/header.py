@@ -86,6 +86,7 @@ class Prepared(TypedDict, total=False):
         sketches: Left rank, right rank and unit of each trained parameter, in a backward pass.
         packed: Whether backward passes run the rows of a batch as one.
         prefix_tree: Which work computes a prefix once that its rows share, where that pays. Without the key, none does.
+        kernels: What passes on GPUs compute in place of the model's own operations (`model.forward.kernels`).
         optimizer: Digest of a few steps of an optimizer with moments.
         new_head: The start of a classifier's head, if it is not the checkpoint's.
     """
@@ -93,6 +94,7 @@ class Prepared(TypedDict, total=False):
     sketches: list[list[float]]
     packed: bool
     prefix_tree: TreeUse
+    kernels: list[str]
     optimizer: str
     new_head: NewHead
 

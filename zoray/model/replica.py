@@ -21,6 +21,7 @@ from zoray.model.forward.self_check import SelfCheck
 from zoray.model.forward.self_check.probers import MakeProber as MakeProber
 from zoray.model.forward.self_check.probers import Probers
 from zoray.model.forward.slots import Point
+from zoray.model.gpu_path import GpuPath
 from zoray.model.weights.digests import base_digest, digests_by_owner
 from zoray.shards.base import Reader, Resident, WeightStore
 from zoray.shards.history import WeightHistory
@@ -104,6 +105,7 @@ class Replica:
         self.incomplete_update = False
         self.probers = Probers(self.model, self.directions, self.memory, objective or Objective(), loss, engine)
         self.shares_prefixes = False  # whether `losses` and `evaluate` run rows as a tree where that pays
+        self.gpu_path = GpuPath(self.model, self.memory)
         self._runner: BackwardRunner | None = None
         self._center: tuple[Batch, MeanLoss] | None = None
         self._last_center: dict[int, tuple[Batch, MeanLoss] | None] = {}  # with a delay: `_center` by step
@@ -194,8 +196,7 @@ class Replica:
         A point is ((step, direction), sign), and stands for the weights theta + sign * epsilon * z.
         """
         self._require_complete()
-        prober = self.probers.perturbed(batches[0])
-        prober.shares_prefixes = self.shares_prefixes
+        prober = self._set_up(self.probers.perturbed(batches[0]))
         with self.memory.forwards():
             return prober.losses(points, batches, epsilon)
 
@@ -219,13 +220,15 @@ class Replica:
         if self._runner is None:
             self._runner = BackwardRunner(self.model, self.memory, plain.run, self.objective)
             self._runner.device = batch_device(batch)
-        return self._runner
+        return self.prepared_runner
 
     @property
     def prepared_runner(self) -> BackwardRunner:
         """Return the object that runs backward passes, after `backward_runner` has made it."""
         self._require_complete()
         assert self._runner is not None
+        self._runner.kernels = self.gpu_path.kernels
+        self._runner.graphs = self.gpu_path.graphs
         return self._runner
 
     def loss_function(self, batch: Batch) -> Losses:
@@ -239,8 +242,7 @@ class Replica:
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows at the current weights, without gradients."""
-        prober = self._unperturbed(batch)
-        prober.shares_prefixes = self.shares_prefixes
+        prober = self._set_up(self._unperturbed(batch))
         with self.memory.forwards():
             return prober.evaluate(batch)
 
@@ -260,13 +262,13 @@ class Replica:
             return
         held = self.step
         back = self._steps_back(step)
-        committed = self._history.copy()
+        predicted, committed = self._history.prediction(back)
         try:
             self._is_predicted = True
             self.step = step
             self.optimizer.steps_back = back
             self._center = self._last_center.get(step)
-            self._history.write(self._history.prediction(committed, back))
+            self._history.write(predicted)
             yield
         finally:
             self.incomplete_update = True
@@ -376,6 +378,12 @@ class Replica:
     def _forget_centers(self) -> None:
         self._center = None
         self._last_center = {}
+
+    def _set_up(self, prober: Prober) -> Prober:
+        prober.shares_prefixes = self.shares_prefixes
+        prober.kernels = self.gpu_path.kernels
+        prober.graphs = self.gpu_path.graphs
+        return prober
 
     def _unperturbed(self, batch: Batch) -> Prober:
         self._require_complete()

@@ -110,8 +110,8 @@ class WeightStore(Sweeps):
             shard.values.copy_(read(shard.spec, shard.start, shard.stop))
 
 
-class Resident(WeightStore):
-    """All weights in one process, on whatever device the model is on.
+class WholeWeights(WeightStore):
+    """A store that cuts no parameter into parts.
 
     The model's parameters and buffers are moved to aligned, contiguous memory. The rounding of a matrix product can
     depend on the alignment of its operands, so it must not depend on how a file was read.
@@ -126,6 +126,27 @@ class Resident(WeightStore):
 
     def whole(self, beside: int) -> AbstractContextManager[bool]:
         return nullcontext(True)
+
+
+class Resident(WholeWeights):
+    """All weights in one process, on whatever device the model is on. They stay at their addresses."""
+
+    def __init__(self, model: nn.Module, directions: Directions) -> None:
+        super().__init__(model, directions)
+        self._addresses: list[int] = []
+        self._shards: list[Shard] = []
+
+    def adopt(self, model: nn.Module, directions: Directions) -> None:
+        super().adopt(model, directions)
+        self._addresses = []
+
+    def shards(self) -> Iterator[Shard]:
+        """Yield the same views for as long as no weight moves. Making them takes longer than a GPU's update."""
+        addresses = [parameter.data_ptr() for parameter in self.parameters.values()]
+        if addresses != self._addresses:
+            self._shards = list(super().shards())
+            self._addresses = addresses
+        return iter(self._shards)
 
 
 def _aligned(tensor: torch.Tensor) -> torch.Tensor:

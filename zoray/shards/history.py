@@ -12,11 +12,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
 from zoray.shards.base import Reader, WeightStore
 from zoray.spsa.update.reference import Shard
+
+
+class Prediction(NamedTuple):
+    """The weights for the passes of a step, and those that the store has otherwise, as `WeightHistory.write` takes."""
+
+    predicted: list[torch.Tensor]
+    committed: list[torch.Tensor]
 
 
 class WeightHistory:
@@ -29,6 +37,7 @@ class WeightHistory:
     def __init__(self, memory: WeightStore, delay: int, share: float) -> None:
         self._memory = memory
         self._share = share
+        self._predictions: dict[int, Prediction] = {}
         self._earlier = [self.copy() for _ in range(delay + bool(share))]
 
     def __len__(self) -> int:
@@ -42,22 +51,27 @@ class WeightHistory:
         torch._foreach_copy_(_divided(flat, weights), weights)
         return flat
 
-    def write(self, flat: torch.Tensor) -> None:
+    def write(self, parts: list[torch.Tensor]) -> None:
         """Put weights into the store. Those of 16 bits are rounded to the nearest."""
-        weights = self._weights()
-        torch._foreach_copy_(weights, _divided(flat, weights))
+        torch._foreach_copy_(self._weights(), parts)
 
     def keep(self) -> None:
         """Keep the store's weights, which a commit is about to change, in place of the oldest."""
+        self._predictions.clear()
         self._earlier.pop()
         self._earlier.insert(0, self.copy())
 
-    def prediction(self, committed: torch.Tensor, back: int) -> torch.Tensor:
-        """Return what the weights of `back` steps before the `committed` ones predict."""
-        steps = [committed, *self._earlier]
-        if not self._share:
-            return steps[back]
-        return (steps[back] - steps[back + 1]).mul_(self._share).add_(steps[back])  # unfused: see `update.exact`
+    def prediction(self, back: int) -> Prediction:
+        """Return what the weights of `back` steps before the store's predict. All passes of a step share it."""
+        if back not in self._predictions:
+            self._predictions.clear()
+            steps = [self.copy(), *self._earlier]
+            predicted = steps[back]
+            if self._share:  # unfused: see `update.exact`
+                predicted = (predicted - steps[back + 1]).mul_(self._share).add_(predicted)
+            weights = self._weights()
+            self._predictions[back] = Prediction(_divided(predicted, weights), _divided(steps[0], weights))
+        return self._predictions[back]
 
     def shards(self) -> Iterator[Shard]:
         """Yield views of the earlier weights, by their names in digests and snapshots: NAME@-1, NAME@-2, ..."""
@@ -68,6 +82,7 @@ class WeightHistory:
 
     def load(self, read: Reader) -> None:
         """Replace the earlier weights by those of a snapshot."""
+        self._predictions.clear()
         for shard in self.shards():
             shard.values.copy_(read(shard.spec, shard.start, shard.stop))
 

@@ -20,7 +20,7 @@ from torch import nn
 
 from zoray.ledger.commits import Commit
 from zoray.shards import turns
-from zoray.shards.base import Resident
+from zoray.shards.base import WholeWeights
 from zoray.shards.blocks import listed_modules
 from zoray.shards.disk import is_on_disk
 from zoray.shards.waits import Waits
@@ -31,7 +31,7 @@ from zoray.spsa.update.reference import Shard
 from zoray.system.devices import free_bytes, pin_exact_sizes
 
 
-class Streamed(Resident):
+class Streamed(WholeWeights):
     """The weights of a model that does not fit on the device, in one process.
 
     Outside of its call, a layer's parameters are NaN.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cached_property
 
 import numpy as np
@@ -36,6 +37,7 @@ class Batches:
         self.task = task
         self.device = device
         self._plan = config.plan
+        self._ahead: dict[tuple[int, int, Extent | None], list[Batch]] = {}
 
     def first(self) -> Batch:
         """Return the batch of a replica's self-check."""
@@ -43,9 +45,16 @@ class Batches:
 
     def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return the batches of a pass. A batch that several directions share is the same object for all of them."""
+        if batches := self._ahead.pop((step, number, extent), None):
+            return batches
         batches = pass_batches(self._plan.at(extent), self.task, self._config.seed, step, number)
         placed = {id(batch): self._on_device(batch) for batch in batches}
         return [placed[id(batch)] for batch in batches]
+
+    def collate_ahead(self, step: int, number: int, extent: Extent | None) -> None:
+        """Keep the batches of a pass for the next call of `of_pass`."""
+        with suppress(Exception):  # that call reports it, if it comes
+            self._ahead = {(step, number, extent): self.of_pass(step, number, extent)}
 
     def of_evaluation(self, number: int) -> Batch:
         return self._on_device(self.task.eval_batch(number))

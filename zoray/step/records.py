@@ -67,19 +67,20 @@ class Gradient(NamedTuple):
     """
 
     values: torch.Tensor
-    loss: float
-    targets: int
+    loss: float | torch.Tensor
+    targets: int | torch.Tensor
     is_zero: bool = False
     spread: float = math.nan
 
     def plus(self, other: Gradient) -> Gradient:
         """Return the sum of the gradients of two parts of a batch. It overwrites `self.values`."""
         values = self.values.add_(other.values)
-        if not (self.targets and other.targets):
+        parts = [(float(part.loss), int(part.targets), part.spread) for part in (self, other)]
+        if not all(count for _, count, _ in parts):
             return (self if self.targets else other)._replace(values=values)
-        targets = self.targets + other.targets
-        loss = (self.targets * self.loss + other.targets * other.loss) / targets
-        squares = sum(part.targets * (part.spread**2 + (part.loss - loss) ** 2) for part in (self, other))
+        targets = sum(count for _, count, _ in parts)
+        loss = sum(count * own for own, count, _ in parts) / targets
+        squares = sum(count * (spread**2 + (own - loss) ** 2) for own, count, spread in parts)
         return Gradient(values, loss, targets, self.is_zero and other.is_zero, math.sqrt(squares / targets))
 
 

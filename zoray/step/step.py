@@ -14,11 +14,13 @@ A step's batch is split into *passes* (micro-batches), and goes through five sta
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import islice, product
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from zoray.errors import ConfigError
+from zoray.errors import ConfigError, ZorayError
 from zoray.ledger.commits import Commit
 from zoray.ledger.evaluation import Evaluation
 from zoray.ledger.header import Prepared
@@ -37,6 +39,9 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
+_REHEARSED_PASSES = 256
+"""Number of coming passes whose buckets a replica captures before its first."""
+
 
 @dataclass(eq=False)
 class Worker:
@@ -45,6 +50,8 @@ class Worker:
     recipe: Recipe
     replica: Replica
     data: Data
+    _following: dict[int, tuple[int, int]] = field(default_factory=dict, init=False)
+    _last_pass: tuple[int, int] | None = field(default=None, init=False)
 
     def prepare(self) -> Prepared:
         """Run the stages' self-checks at step 0, and return the results that the ledger's header must record.
@@ -58,6 +65,7 @@ class Worker:
         with with_seeded_head(self.replica.model, self.replica.memory):
             header = recipe.codec.prepare(self.replica, recipe.estimator.unreached(self.replica))
             header |= recipe.estimator.prepare(self.replica, self.data, header)
+            header |= self._confirm_kernels(header)
         recipe.source.start(self.replica)
         if fingerprint := self.replica.optimizer.fingerprint:
             header["optimizer"] = fingerprint
@@ -66,6 +74,46 @@ class Worker:
     def follow(self, header: Prepared) -> None:
         """Use the settings in a ledger's header from now on, even if `prepare` has found others on this replica."""
         self.recipe = self.recipe.for_ledger(header)
+        self.replica.gpu_path.follow(header.get("kernels"), self.recipe.estimator.replays)
+
+    def _confirm_kernels(self, header: Prepared) -> Prepared:
+        """Try a GPU's kernels, if this process runs the model there, and passes compute one of Zoray's losses."""
+        from zoray.model.forward.model_loss import ModelLoss
+
+        replica = self.replica
+        is_on_gpu = self.data.device.startswith("cuda")
+        probes_by_generating = replica.self_check is not None and replica.objective.generates
+        if not (self.recipe.estimator.takes_kernels and is_on_gpu) or replica.probers.engine or probes_by_generating:
+            return {}
+        batch = self.data.first()
+        losses = replica.loss_function(batch)
+        if not (isinstance(losses, ModelLoss) and hasattr(replica.model, "config") and "input_ids" in batch):
+            return {}
+        return {"kernels": replica.gpu_path.confirm(losses, batch, header.get("packed") or "prefix_tree" in header)}
+
+    def rehearse(self, steps: range) -> None:
+        """Capture the CUDA graphs that the passes of these steps will need more than once. Call `follow` first.
+
+        All replicas wait for one that captures in the middle of a step, and none waits for one that is joining.
+        """
+        from zoray.model.forward.batch import count_tokens
+        from zoray.system.graphs import Rehearsed
+
+        graphs = self.replica.gpu_path.graphs
+        recipe = self.recipe
+        passes = recipe.plan.passes
+        coming = product(steps[:_REHEARSED_PASSES], range(len(passes))) if graphs.is_on else ()
+        works = []
+        for step, part in islice(coming, _REHEARSED_PASSES):
+            with suppress(ZorayError):  # the pass itself reports it, in its own step
+                works.append(Work(step, part, passes[part], self.data.of_pass(step, part)))
+        # The largest first: smaller graphs fit into the memory that it has added to the pool, and not the other way.
+        works.sort(key=lambda work: -sum(map(count_tokens, work.batches)))
+        with graphs.rehearsing():
+            for work in works:
+                with suppress(Rehearsed, Exception):  # likewise
+                    measured = recipe.estimator.measure(self.replica, work, recipe.source)
+                    recipe.codec.encode(self.replica, work.step, measured)
 
     @property
     def swept(self) -> tuple[Kind, ...]:
@@ -97,13 +145,25 @@ class Worker:
                 the numbers continue: with 4 passes, 5 is pass 1 of the second site.
             extent: The step's batch size and position in the data. Default: those that the run file implies.
         """
+        from zoray.system.transfers import meanwhile
+
         recipe = self.recipe
         passes = recipe.plan.at(extent).passes
         part %= len(passes)
         work = Work(step, part, passes[part], self.data.of_pass(step, part, extent))  # 1: plan
-        with self.replica.predicted(step):
+        with self.replica.predicted(step), meanwhile(partial(self._collate_next, step, part, extent)):
             measured = recipe.estimator.measure(self.replica, work, recipe.source)  # 2 and 3: samples, gradient
             return recipe.codec.encode(self.replica, step, measured)  # 4: codec
+
+    def _collate_next(self, step: int, part: int, extent: Extent | None) -> None:
+        """Collate the pass that this replica will probably get next: the one that followed this part last time."""
+        if self._last_pass is not None:
+            last_step, last_part = self._last_pass
+            self._following[last_part] = step - last_step, part
+        self._last_pass = step, part
+        later, number = self._following.get(part) or divmod(part + 1, len(self.recipe.plan.at(extent).passes))
+        if self.replica.gpu_path.graphs.is_on and not (later and extent):  # a later step has another extent
+            self.data.collate_ahead(step + later, number, extent)
 
     def evaluate(self, batch: Batch) -> Evaluation:
         """Return the summed loss and metrics of one eval batch."""
@@ -219,8 +279,13 @@ def train_steps(
 class _GivenBatches:
     batch: Callable[[int, int], Batch]
 
+    device = ""  # so the user's model keeps its own operations, and its hooks run in each pass
+
     def first(self) -> Batch:
         return self.batch(0, 0)
 
     def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         return [self.batch(step, number)]
+
+    def collate_ahead(self, step: int, number: int, extent: Extent | None) -> None:
+        """Do nothing: the user's function may count its calls."""

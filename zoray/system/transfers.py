@@ -7,7 +7,9 @@ together.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import accumulate
 
 import torch
@@ -17,11 +19,15 @@ _HOST_COPY = "zoray_host_copy"
 _ALIGNMENT = 64
 """Bytes to which each tensor of a transfer is aligned."""
 
+_meanwhile: ContextVar[Callable[[], None] | None] = ContextVar("meanwhile", default=None)
+
 
 def upload_all(tensors: Sequence[torch.Tensor], device: str | torch.device) -> list[torch.Tensor]:
     """Return tensors on a device, from one transfer that nobody waits for. Do not change the originals afterward."""
     if torch.device(device).type != "cuda" or any(not tensor.is_cpu or tensor.requires_grad for tensor in tensors):
         return [tensor.to(device) for tensor in tensors]
+    if torch.cuda.is_current_stream_capturing():  # each replay would read the same memory of the host, once freed
+        raise RuntimeError("the pass uploads a tensor")
     *starts, size = accumulate((-(-tensor.nbytes // _ALIGNMENT) * _ALIGNMENT for tensor in tensors), initial=0)
 
     def parts(buffer: torch.Tensor) -> list[torch.Tensor]:
@@ -60,13 +66,26 @@ def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
     return torch.equal(copies[0], copies[1]) if len(copies) == 2 else torch.equal(one, other)
 
 
+@contextmanager
+def meanwhile(work: Callable[[], None]) -> Iterator[None]:
+    """Let the block's first `fetch` from a GPU call a function before it waits, so that both compute at once."""
+    token = _meanwhile.set(work)
+    try:
+        yield
+    finally:
+        _meanwhile.reset(token)
+
+
 def fetch(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Return tensors on the CPU, with one wait for their device."""
     on_device = [tensor.detach().contiguous() for tensor in tensors if not tensor.is_cpu]
     if not on_device:
         return [tensor.detach() for tensor in tensors]
-    raw = torch.cat([tensor.view(-1).view(torch.uint8) for tensor in on_device]).cpu()
-    parts = iter(torch.split(raw, [tensor.nbytes for tensor in on_device]))
+    raw = torch.cat([tensor.view(-1).view(torch.uint8) for tensor in on_device])
+    if work := _meanwhile.get():
+        _meanwhile.set(None)
+        work()
+    parts = iter(torch.split(raw.cpu(), [tensor.nbytes for tensor in on_device]))
     # A part is cloned, because it may not be aligned for its dtype.
     return [
         tensor.detach() if tensor.is_cpu else next(parts).clone().view(tensor.dtype).view(tensor.shape)

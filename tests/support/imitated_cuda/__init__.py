@@ -5,9 +5,11 @@
 | `tensors` | `device="cuda"` and pinned memory, by marks on CPU memory | an operation that mixes the devices |
 | `streams` | streams, events and the caching allocator | a race, as torch's stream sanitizer finds it |
 | `nccl` | NCCL's stream, with the transfers of gloo | a CPU tensor or a Python object in a collective |
+| `graphs` | CUDA graphs, by recorded operations and addresses | an upload in a capture, or a replay on freed memory |
+| `kernels` | `varlen_attn`, and Triton's kernels in its interpreter | nothing |
 
-It is no GPU. The kernels and their rounding are the CPU's, memory never runs out, and neither Triton nor bitsandbytes
-runs. `install` cannot be undone, so it is for programs of their own.
+It is no GPU. The kernels and their rounding are the CPU's, memory never runs out, and bitsandbytes does not run.
+`install` cannot be undone, so it is for programs of their own.
 """
 
 import os
@@ -16,9 +18,17 @@ from unittest.mock import patch
 
 import peft  # noqa: F401 (before `install`: it imports bitsandbytes, which would load CUDA's libraries)
 
-from tests.support.imitated_cuda import nccl, streams, tensors
+from tests.support.imitated_cuda import graphs, kernels, nccl, streams, tensors
 
-_GPU = SimpleNamespace(name="imitated GPU", major=8, minor=9, total_memory=24 << 30, multi_processor_count=58)
+_GPU = SimpleNamespace(
+    name="imitated GPU",
+    major=8,
+    minor=9,
+    total_memory=24 << 30,
+    multi_processor_count=58,
+    memory_clock_rate=6_251_000,
+    memory_bus_width=192,
+)
 
 _ANSWERS = {
     "is_available": True,
@@ -30,7 +40,8 @@ _ANSWERS = {
     "get_device_capability": (_GPU.major, _GPU.minor),
     "get_arch_list": ["sm_75"],
     "is_bf16_supported": True,
-    "is_current_stream_capturing": False,
+    "_exchange_device": 0,
+    "_maybe_exchange_device": 0,
     "mem_get_info": (_GPU.total_memory // 2, _GPU.total_memory),
     "memory_allocated": 0,
     "memory_reserved": 0,
@@ -50,4 +61,6 @@ def install():
         patch(f"torch.cuda.{name}", lambda *_, answer=answer, **__: answer).start()
     streams.install()
     nccl.install()
+    graphs.install()
+    kernels.install(tensors.launch_function)
     tensors.install()

@@ -4,7 +4,7 @@ import itertools
 import threading
 import time
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -14,6 +14,9 @@ from torch.cuda import _sanitizer
 
 faults = {}
 """The stack at which each fault has first happened, by its description. A self-check would catch an exception."""
+
+tally = Counter()
+"""Numbers of the device's `kernels` and of `replays` among them, of the host's `waits`, and of `uploaded` bytes."""
 
 _handler = _sanitizer.EventHandler()
 _lock = threading.RLock()

@@ -5,7 +5,6 @@ arguments. `_Kernels` sees the operations that those become, also in a backward 
 """
 
 import threading
-from collections import Counter
 from contextlib import ExitStack, contextmanager
 from functools import cache
 
@@ -13,9 +12,12 @@ import torch
 from torch._C import DisableTorchFunction
 from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 from torch.utils import checkpoint
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_map_only
 
-from tests.support.imitated_cuda.streams import HOST, Memory, current_stream, report
+from tests.support.imitated_cuda.graphs import capturing, refuse_wait
+from tests.support.imitated_cuda.kernels import STAND_INS
+from tests.support.imitated_cuda.streams import HOST, Memory, current_stream, report, tally
 
 aten = torch.ops.aten
 
@@ -29,11 +31,8 @@ _COPIES = {aten.copy_.default, aten._to_copy.default, aten._foreach_copy_.defaul
 _INDEXING = {aten.index.Tensor, aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default}
 """The indices, which are the second argument, may be on the CPU."""
 
-_WAITING = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default, aten.masked_select.default}
+_WAITING = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount"}
 """Operations whose result or its shape the host must know."""
-
-tally = Counter()
-"""Numbers of the device's `kernels`, of the host's `waits`, and of `uploaded` bytes."""
 
 
 class _Call(threading.local):
@@ -119,7 +118,7 @@ def _move(tensor, place, **options):
         return tensor.to("cpu" if place == "cuda" else place, **options)
     if place not in (None, "cuda" if is_on_device(tensor) else "cpu"):
         options["copy"] = True
-    return _call.run(place, False, tensor.to, **options)
+    return _call.run(place, False, torch.Tensor.to, tensor, **options)  # that of a subclass has run already
 
 
 def _to(tensor, *args, copy=False, **kwargs):
@@ -150,14 +149,35 @@ class _Kernels(TorchDispatchMode):
                 return func(*args, **kwargs)
             inputs = tensors_in(*args, *kwargs.values())
             on_device = any(map(is_on_device, inputs)) if inputs else _call.on_device
-            # CUDA rounds a square root correctly, and a CPU's vectorized one does not.
-            is_root = on_device and func is aten.sqrt.default
-            result = func(args[0].double()).to(args[0].dtype) if is_root else func(*args, **kwargs)
-            new = _mark_new(result, inputs, _call.place or ("cuda" if on_device else "cpu"))
+            function = STAND_INS.get(func, func) if on_device else func
             changed = tensors_in(*(args[i] if i < len(args) else kwargs.get(key) for i, key in _changed_by(func)))
+            if graph := capturing():
+                graph.will_change(filter(is_on_device, changed))
+            result = function(*args, **kwargs)
+            new = _mark_new(result, inputs, _call.place or ("cuda" if on_device else "cpu"))
             read = [] if _takes_only_shapes(func) else inputs
             _launch(func, args, kwargs, read, changed + new)
+            if graph and any(map(is_on_device, changed + new)):
+                parts = enumerate(result if isinstance(result, (list, tuple)) else [result])
+                graph.record(function, args, kwargs, [pair for pair in parts if any(pair[1] is own for own in new)])
             return result
+
+
+def launch_function(function, args, kwargs):
+    """Run a function as one kernel, which may change all its tensors."""
+    with DisableTorchFunction(), _disable_current_modes(), torch.no_grad():
+        tensors = tensors_in(*args, *kwargs.values())
+        if not all(map(is_on_device, tensors)):
+            report("mix: a kernel of Triton gets a tensor of the CPU")
+        # With `data`, autograd does not see that the interpreter writes them all back.
+        args, kwargs = tree_map_only(torch.Tensor, lambda tensor: tensor.data, (args, kwargs))
+        if graph := capturing():
+            graph.will_change(tensors)
+            graph.record(function, args, kwargs, [])
+        else:
+            current_stream().launch("a kernel of Triton", [], map(memory_of, tensors))
+            tally["kernels"] += 1
+        function(*args, **kwargs)
 
 
 @cache
@@ -193,7 +213,6 @@ def _launch(func, args, kwargs, read, written):
             HOST.launch(func, *memories)
             HOST.synchronize()
         return
-    current_stream().launch(func, *memories)
     downloads = [tensor for tensor in written if not is_on_device(tensor)]
     # A kernel takes a single number of the CPU as an argument.
     uploads = [tensor for tensor in read if not is_on_device(tensor) and tensor.dim()]
@@ -203,7 +222,14 @@ def _launch(func, args, kwargs, read, written):
         report(f"mix: {func} gets a tensor or a generator of the CPU")
     is_async = func in _COPIES and (kwargs.get("non_blocking") or any(args[2:])) and all(map(memory_of, downloads))
     has_mask = any(index.dtype == torch.bool for index in indices)
-    waits = func in _WAITING or has_mask or bool((uploads or downloads) and not is_async)
+    waits = func.__name__.partition(".")[0] in _WAITING or has_mask or bool((uploads or downloads) and not is_async)
+    if capturing():
+        if waits:
+            refuse_wait(func)
+        if uploads or downloads:
+            report(f"graph: {func} copies from or to the host, which each replay would repeat")
+        return
+    current_stream().launch(func, *memories)
     tally["kernels"] += not any(word in func.__name__ for word in ("view", "empty"))
     tally["uploaded"] += 0 if downloads else sum(tensor.nbytes for tensor in uploads)
     tally["waits"] += waits

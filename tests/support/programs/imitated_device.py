@@ -13,8 +13,7 @@ import torch
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from tests.support import imitated_cuda
-from tests.support.imitated_cuda.streams import faults
-from tests.support.imitated_cuda.tensors import tally
+from tests.support.imitated_cuda.streams import faults, tally
 from tests.support.local_run import LocalRun
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load

@@ -145,7 +145,8 @@ def check_transfers_of_loading(folder: Path) -> None:
 
 def prepared(recipe: Recipe, replica: Replica, of_step: Callable[[int], Any]) -> tuple[Worker, Any]:
     """Return a worker whose passes read a batch of their step, and its header."""
-    worker = Worker(recipe, replica, SimpleNamespace(first=lambda: batch(0), of_pass=lambda step, *_: [of_step(step)]))
+    data = SimpleNamespace(device="", first=lambda: batch(0), of_pass=lambda step, *_: [of_step(step)])
+    worker = Worker(recipe, replica, data)
     header = worker.prepare()
     worker.follow(header)
     return worker, header

@@ -17,7 +17,7 @@ PACKAGES = ("zoray", "actors", "launch")
 
 IMPORTERS = {
     "deepspeed": [f"zoray/shards/{name}.py" for name in ("partitioning", "zero3")],
-    "triton": ["zoray/spsa/update/triton_kernel.py"],
+    "triton": ["zoray/model/forward/softmax_kernel.py", "zoray/spsa/update/triton_kernel.py"],
 }
 """Libraries that only these modules may import."""
 
@@ -91,7 +91,7 @@ def test_the_core_runs_without_a_cluster() -> None:
     names = [
         ".".join(path.relative_to(ROOT).with_suffix("").parts)
         for path in modules("zoray")
-        if path.name not in ("__init__.py", "triton_kernel.py")
+        if path.name not in ("__init__.py", "softmax_kernel.py", "triton_kernel.py")
     ]
     code = (
         f"import importlib, sys\nfor name in {names!r}: importlib.import_module(name)\n"

@@ -22,9 +22,9 @@ def counts(tmp_path_factory):
 @pytest.mark.parametrize(
     ("work", "peer", "more_kernels", "more_waits"),
     [
-        ("calibrated", "forward", 349, -1),
-        ("all weights", "forward", 1147, -1),
-        ("adamw", "peft", -311, 1),
+        ("calibrated", "forward", 278, -2),
+        ("all weights", "forward", 1192, 0),  # padded to a bucket, its rows have a mask, as the peer's do
+        ("adamw", "peft", -1723, -1),
         ("sampler", "generate", -631, -1),
     ],
 )
@@ -32,3 +32,8 @@ def test_a_pass_launches_and_waits_no_more_than_it_did(work, peer, more_kernels,
     """The numbers are beyond the peer's, for 32 layers, so that they hold with other versions of transformers."""
     assert counts[work]["kernels"] <= counts[peer]["kernels"] + more_kernels
     assert 0 < counts[work]["waits"] <= min(6, counts[peer]["waits"] + more_waits)
+
+
+@pytest.mark.parametrize("work", ["calibrated", "all weights", "adamw"])
+def test_a_replayed_pass_takes_few_launches(work, counts):
+    assert 0 < counts[work]["replayed"] <= 30

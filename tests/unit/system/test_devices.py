@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from zoray.errors import ResourceError
-from zoray.model.backward.runner import Determinism
+from zoray.model.backward.determinism import Determinism
 from zoray.step.engines.vllm_server import starting_alone
 from zoray.system import devices
 

@@ -5,18 +5,18 @@ Gradients do not go to `parameter.grad`. Each trained parameter has a *tap* (`ba
 
 With activation checkpointing, the forward keeps only the input of each block. The backward pass runs the block again,
 and only then needs its weights. So streamed and sharded weights come one block at a time, in both directions.
-`Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs.
+`Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs. There, a
+resident replica replays its passes (`replayed`).
 """
 
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -24,34 +24,30 @@ from torch.utils.checkpoint import checkpoint
 
 from zoray.errors import ModelError, reason, shorten
 from zoray.ledger.commits import Ranks
+from zoray.model.backward.determinism import Determinism
 from zoray.model.backward.fused import FusedLayers
+from zoray.model.backward.headroom import Headroom
+from zoray.model.backward.replayed import ReplayedPass
 from zoray.model.backward.store_check import check_store
 from zoray.model.backward.taps import TappedLinear, Taps, tapped_parameters, unpack_on_device
 from zoray.model.forward.batch import Batch, batch_device
+from zoray.model.forward.kernels import Kernels
 from zoray.model.forward.loss import RowLosses
-from zoray.model.forward.model_loss import ModelLoss
+from zoray.model.forward.model_loss import Inputs, ModelLoss
 from zoray.model.forward.modules import is_linear, replaced_forwards
 from zoray.model.forward.objective import Objective
-from zoray.model.forward.packed_weights import formats_of
-from zoray.model.forward.packing import PackedLoss, keeps_rows_apart
-from zoray.model.forward.prefix_tree import TreeLoss, saved_share, tree_if_it_pays
-from zoray.model.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
+from zoray.model.forward.packing import PackedLoss, keeps_rows_apart, saved_share
+from zoray.model.forward.replayed_losses import losses_within
 from zoray.model.forward.self_check.questions import answer
 from zoray.model.forward.self_check.tree import ask_tree
-from zoray.shards.base import Resident, WeightStore
-from zoray.shards.blocks import listed_modules, parameters_by_block
+from zoray.shards.base import WeightStore, WholeWeights
+from zoray.shards.blocks import parameters_by_block
 from zoray.shards.process_group import peer_failed
-from zoray.shards.turns import own_state
-from zoray.spsa.directions import Directions, SketchLayout, shape_of
-from zoray.system.devices import device_failed, free_bytes, keep_freed_memory
-
-_KEPT_PER_FEATURE = 2
-"""Upper estimate of the values that autograd saves per token, for each input and output feature of a block's layers."""
+from zoray.spsa.directions import Directions, SketchLayout
+from zoray.system.devices import device_failed, keep_freed_memory
+from zoray.system.graphs import Graphs, Outputs
 
 _USE_SPSA = "choose another model. Or use `estimator: spsa` with `trainable: calibrated`, which needs no backward pass"
-
-_T = TypeVar("_T")
-_REFUSAL = " does not have a deterministic implementation"
 
 
 class _Part(NamedTuple):
@@ -70,6 +66,7 @@ class BackwardRunner:
         packed: Whether the rows of a batch are packed into one sequence. `can_pack` must have allowed it.
         as_tree: Whether packed rows always compute a shared prefix once.
         shares_prefixes: Whether rows do so where it pays. `can_follow_trees` must have allowed it.
+        kernels, graphs: What the replica uses on a GPU.
     """
 
     device = torch.device("cpu")
@@ -87,10 +84,14 @@ class BackwardRunner:
         self._objective = objective
         self._blocks, self._rest = _parts(model)
         self._modules = _to_tap(model.modules())
+        self._fused_layers = FusedLayers(model)
         self._layout_of: tuple[Directions, tuple[Ranks, ...]] | None = None
         self._signs_of: int | None = None
         self._signs = torch.empty(0)
+        self._gradient: torch.Tensor | None = None
         self.determinism = Determinism()
+        self.kernels = Kernels()
+        self.graphs = Graphs()
 
     @cached_property
     def headroom(self) -> Headroom:
@@ -150,24 +151,60 @@ class BackwardRunner:
 
         `forward(batch)` returns the examples' losses. Call `taps.backward(loss)` before the context ends.
         """
+        self.graphs.note_eager_work()
         if device.type == "cpu" and not checkpointing:
             keep_freed_memory()
         taps = self.new_taps(step, ranks, device)
-        losses_of = self._loss_function(checkpointing)
         saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
-        objective = self._objective
-        with torch.enable_grad(), self._running(taps, checkpointing), saving, self._memory.backpropagating(taps):
-            yield (lambda batch: objective.weighted(objective.by_example(losses_of(batch), batch), batch)), taps
+        running = self._running(taps, checkpointing, self.kernels)
+        with torch.enable_grad(), running, saving, self._memory.backpropagating(taps):
+            yield (lambda batch: self._of_examples(self._way(batch, checkpointing, self.kernels)(batch), batch)), taps
+
+    def can_replay(self, ranks: Sequence[Ranks]) -> bool:
+        """Return whether `replaying` can take the place of `recording`. A sketch's random bases change each step."""
+        return self.graphs.is_on and isinstance(self._losses, ModelLoss) and not self._layout_for(ranks).basis_bytes
+
+    @contextmanager
+    def replaying(
+        self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
+    ) -> Iterator[tuple[Callable[[Batch], RowLosses], ReplayedPass]]:
+        """Do what `recording` does, with the same bits, for one call of `forward`. CUDA graphs do it if they can."""
+        way: Any = None
+        if self._gradient is None:
+            self._gradient = torch.empty(self._layout_for(ranks).entries, device=device)
+
+        def eagerly(inputs: Inputs) -> Outputs:
+            taps = self.new_taps(step, ranks, device, self._gradient)
+            with self._running(taps, checkpointing, self.kernels):
+                values = way.compute(inputs)
+
+            def backward(delta: torch.Tensor) -> torch.Tensor:
+                with self._running(taps, checkpointing, self.kernels):
+                    taps.backward(values, delta)
+                return taps.sketches
+
+            return Outputs(values.detach(), backward)
+
+        name = self, "pass", checkpointing
+        replayed = ReplayedPass(lambda inputs: self.graphs.run(name if inputs.is_fixed else None, eagerly, inputs))
+
+        def forward(batch: Batch) -> RowLosses:
+            nonlocal way
+            way = self._way(batch, checkpointing, self.kernels)
+            return self._of_examples(way(batch, replayed.compute), batch)
+
+        with torch.enable_grad():
+            yield forward, replayed
+
+    def losses(self, batch: Batch) -> RowLosses:
+        """Return the losses of a batch's rows, computed as in training but without gradients."""
+        running = partial(self._running, None, False, self.kernels)
+        return losses_within(running, self.graphs, (self, "losses"), self._way(batch, False, self.kernels), batch)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of an eval batch, with the same packing and fused adapters as in training."""
-
-        def losses() -> RowLosses:
-            with self._running(None, checkpointing=False):
-                return self._loss_function(checkpointing=False)(batch)
-
         with torch.no_grad(), self._memory.forwards():
-            return self._objective.evaluate(self._model, batch, losses)
+            return self._objective.evaluate(self._model, batch, partial(self.losses, batch))
 
     def check(self, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True) -> None:
         """Try a backward pass, and warn of trained parameters that it does not reach.
@@ -190,9 +227,13 @@ class BackwardRunner:
 
     @contextmanager
     def inference(self) -> Iterator[Callable[[Batch], RowLosses]]:
-        """Yield a function from a batch to its rows' losses, packed and fused as in training but without gradients."""
+        """Yield a function from a batch to its rows' losses, packed and fused as in training but without gradients.
+
+        The model also samples in this context. It has none of the `kernels`: eagerly, Liger's take longer to launch
+        than they save on a token.
+        """
         with torch.no_grad(), self._running(None, checkpointing=False):
-            yield self._loss_function(checkpointing=False)
+            yield lambda batch: self._way(batch, False, Kernels())(batch)
 
     @property
     def merged_bytes(self) -> int:
@@ -211,28 +252,33 @@ class BackwardRunner:
         forwards = self._fused_layers.merged_forwards(keep=is_whole) if self.fused else {}
         # inference_mode lowers the overhead of each operation on a CPU. Streamed and sharded stores cannot use it: the
         # buffers that they allocate in it could not be reused outside.
-        is_plain = forwards and is_whole and self.device.type == "cpu" and isinstance(self._memory, Resident)
+        is_plain = forwards and is_whole and self.device.type == "cpu" and isinstance(self._memory, WholeWeights)
         with replaced_forwards(forwards), torch.inference_mode() if is_plain else nullcontext():
             yield
 
-    def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
+    def _way(self, batch: Batch, checkpointing: bool, kernels: Kernels) -> Callable[[Batch], RowLosses]:
+        """Return the function that runs the model on a batch."""
         plain = self._losses
         if not isinstance(plain, ModelLoss):
             return plain
-        packing = TreeLoss if self.as_tree else PackedLoss
-        losses = packing(plain.model, plain.shifted, plain.head) if self.packed else copy(plain)
-        losses.checkpointing = checkpointing
-        if not self.shares_prefixes:
-            return losses
-        return lambda batch: (tree_if_it_pays(losses, batch) or losses)(batch)
+        shares = (self.packed and self.as_tree) or self.saved_share(batch) > 0
+        way = PackedLoss.of(plain, shares) if self.packed or shares else copy(plain)
+        way.checkpointing = checkpointing
+        way.kernels = kernels.names
+        return way
+
+    def _of_examples(self, losses: RowLosses, batch: Batch) -> RowLosses:
+        return self._objective.weighted(self._objective.by_example(losses, batch), batch)
 
     @contextmanager
-    def _running(self, taps: Taps | None, checkpointing: bool) -> Iterator[None]:
+    def _running(self, taps: Taps | None, checkpointing: bool, kernels: Kernels | None = None) -> Iterator[None]:
         """Let the model run block by block, with its gradients going to the taps if there are any."""
         with (
             self._memory.forwards(),
             self._entered(self._rest, taps),
+            self._fused_layers.adapters(taps) if self.fused else nullcontext(),
             replaced_forwards(self._forwards(taps, checkpointing)),
+            kernels.running() if kernels else nullcontext(),
         ):
             yield
 
@@ -243,32 +289,33 @@ class BackwardRunner:
         with self._memory.held(part.parameters), tapping:
             yield
 
-    @cached_property
-    def _fused_layers(self) -> FusedLayers:
-        return FusedLayers(self._model)
-
     def _unfused(self, modules: list[nn.Module]) -> list[nn.Module]:
         inside = self._fused_layers.inside if self.fused else ()
         return [module for module in modules if module not in inside]
 
-    def new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
-        """Return taps with zeroed sketches. The sketches' random bases are unpacked once for all passes of a step."""
+    def _layout_for(self, ranks: Sequence[Ranks]) -> SketchLayout:
         directions = self._memory.directions
         if self._layout_of != (directions, tuple(ranks)):
             self._layout = SketchLayout(directions, ranks)
             self._layout_of = directions, tuple(ranks)
             self._signs_of = None
-        layout = self._layout
+        return self._layout
+
+    def new_taps(
+        self, step: int, ranks: Sequence[Ranks], device: torch.device, buffer: torch.Tensor | None = None
+    ) -> Taps:
+        """Return taps with zeroed sketches. The sketches' random bases are unpacked once for all passes of a step."""
+        layout = self._layout_for(ranks)
         if self._signs_of != step:
             # A CPU keeps the signs as int8 and casts them at each use. On a GPU, each cast would be a kernel launch.
-            dtype = torch.int8 if device.type == "cpu" else directions.layout.main_dtype
+            dtype = torch.int8 if device.type == "cpu" else self._memory.directions.layout.main_dtype
             self._signs = unpack_on_device(layout.packed_bases(step), device, dtype)
             self._signs_of = step
-        return Taps(layout, self._memory.parameters, self._signs)
+        return Taps(layout, self._memory.parameters, self._signs, buffer)
 
     def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
         """Return what linear layers and blocks run in place of their own forward."""
-        forwards = self._fused_layers.forwards(taps) if self.fused else {}
+        forwards = dict(self._fused_layers.frozen) if self.fused else {}
         for module in self._unfused(self._modules):
             weight = module._parameters.get("weight")
             if taps is not None and weight is not None and weight in taps and is_linear(module):
@@ -306,120 +353,3 @@ def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
 def _to_tap(modules: Iterable[nn.Module]) -> list[nn.Module]:
     """Return the modules that `tapped_parameters` looks at: those with parameters, and `peft`'s wrappers of one."""
     return [module for module in modules if module._parameters or hasattr(type(module), "get_param")]
-
-
-class Determinism:
-    """Runs the passes of one model with torch's deterministic algorithms, unless one of its operations has none.
-
-    Without them, a GPU's fused attention adds in whichever order its threads finish, so gradients vary in the last
-    bits.
-    """
-
-    _refused = False
-
-    def run(self, device: torch.device, work: Callable[[], _T]) -> _T:
-        """Call `work`, a forward and a backward pass. If it has no deterministic form, warn, and call it without."""
-        if device.type == "cpu" or self._refused:
-            return work()
-        try:
-            with _deterministic_algorithms():
-                return work()
-        except RuntimeError as error:
-            operation, refusal, _ = str(error).partition(_REFUSAL)
-            if not refusal:
-                raise
-        self._refused = True
-        text = "torch has no deterministic %s, so another run will write another ledger; the replicas still agree"
-        # This logger is exempt from a private run's filter of the logs: the message reveals nothing about the data.
-        logging.getLogger(f"{__name__}.determinism").warning(text, operation)
-        return work()
-
-
-def _deterministic_algorithms() -> AbstractContextManager[None]:
-    settings: Any = torch.utils.deterministic
-    # With `warn_only`, attention would stay as it is. Filling new memory would cost a kernel for each allocation.
-    other = [True, False, False]
-
-    def swap() -> None:
-        is_enabled, only_warns, fills = other
-        other[0] = torch.are_deterministic_algorithms_enabled()
-        other[1] = torch.is_deterministic_algorithms_warn_only_enabled()
-        other[2] = settings.fill_uninitialized_memory
-        torch.use_deterministic_algorithms(is_enabled, warn_only=only_warns)
-        settings.fill_uninitialized_memory = fills
-
-    return own_state(swap)
-
-
-class Headroom:
-    """Decides whether a pass can skip checkpointing, by comparing an upper estimate of its activations to free memory.
-
-    Args:
-        is_lean: Whether all blocks have a `lean_forward`, which saves half as many activations.
-    """
-
-    def __init__(self, model: nn.Module, is_lean: bool = False) -> None:
-        blocks = list(listed_modules(model))
-        features = sum(_features(module) for block in blocks for module in block.modules())
-        number_bytes = max(p.element_size() for p in model.parameters() if p.is_floating_point())
-        head = getattr(model, "get_output_embeddings", lambda: None)()
-        kept = 1 if is_lean else _KEPT_PER_FEATURE
-        self._token_bytes = kept * features * number_bytes
-        self._blocks = max(1, len(blocks))
-        self._input_bytes = number_bytes * getattr(_text_settings(model), "hidden_size", features // self._blocks)
-        self._logit_bytes = 8 * getattr(head, "out_features", 0)
-        settings = getattr(model, "config", None)
-        attention = getattr(settings, "_attn_implementation", "eager")
-        has_attention_weights = attention in ("eager", IN_BLOCKS)
-        self._longest_whole = WHOLE_ROW if attention == IN_BLOCKS else sys.maxsize
-        heads = getattr(settings, "num_attention_heads", 32) if has_attention_weights else 1
-        self._pair_bytes = 8 * len(blocks) * heads
-        self._too_large = float("inf")
-
-    def fits(self, batch: Batch, share: float, saved: float = 0.0) -> bool:
-        """Return whether the batch's activations take at most this share of the free memory.
-
-        Args:
-            saved: Share of its tokens that the blocks do not compute, because rows share them.
-        """
-        needed = self._bytes(batch, saved)
-        return needed < self._too_large and needed <= share * free_bytes(batch_device(batch))
-
-    def did_not_fit(self, batch: Batch, saved: float = 0.0) -> None:
-        """Remember that the estimate was too low for a batch of this size."""
-        self._too_large = self._bytes(batch, saved)
-
-    def below_head(self, batch: Batch, checkpointing: bool, has_all_logits: bool) -> int:
-        """Return the bytes of a pass in all blocks. With checkpointing, these are their inputs and two whole ones."""
-        tokens, in_blocks = self._sizes(batch)
-        if checkpointing:
-            in_blocks = self._blocks * self._input_bytes + 2 * in_blocks // self._blocks
-        return tokens * (in_blocks + has_all_logits * self._logit_bytes)
-
-    def _bytes(self, batch: Batch, saved: float) -> float:
-        tokens, in_blocks = self._sizes(batch)
-        return tokens * ((1 - saved) * in_blocks + self._logit_bytes)
-
-    def _sizes(self, batch: Batch) -> tuple[int, int]:
-        """Return a batch's tokens, and the bytes that all blocks keep for each."""
-        rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
-        return rows * width, self._token_bytes + min(width, self._longest_whole) * self._pair_bytes
-
-
-def _text_settings(model: nn.Module) -> object:
-    settings: Any = getattr(model, "config", None)
-    return settings.get_text_config() if hasattr(settings, "get_text_config") else settings
-
-
-def _features(module: Any) -> int:
-    """Return the sum of the input and output features of a module's own matrices.
-
-    Every expert counts. Thin matrices, such as those of adapters, do not.
-    """
-    shapes = [shape_of(parameter) for parameter in module.parameters(recurse=False)]
-    if shapes and hasattr(module, "in_features"):  # a quantized weight has another shape
-        shapes = [(module.out_features, module.in_features)]
-    else:
-        shapes += [packing.shape for packing in formats_of(module).values()]
-    matrices = [shape for shape in shapes if len(shape) > 1 and 64 * min(shape[-2:]) >= max(shape[-2:])]
-    return sum(sum(shape[-2:]) * (shape[0] if len(shape) > 2 else 1) for shape in matrices)

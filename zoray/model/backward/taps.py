@@ -44,6 +44,7 @@ class Tap:
     Args:
         signs: All bases of the step (see `unpack_on_device`).
         sketches: Entries of all sketches, flat.
+        products: The queue of the pass's small additions.
 
     Attributes:
         left, right: A^T and B^T.
@@ -51,8 +52,9 @@ class Tap:
         reached: Whether anything was added.
     """
 
-    def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
+    def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor, products: Products) -> None:
         self.spec = spec.parameter
+        self._products = products
         has_bases = spec.right.stop > spec.left.start
         self.left = _basis(signs, spec.left, spec.ranks[0], self.spec.rows) if has_bases else None
         self.right = _basis(signs, spec.right, spec.ranks[1], self.spec.cols) if has_bases else None
@@ -70,9 +72,20 @@ class Tap:
             self.sketch += project(narrow.t(), self.left).t()
         self.reached = True
 
+    def add_later(self, gradient: torch.Tensor, factor: float) -> None:
+        """Do what `add_gradient` does, with a multiple of the gradient, at the latest at the end of the pass."""
+        if self.left is None and self.right is None and gradient.shape == self.sketch.shape:
+            self._products.add_whole(self.spec.name, self.sketch, gradient, factor)
+            self.reached = True
+        else:
+            self.add_gradient(gradient.float() * factor)
+
 
 class Taps(dict[nn.Parameter, Tap]):
     """The tap of each parameter that has a sketch, for one pass.
+
+    Args:
+        buffer: Memory for `sketches` that outlasts the pass. Default: new memory.
 
     Attributes:
         sketches: Entries of all sketches in one tensor, so that they leave a GPU in one copy.
@@ -82,18 +95,25 @@ class Taps(dict[nn.Parameter, Tap]):
         has_loss: Whether the gradient begins at this process's loss. In a pipeline, that holds only for rank 0.
     """
 
-    def __init__(self, layout: SketchLayout, parameters: Mapping[str, nn.Parameter], signs: torch.Tensor) -> None:
-        self.sketches = torch.zeros(layout.entries, device=signs.device)
+    def __init__(
+        self,
+        layout: SketchLayout,
+        parameters: Mapping[str, nn.Parameter],
+        signs: torch.Tensor,
+        buffer: torch.Tensor | None = None,
+    ) -> None:
+        self.sketches = torch.zeros(layout.entries, device=signs.device) if buffer is None else buffer.zero_()
         self.products = Products(batched=signs.device.type != "cpu")
         self.anchor = torch.zeros((), device=signs.device, requires_grad=True)
         self.will_recompute = False
         self.has_loss = True
-        super().__init__({parameters[name]: Tap(spec, signs, self.sketches) for name, spec in layout.specs.items()})
+        specs = layout.specs.items()
+        super().__init__({parameters[name]: Tap(spec, signs, self.sketches, self.products) for name, spec in specs})
 
-    def backward(self, loss: torch.Tensor) -> None:
-        """Add the gradient of a scalar to the sketches."""
+    def backward(self, loss: torch.Tensor, delta: torch.Tensor | None = None) -> None:
+        """Add the gradient of a scalar to the sketches, or that of the sum of a tensor times `delta`."""
         wait_for_stage(Stage.BACKWARD)
-        loss.backward(None if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
+        loss.backward(delta if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
         self.products.flush()
 
     @contextmanager
@@ -258,16 +278,17 @@ class _Term(NamedTuple):
 
 
 class Products:
-    """Adds left^T right to sketches, in float32. Both factors have a row for each token.
+    """Adds whole gradients, or left^T right, to sketches in float32. Both factors have a row for each token.
 
     Args:
-        batched: Whether to compute products of equal shape together. Each is so small that a GPU takes longer to launch
+        batched: Whether to compute terms of equal shape together. Each is so small that a GPU takes longer to launch
             its kernels than to run them.
     """
 
     def __init__(self, batched: bool) -> None:
         self._batched = batched
         self._pending: dict[str, _Term] = {}
+        self._whole: dict[str, tuple[torch.Tensor, torch.Tensor, float]] = {}
         self._pending_bytes = 0
 
     def add(self, name: str, sketch: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:
@@ -280,7 +301,26 @@ class Products:
         self._pending[name] = _Term(sketch, left, right)
         self._pending_bytes += left.nbytes + right.nbytes
 
+    def add_whole(self, name: str, sketch: torch.Tensor, gradient: torch.Tensor, factor: float) -> None:
+        """Add a multiple of a gradient to the sketch of the parameter `name`, at the latest in `flush`."""
+        if not self._batched:
+            sketch.add_(gradient, alpha=factor)
+            return
+        if name in self._whole or self._pending_bytes > _PENDING_BYTES:
+            self.flush()
+        self._whole[name] = sketch, gradient, factor
+        self._pending_bytes += gradient.nbytes
+
     def flush(self) -> None:
+        alike = defaultdict(list)
+        for sketch, gradient, factor in self._whole.values():
+            alike[gradient.shape, gradient.is_contiguous(), factor].append((sketch, gradient))
+        for (_, is_contiguous, factor), pairs in alike.items():
+            # `stack` takes a kernel for each tensor unless all are contiguous.
+            stacked = torch.stack([gradient if is_contiguous else gradient.t() for _, gradient in pairs])
+            whole = (stacked if is_contiguous else stacked.mT).float().contiguous()
+            torch._foreach_add_([sketch for sketch, _ in pairs], whole.unbind(), alpha=factor)
+        self._whole = {}
         by_shape = defaultdict(list)
         for term in self._pending.values():
             by_shape[term.left.shape, term.right.shape].append(term)

@@ -50,7 +50,7 @@ def attend(
         # With `enable_gqa`, the backward pass would have work for only as many threads as the keys have heads.
         key, value = (tensor[0, :, None].expand(-1, groups, -1, -1) for tensor in (key, value))
         return kernel(torch.unflatten(query[0], 0, (-1, groups)), key, value).flatten(0, 1)[None].transpose(1, 2)
-    if _has_flash_attention(query, key, value, mask):
+    if has_flash_attention(query, key, value, mask):
         return kernel(query, key, value, enable_gqa=True).transpose(1, 2)
     # The memory-efficient kernel takes equal heads only, and the math kernel would keep all attention weights.
     return kernel(query, key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)).transpose(1, 2)
@@ -61,9 +61,7 @@ def joined(outputs: list[torch.Tensor]) -> torch.Tensor:
     return outputs[0] if len(outputs) == 1 else torch.cat(outputs, 1)
 
 
-def _has_flash_attention(
-    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: torch.Tensor | None
-) -> bool:
+def has_flash_attention(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: torch.Tensor | None) -> bool:
     """Return whether a GPU has that kernel for these inputs. A T4 has none, nor has any in float32."""
     if mask is not None and mask.dtype == torch.bool:
         return False

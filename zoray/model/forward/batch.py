@@ -21,7 +21,8 @@ from zoray.errors import DataError
 from zoray.model.forward.rows import RowsUnclear
 from zoray.shards.lockstep import Lockstep
 from zoray.system.devices import out_of_memory
-from zoray.system.transfers import host_copy, upload_all, with_host_copy
+from zoray.system.graphs import before_graphs
+from zoray.system.transfers import host_copy, on_host, upload_all, with_host_copy
 
 Batch = Mapping[str, torch.Tensor]
 """input_ids and attention_mask (rows, width), labels (rows, width) or (rows,); all int64.
@@ -52,6 +53,16 @@ def count_rows(batch: Batch) -> int:
     if not batch:
         raise DataError("The batch is empty.")
     return len(batch["labels"] if "labels" in batch else next(iter(batch.values())))
+
+
+def count_examples(batch: Batch) -> int:
+    """Return the number of examples. One with several candidates may have a row for each."""
+    return int((on_host(batch["candidate"]) == 0).sum()) if "candidate" in batch else count_rows(batch)
+
+
+def count_tokens(batch: Batch) -> int:
+    """Return the number of tokens without padding, or 0 if no mask tells it."""
+    return int(on_host(batch["attention_mask"]).sum()) if "attention_mask" in batch else 0
 
 
 def batch_device(batch: Batch) -> torch.device:
@@ -267,7 +278,7 @@ def in_halves(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
         yield work(batch)
     elif len(batch.ids) == 1:
         with smallest_part(f"Example {batch.ids.flat[0] + 1}, of {_shape(batch)[1]} tokens,"):
-            result = work(batch)
+            result = before_graphs(lambda: work(batch))
         yield result
     elif (whole := if_it_fits([batch], lambda: work(batch))) is not None:
         yield whole
@@ -297,7 +308,7 @@ def unless_out_of_memory(work: Callable[[], _T]) -> _T | None:
     """Do some work on a batch that can be split. Return None if it runs out of memory."""
     global _forced_splits
     try:
-        return work()
+        return before_graphs(work)
     except Exception as error:
         if not out_of_memory(error.__cause__ or error):
             raise

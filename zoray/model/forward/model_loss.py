@@ -9,8 +9,8 @@
 
 For any other head, the user gives a loss. Labels of -100 are no targets.
 
-Cross entropies of tokens are computed a slice of the vocabulary at a time. The logits of a slice stay in a CPU's cache,
-and those of all tokens never exist together.
+A loss has three parts, so that a CUDA graph can hold the second: `lay_out` makes a record of the batch on the host,
+`compute` runs the model on that record alone, and a few small operations turn its result into the rows' losses.
 """
 
 from __future__ import annotations
@@ -19,26 +19,25 @@ import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils.checkpoint import checkpoint
 
 from zoray.errors import ModelError
-from zoray.model.forward.batch import IGNORED, TEMPERATURE, Batch, are_tokens
-from zoray.model.forward.frozen_head import FrozenLogits
+from zoray.model.forward.batch import IGNORED, Batch, are_tokens, batch_device, pad_to_width, upload_batch
+from zoray.model.forward.buckets import padded_size
+from zoray.model.forward.frozen_head import FrozenHead
+from zoray.model.forward.kernels import Kernel
+from zoray.model.forward.labels import Labels, cross_entropies, find_labels, in_order, logits_of_tokens
 from zoray.model.forward.linear import linear
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.modules import replaced_forwards
+from zoray.model.forward.packed_rows import PackedRows
 from zoray.model.forward.token_rows import Logits, TokenRows
 from zoray.shards.sweeps import is_discarded
 from zoray.system.transfers import on_host, upload_all
-
-_SHORT_ANSWER = 8
-"""Labeled tokens of a row up to which logits are computed in float32. In 16 bits their rounding is larger than what a
-perturbation changes, and only over many tokens does it average out."""
 
 OWN_LOSS = "give zoray.Replica a `loss` of your own"
 
@@ -47,12 +46,38 @@ _OF_GENERATION = {"prompt_ids", "prompt_mask", "references", "chats", "examples"
 _NO_INPUTS = {"labels", *_OF_CANDIDATES, *_OF_GENERATION}
 """What a batch has besides the model's inputs: labels, and what objectives need. Losses add names with `_`."""
 
-_CPU_LOGITS = 1 << 20
-_GPU_LOGITS = 1 << 26
-"""Numbers of logits that exist at a time."""
+_OF_TEXT = ("input_ids", "attention_mask", "token_type_ids")
 
-_WIDEST = 1 << 14
-"""Tokens of the vocabulary in a slice. Of 16-bit weights, a slice may be copied to float32."""
+_WIDEST_BUCKET = 2048
+"""Width up to which padded rows get more padding. From about twice that on, LongRoPE changes its frequencies."""
+
+
+class Inputs(NamedTuple):
+    """All that `ModelLoss.compute` reads of a batch.
+
+    Attributes:
+        rows: The packed rows, or the model's arguments for padded ones.
+        labels: The labeled tokens, if the head runs only for those.
+        shape: The leading sizes of what the head must then be given.
+        is_fixed: Whether all shapes and numbers are those of a bucket, as a CUDA graph needs.
+    """
+
+    rows: PackedRows | dict[str, torch.Tensor]
+    labels: Labels | None
+    shape: tuple[int, ...]
+    is_fixed: bool
+
+
+class Layout(NamedTuple):
+    """How a model reads a batch.
+
+    Attributes:
+        outputs: The place of each of the batch's tokens among the model's outputs, on the CPU; (rows, T).
+            None if the outputs are logits in the order of the batch.
+    """
+
+    inputs: Inputs
+    outputs: torch.Tensor | None
 
 
 class ModelLoss:
@@ -67,9 +92,11 @@ class ModelLoss:
     Attributes:
         accepted: Names of the arguments that the model's forward takes.
         checkpointing: Whether a backward pass computes the logits of each slice again, and keeps none.
+        kernels: What it may use on a GPU.
     """
 
     checkpointing = False
+    kernels: frozenset[Kernel] = frozenset()
 
     def __init__(self, model: nn.Module, shifted: bool = False, head: nn.Linear | None = None) -> None:
         self.model = model
@@ -78,47 +105,116 @@ class ModelLoss:
         base = getattr(model, "get_base_model", None)  # the forward of peft's wrapper takes any argument
         self.accepted = frozenset(inspect.signature((base() if base else model).forward).parameters)
 
-    def __call__(self, batch: Batch) -> RowLosses:
-        """Return the losses of each row (see `token_losses` for a batch with `words`)."""
+    def __call__(self, batch: Batch, compute: Callable[[Inputs], torch.Tensor] | None = None) -> RowLosses:
+        """Return the losses of each row, and the log-likelihoods of its `words`.
+
+        Args:
+            compute: Function that takes the place of the method `compute`, such as a replay of it.
+        """
+        compute = compute or self.compute
+        inputs, outputs = self.lay_out(batch)
+        if self.head is None or outputs is None:
+            return self.from_logits(_by_token(compute(inputs), outputs), batch)
+        padded_tokens = inputs.shape[0] * inputs.shape[1] if inputs.is_fixed else 0
+        labels, by_row = find_labels(batch, self.shifted, outputs, padded_tokens)
+        return by_row(compute(inputs._replace(labels=labels)))
+
+    def lay_out(self, batch: Batch) -> Layout:
+        """Return the batch as padded rows. On a GPU they get the width of a bucket, if the model's loss allows it."""
+        arguments = self._arguments(batch)
+        shape = tuple(batch["labels"].shape)
+        width = self._bucket_width(batch, arguments)
+        if width:
+            padding = getattr(self.model.config, "pad_token_id", None) or 0
+            names = [name for name in _OF_TEXT if name in arguments]
+            padded = {name: pad_to_width(name, on_host(arguments[name]), width, padding) for name in names}
+            arguments = dict(upload_batch(padded, batch_device(batch)))
+            shape = (shape[0], width)
+        outputs = None if self.head is None else in_order(*shape)[:, : batch["labels"].shape[1]]
+        return Layout(Inputs(arguments, None, shape, bool(width)), outputs)
+
+    def compute(self, inputs: Inputs) -> torch.Tensor:
+        """Run the model. Return the cross entropies of the labels' targets, or without a `head` its logits."""
+        hidden = self.below_head(inputs)
         head = self.head
-        if head is None:
-            return self.from_logits(self.logits(self.run(batch)), batch)
-        outputs = _outputs_of(head)
-        results: list[RowLosses] = []
-        with replaced_forwards({head: identity_forward}):
-            hidden = self.logits(self.run(batch))
-        if hidden.shape[:2] != batch["labels"].shape:
+        labels = inputs.labels
+        if head is None or labels is None:
+            return hidden
+        if hidden.shape[:2] != inputs.shape:
             raise ModelError("The head is not called with all tokens at once.", advice=OWN_LOSS)
         if is_discarded():
-            return token_losses(batch, self.shifted, partial(logits_of_tokens, hidden), vocabulary=1)
+            return cross_entropies(logits_of_tokens(hidden, labels.places), 1, labels)
+        costs: list[torch.Tensor] = []
+        of_hidden = self._head_costs(head, labels)
 
         def forward(hidden: torch.Tensor) -> torch.Tensor:
-            def logits_at(row: torch.Tensor, place: torch.Tensor) -> Logits:
-                tokens = hidden[row, place]
-                short = len(tokens) <= _SHORT_ANSWER * len(batch["labels"])
-                logits = outputs(tokens.float() if short else tokens, row)
-                trained: TokenRows | None = getattr(head, "token_rows", None)
-                return logits if trained is None else trained.add_to(logits, trained.change(hidden)[row, place])
-
-            results.append(token_losses(batch, self.shifted, logits_at, head.out_features, self.checkpointing))
+            costs.append(of_hidden(hidden))
             return hidden
 
         # A sharded head has its weights only while it is called.
         with replaced_forwards({head: forward}):
             head(hidden)
-        return results[0]
+        return costs[0]
+
+    def below_head(self, inputs: Inputs) -> torch.Tensor:
+        """Run the model, and return what its `head` is given, or without one its logits."""
+        arguments = inputs.rows.inputs() if isinstance(inputs.rows, PackedRows) else inputs.rows
+        with replaced_forwards({} if self.head is None else {self.head: identity_forward}):
+            return self.logits(self._call(arguments))
+
+    def states(self, batch: Batch) -> torch.Tensor:
+        """Return `below_head` for each token of the padded batch, or for each row. That of padding means nothing."""
+        inputs, outputs = self.lay_out(batch)
+        return _by_token(self.below_head(inputs), outputs)
 
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
-        inputs: dict[str, Any] = {
-            name: tensor for name, tensor in batch.items() if name not in _NO_INPUTS and not name.startswith("_")
-        }
-        if "use_cache" in self.accepted:
-            inputs["use_cache"] = False
+        """Return the model's own output for a batch as it is."""
+        return self._call(self._arguments(batch, with_labels))
+
+    def _call(self, arguments: dict[str, Any]) -> Any:
+        return self.model(**arguments, **({"use_cache": False} if "use_cache" in self.accepted else {}))
+
+    def _arguments(self, batch: Batch, with_labels: bool = False) -> dict[str, torch.Tensor]:
+        inputs = {name: tensor for name, tensor in batch.items() if name not in _NO_INPUTS and not name.startswith("_")}
         if with_labels:
             inputs["labels"] = batch["labels"]
         elif "decoder_input_ids" in self.accepted - inputs.keys() and are_tokens(batch["labels"]):
             inputs["decoder_input_ids"] = _decoder_inputs(self.model, batch["labels"])
-        return self.model(**inputs)
+        return inputs
+
+    def _bucket_width(self, batch: Batch, arguments: dict[str, torch.Tensor]) -> int:
+        """Return the width to which rows are padded, or 0 if they stay as they are.
+
+        Each row gets some padding: transformers drops a mask without any, but not while it is captured.
+        """
+        if Kernel.BUCKETS not in self.kernels or not {*_OF_TEXT[:2]} <= arguments.keys() <= {*_OF_TEXT}:
+            return 0
+        settings: Any = self.model.config
+        # A classifier over a decoder looks for the last token before the padding.
+        has_one_output = not are_tokens(batch["labels"]) and getattr(settings, "pad_token_id", None) is not None
+        width = padded_size(arguments["input_ids"].shape[1] + 1)
+        # RoBERTa's first two positions are not for tokens.
+        widest = min(_WIDEST_BUCKET, (getattr(settings, "max_position_embeddings", None) or 512) - 2)
+        return width if width <= widest and (has_one_output or self.head is not None) else 0
+
+    def _head_costs(self, head: nn.Linear, labels: Labels) -> Callable[[torch.Tensor], torch.Tensor]:
+        """Return the function from the head's input to the cross entropies. It is made before the head is replaced."""
+        layer = head.__dict__.get("forward")
+        trained: TokenRows | None = getattr(head, "token_rows", None)
+        is_frozen = isinstance(layer, FrozenHead) or (layer is None and not torch.is_grad_enabled())
+        outputs = _outputs_of(head)
+
+        def costs(hidden: torch.Tensor) -> torch.Tensor:
+            tokens = hidden.flatten(0, 1)[labels.places]
+            if Kernel.LOSS in self.kernels and is_frozen and trained is None and len(tokens):
+                frozen = FrozenHead(head).of_tokens(tokens)
+                return frozen.fused_cross_entropies(labels.targets, labels.temperature, labels.in_float32)
+            logits = outputs(tokens.float() if labels.in_float32 else tokens, labels.rows)
+            if trained is not None:
+                logits = trained.add_to(logits, trained.change(hidden).flatten(0, 1)[labels.places])
+            return cross_entropies(logits, head.out_features, labels, self.checkpointing)
+
+        return costs
 
     def logits(self, output: Any) -> torch.Tensor:
         """Return the logits in the model's output, or raise `ModelError`."""
@@ -143,8 +239,16 @@ class ModelLoss:
         if labels.dim() == 1:
             losses = functional.cross_entropy(logits.double(), labels, reduction="none", ignore_index=IGNORED)
             return RowLosses(losses, (labels != IGNORED).long(), logits.argmax(1) == labels, outputs=logits)
-        by_row = token_losses(batch, self.shifted, partial(logits_of_tokens, logits), shape[2])
+        tokens, of_costs = find_labels(batch, self.shifted, in_order(*labels.shape))
+        by_row = of_costs(cross_entropies(logits_of_tokens(logits, tokens.places), shape[2], tokens))
         return by_row if "words" in batch else replace(by_row, outputs=logits)
+
+
+def _by_token(values: torch.Tensor, outputs: torch.Tensor | None) -> torch.Tensor:
+    """Return a model's outputs in the rows and columns of its batch."""
+    if outputs is None:
+        return values
+    return functional.embedding(upload_all([outputs], values.device)[0], values.flatten(0, 1))
 
 
 def has_multiple_labels(model: nn.Module) -> bool:
@@ -190,73 +294,3 @@ def _decoder_inputs(model: Any, labels: torch.Tensor) -> torch.Tensor:
     tokens = labels.roll(1, 1).masked_fill(labels.roll(1, 1) == IGNORED, model.config.pad_token_id)
     tokens[:, 0] = model.config.decoder_start_token_id
     return tokens
-
-
-def token_losses(
-    batch: Batch,
-    shifted: bool,
-    logits_at: Callable[[torch.Tensor, torch.Tensor], Logits],
-    vocabulary: int,
-    checkpointing: bool = False,
-) -> RowLosses:
-    """Return the losses of each row, and the log-likelihoods of its `words`. `ModelLoss` describes the flags.
-
-    Args:
-        batch: Batch with `labels` (rows, T). With `words` (rows, n), a row has one label, and these are other tokens
-            that could stand in its place. A scalar `TEMPERATURE` divides the logits.
-        logits_at: Function that returns the logits of tokens, given their rows and their places in them.
-    """
-    labels = batch["labels"]
-    words = batch.get("words")
-    chosen = on_host(labels) != IGNORED
-    if shifted:
-        chosen[:, 0] = False
-    row, place, counts = upload_all([*chosen.nonzero(as_tuple=True), chosen.sum(1)], labels.device)
-    targets = labels[row, place][:, None]
-    if words is not None:
-        targets = torch.cat([targets, words[row]], 1)
-    logits = logits_at(row, place - int(shifted))
-    temperature = float(on_host(batch[TEMPERATURE])) if TEMPERATURE in batch else 1.0
-    if isinstance(logits, FrozenLogits) and words is None:
-        costs = logits.cross_entropies(targets, temperature, _slice_width(len(targets), targets.is_cuda))
-    else:
-        costs = _cross_entropies(_divided(logits, temperature), vocabulary, targets, checkpointing)
-    by_token = costs.new_zeros(labels.shape)
-    by_token[row, place] = costs[:, 0]
-    likelihoods = None if words is None else costs.new_zeros(words.shape).index_put((row,), -costs[:, 1:])
-    return RowLosses(by_token.sum(1), counts, outputs=likelihoods, tokens=by_token)
-
-
-def logits_of_tokens(logits: torch.Tensor, row: torch.Tensor, place: torch.Tensor) -> Logits:
-    """Return the logits of some tokens, from logits that exist as a whole."""
-    if not logits.requires_grad:
-        return lambda part: logits[row, place, part]
-    # The gradient of each slice would have the size of all logits. That of a split is made once.
-    slices = torch.split(logits[row, place], _slice_width(len(row), logits.is_cuda), 1)
-    return lambda part: slices[part.start // slices[0].shape[1]]
-
-
-def _divided(logits: Logits, temperature: float) -> Logits:
-    return logits if temperature == 1 else lambda part: logits(part).float() / temperature
-
-
-def _cross_entropies(logits: Logits, vocabulary: int, targets: torch.Tensor, checkpointing: bool) -> torch.Tensor:
-    """Return -log p of each target, float64 and in the shape of `targets`."""
-    width = _slice_width(len(targets), targets.is_cuda)
-    starts = torch.arange(0, vocabulary, width, device=targets.device)[:, None, None]
-    wanted = targets - starts  # (slices, tokens, targets of a token)
-    columns = wanted.clamp(0, width - 1).minimum(vocabulary - 1 - starts)
-
-    def of_slice(start: int, column: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the log-sum-exp of a slice, and its logits at some columns."""
-        values = logits(slice(start, min(start + width, vocabulary))).float()
-        return values.logsumexp(1), values.gather(1, column)
-
-    run = partial(checkpoint, of_slice, use_reentrant=False, preserve_rng_state=False) if checkpointing else of_slice
-    sums, at_columns = zip(*map(run, range(0, vocabulary, width), columns.unbind()), strict=True)
-    at_targets = torch.stack(at_columns).where(columns == wanted, 0.0).sum(0)
-    return torch.stack(sums).double().logsumexp(0)[:, None] - at_targets.double()
-
-
-def _slice_width(tokens: int, on_gpu: bool) -> int:
-    return max(256, min(_WIDEST, (_GPU_LOGITS if on_gpu else _CPU_LOGITS) // max(1, tokens)))

@@ -55,6 +55,11 @@ class Objective:
         """Return whether an evaluation does more with the model than compute its losses, such as generating."""
         return type(self).evaluate is not Objective.evaluate
 
+    @property
+    def is_by_example(self) -> bool:
+        """Return whether `minimized` gives each example the same cost in any batch, so that points can share a call."""
+        return self.score is None and type(self) in (Objective, Candidates, Text)
+
     def use_store(self, store: Sweeps) -> None:
         """Take note of the processes that run the model."""
 

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray.model.forward.adapters import lora_forwards
+from zoray.model.forward.adapters import adapt
 from zoray.model.forward.layers import Layer, make_layer
 from zoray.model.forward.linear import linear_forwards
 from zoray.model.forward.modules import replaced_forwards
-from zoray.model.forward.slots import Point, Slots
+from zoray.model.forward.slots import Points, Slots
 from zoray.shards.base import gathered
 from zoray.spsa.directions import Directions
 
@@ -40,7 +40,7 @@ class PerturbedModel:
         self.specs = {named[spec.name]: spec for spec in directions.layout.specs}
         self._used_by_loss = {parameter: self.specs[parameter] for parameter in indirect.get(None, ())}
         self.layers: dict[nn.Module, Layer] = {}
-        self._adapters = lora_forwards(model)
+        adapt(model)
         self._products = linear_forwards(model)
         for name, module in model.named_modules():
             used = [p for p in (*_own_parameters(module), *indirect.get(module, ())) if p in self.specs]
@@ -63,11 +63,11 @@ class PerturbedModel:
         return self._products if device.type == "cpu" else {}
 
     @contextmanager
-    def perturbed(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> Iterator[None]:
-        """Run the model at other points during the block."""
-        forwards: dict[nn.Module, Callable[..., Any]] = {**self.products(device), **self._adapters, **self.layers}
+    def perturbed(self, points: Points, rows: int) -> Iterator[None]:
+        """Run the model at other points during the block, in forwards of this number of rows."""
+        forwards: dict[nn.Module, Callable[..., Any]] = {**self.products(points.steps.device), **self.layers}
         with self.slots.reserved():
-            self.slots.write(points, epsilon, rows, device)
+            self.slots.write(points, rows)
             with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):
                 yield
 

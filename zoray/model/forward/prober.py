@@ -5,13 +5,16 @@ row: its loss, or its negative reward.
 
 Usually `Prober.losses` concatenates the batches of all points of a pass, and runs one forward in which each row is at
 its own point (`_joined_costs`). So 8 directions with 2 signs and 4 examples each are one forward of 64 rows. The other
-paths serve models that cannot do that, and batches that exceed the memory.
+paths serve models that cannot do that, and batches that exceed the memory. On a GPU, that forward is one replay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
 from functools import partial
+from itertools import chain
 
 import torch
 
@@ -21,6 +24,7 @@ from zoray.model.forward.batch import (
     announce,
     batch_device,
     by_host,
+    count_examples,
     count_rows,
     if_it_fits,
     in_halves,
@@ -28,16 +32,20 @@ from zoray.model.forward.batch import (
     keep_up,
     split_batch,
 )
+from zoray.model.forward.kernels import Kernels
 from zoray.model.forward.loss import RowLosses
+from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.modules import replaced_forwards
 from zoray.model.forward.objective import Objective
+from zoray.model.forward.packing import PackedLoss, can_pack
 from zoray.model.forward.perturbed_model import PerturbedModel
-from zoray.model.forward.prefix_tree import tree_if_it_pays
-from zoray.model.forward.rows import Forward, RowsUnclear, deduplicating_forwards
-from zoray.model.forward.slots import Point
+from zoray.model.forward.replayed_losses import losses_within
+from zoray.model.forward.rows import RowsUnclear, selecting_forwards
+from zoray.model.forward.slots import Point, Points
 from zoray.shards.base import is_partitioned
 from zoray.shards.sweeps import Sweeps
 from zoray.spsa.methods.probes import MeanLoss
+from zoray.system.graphs import Graphs
 from zoray.system.transfers import fetch, upload_all
 
 Losses = Callable[[Batch], RowLosses]
@@ -52,7 +60,8 @@ class Prober:
         can_pad: Whether rows can be padded to one width. It is False with a user's own loss, or without attention mask.
         shared_blocks: Frozen blocks below the first trained layer. They run once for all points that share a batch.
         memory: The weight store. The self-check runs its trials through its `sweep`.
-        shares_prefixes: Whether the rows of one point run as a tree where that pays (`forward.prefix_tree`).
+        shares_prefixes: Whether rows that all points share are packed, as a tree where that pays (`packed_rows`).
+        kernels, graphs: What the replica uses on a GPU.
     """
 
     shares_prefixes = False
@@ -62,6 +71,8 @@ class Prober:
         self.run = losses
         self.objective = Objective()
         self.memory = Sweeps()
+        self.kernels = Kernels()
+        self.graphs = Graphs()
         self.by_row = False
         self.can_pad = True
         self.shared_blocks: list[torch.nn.Module] = []
@@ -80,7 +91,8 @@ class Prober:
 
     def _idle(self, point: Point, epsilon: float, batch: Batch) -> None:
         """Run a forward only because other shards gather weights from this one."""
-        with torch.no_grad(), self.model.perturbed([point], epsilon, count_rows(batch), batch_device(batch)):
+        points = self.model.slots.upload([point], epsilon, batch_device(batch))
+        with self._perturbed(points, count_rows(batch), []):
             self.objective.idle(self.model.model, batch, partial(self.run, batch))
 
     def _costs(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[RowLosses]:
@@ -104,7 +116,7 @@ class Prober:
         """
 
         def costs(places: list[int], part: Batch) -> list[RowLosses]:
-            return [self._cost(points[place], part, epsilon) for place in places]
+            return [self._joined_costs([points[place]], [part], epsilon)[0] for place in places]
 
         self.model.slots.free()
         joined = {}
@@ -113,11 +125,6 @@ class Prober:
             for place, *parts in zip(places, *in_halves(batch, partial(costs, places)), strict=True):
                 joined[place] = _joined(parts)
         return [joined[place] for place in range(len(points))]
-
-    def _cost(self, point: Point, batch: Batch, epsilon: float) -> RowLosses:
-        announce(batch)
-        (losses,) = self.forward([point], batch, [count_rows(batch)], epsilon)
-        return self._minimized(losses, batch)
 
     def _minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """Return each example's cost. Keep generated outputs, but drop logits, which may be large."""
@@ -137,37 +144,20 @@ class Prober:
                     raise ModelError(what, where="memory.kind", advice=advice) from fault
         return [self._joined_costs([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
 
-    def forward(
-        self,
-        points: Sequence[Point],
-        batch: Batch,
-        sizes: Sequence[int],
-        epsilon: float,
-        run: Losses | None = None,
-    ) -> list[RowLosses]:
+    def forward(self, points: Sequence[Point], batch: Batch, sizes: Sequence[int], epsilon: float) -> list[RowLosses]:
         """Return the losses of a batch's rows, from one forward.
 
         Args:
             sizes: Number of rows at each point. With [2, 3], rows 0 and 1 are at the first point.
-            run: What runs the model in place of the prober's own loss.
         """
-        uneven = len(set(sizes)) > 1
-        if uneven:
-            points = [point for point, size in zip(points, sizes, strict=True) for _ in range(size)]
-        with (
-            torch.no_grad(),
-            self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch)),
-        ):
-            losses = self.objective.forward(self.model.model, batch, partial(run or self.run, batch))
-        if uneven:  # this number of slots is rarely needed again
-            self.model.slots.free()
-        return losses.split(sizes)
+        return self._forward(self.run, points, batch, sizes, epsilon, []).split(sizes)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses at the unperturbed weights, with the objective's other metrics, such as accuracy."""
-        tree = tree_if_it_pays(self.run, batch) if self.shares_prefixes else None
+        run = self._way(batch, self.shares_prefixes, 1)
+        losses = partial(losses_within, self.kernels.running, self.graphs, (self, "evaluation"), run, batch)
         with torch.no_grad(), replaced_forwards(self.model.products(batch_device(batch))):
-            return self.objective.evaluate(self.model.model, batch, partial(tree or self.run, batch))
+            return self.objective.evaluate(self.model.model, batch, losses)
 
     def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """Return the same as `losses`, but always from one forward, without a fallback."""
@@ -177,31 +167,74 @@ class Prober:
         announce(batches[0])
         sizes = [count_rows(batch) for batch in batches]
         batch = by_host(partial(join_batches, padding=self._padding), batches)
-        tree = None
-        if self.shares_prefixes and all(other is batches[0] for other in batches):
-            tree = tree_if_it_pays(self.run, batches[0], copies=len(batches))
-        with replaced_forwards(self._shared_forwards(batches, [1] * len(sizes) if tree else sizes)):
-            losses = self.forward(points, batch, sizes, epsilon, run=tree)
-        return list(map(self._minimized, losses, split_batch(batch, sizes)))
+        packs = self.shares_prefixes and all(other is batches[0] for other in batches)
+        run = self._way(batches[0], packs, len(batches))
+        shared = self._shared_rows(batches, [1] * len(sizes) if isinstance(run, PackedLoss) else sizes)
+        losses = self._forward(run, points, batch, sizes, epsilon, shared)
+        if self.objective.is_by_example:  # then a few kernels serve all points
+            return self._minimized(losses, batch).split(list(map(count_examples, batches)))
+        return list(map(self._minimized, losses.split(sizes), split_batch(batch, sizes)))
 
-    def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
-        """Return replacement forwards with which the frozen lower blocks compute each distinct batch only once."""
-        if not self.shared_blocks:
-            return {}
+    def _way(self, batch: Batch, packs: bool, copies: int) -> Losses:
+        """Return the function that runs the model on `copies` of a batch."""
+        if not isinstance(self.run, ModelLoss):
+            return self.run
+        way = PackedLoss.of(self.run, None, copies) if packs and can_pack(self.run, batch) else copy(self.run)
+        way.kernels = self.kernels.names
+        return way
+
+    def _forward(
+        self,
+        run: Losses,
+        points: Sequence[Point],
+        batch: Batch,
+        sizes: Sequence[int],
+        epsilon: float,
+        shared: list[torch.Tensor],
+    ) -> RowLosses:
+        uneven = len(set(sizes)) > 1
+        if uneven:
+            points = [point for point, size in zip(points, sizes, strict=True) for _ in range(size)]
+        arguments = self.model.slots.upload(points, epsilon, batch_device(batch)), sum(sizes), shared
+        if self.objective.generates:
+            with self._perturbed(*arguments):
+                losses = self.objective.forward(self.model.model, batch, partial(run, batch))
+        else:
+            losses = losses_within(self._perturbed, self.graphs, (self, "pass"), run, batch, *arguments)
+        if uneven:  # there is a slot for each row
+            self.model.slots.free()
+        return losses
+
+    @contextmanager
+    def _perturbed(self, points: Points, rows: int, shared: list[torch.Tensor]) -> Iterator[None]:
+        """Let the model run at some points. `shared` is what `_shared_rows` has returned."""
+        forwards = selecting_forwards(self.shared_blocks, *shared) if shared else {}
+        with torch.no_grad(), self.kernels.running(), replaced_forwards(forwards), self.model.perturbed(points, rows):
+            yield
+
+    def _shared_rows(self, batches: Sequence[Batch], sizes: Sequence[int]) -> list[torch.Tensor]:
+        """Return the rows that the frozen lower blocks compute, and each row's source among them; or nothing."""
         starts: dict[int, int] = {}
         sources: list[int] = []
         for batch, size in zip(batches, sizes, strict=True):
             start = starts.setdefault(id(batch), len(sources))
             sources += range(start, start + size)
-        (on_device,) = upload_all([torch.tensor(sources, device="cpu")], batch_device(batches[0]))
-        return deduplicating_forwards(self.shared_blocks, on_device)
+        if not self.shared_blocks or len(starts) == len(batches):
+            return []
+        rows = torch.unique(torch.tensor(sources, device="cpu"), return_inverse=True)
+        return upload_all(rows, batch_device(batches[0]))
 
 
 def mean_losses(costs: Sequence[RowLosses]) -> list[MeanLoss]:
     """Return each point's mean cost, with a sample of its sampling noise (`RowLosses.noise`)."""
-    # The device computes the means, since the CPU may add in another order.
-    values = fetch([part for cost in costs for part in (cost.sums.sum() / cost.counts.sum(), cost.sums, cost.counts)])
-    of_points = zip(values[::3], values[1::3], values[2::3], strict=True)
+    are_alike = len({len(cost.sums) for cost in costs}) == 1
+    tables = []
+    for group in [costs] if are_alike else [[cost] for cost in costs]:
+        sums = torch.stack([cost.sums for cost in group])
+        counts = torch.stack([cost.counts for cost in group])
+        tables += [sums.sum(1) / counts.sum(1), sums, counts]  # the CPU may add in another order than the device
+    values = fetch(tables)
+    of_points = zip(*(chain(*values[first::3]) for first in range(3)), strict=True)
     return [MeanLoss(float(mean), RowLosses(sums, counts).noise()) for mean, sums, counts in of_points]
 
 

@@ -21,7 +21,6 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from zoray.errors import ModelError
 from zoray.shards.turns import own_hook
-from zoray.system.transfers import on_host, upload_all
 
 FEW = 2
 MORE = 3
@@ -78,19 +77,6 @@ def _has_rows(name: str, few: torch.Size, more: torch.Size) -> bool:
         return False
     shapes = f"{tuple(few)} for {FEW} rows and {tuple(more)} for {MORE}"
     raise RowsUnclear(f"the rows are not in front of a tensor that {name} is given (its shape is {shapes})")
-
-
-def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -> dict[nn.Module, Forward]:
-    """Return a forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
-
-    Args:
-        blocks: Blocks whose calls `find_rows` has accepted.
-        sources: For each row, the index of the first row with the same inputs.
-    """
-    distinct, copies = torch.unique(on_host(sources), return_inverse=True)
-    if len(distinct) == len(copies):
-        return {}
-    return selecting_forwards(blocks, *upload_all([distinct, copies], sources.device))
 
 
 def selecting_forwards(

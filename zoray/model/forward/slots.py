@@ -1,8 +1,7 @@
-"""The buffers from which layers read the perturbation of each row.
+"""The tensors from which layers read the perturbation of each row.
 
 The rows of a forward are divided into equal parts, and each part has a *slot*, which holds a direction and a sign. With
-32 rows and 8 slots, rows 0 to 3 use slot 0. Slots are written before a forward, and layers only read them. Their
-buffers are reused, so their addresses stay the same from pass to pass.
+32 rows and 8 slots, rows 0 to 3 use slot 0. Slots are written before a forward, and layers only read them.
 """
 
 from __future__ import annotations
@@ -27,18 +26,20 @@ _SIGNS_OF_BYTE = unpack_signs(np.arange(256, dtype=np.uint8), 8 * 256).view(np.i
 """The eight int8 signs of each value of a byte, as one number."""
 
 
-class _Buffers(NamedTuple):
-    """The tensors of `count` slots.
+class Points(NamedTuple):
+    """Points on a device, as few bytes.
 
     Attributes:
-        signs: All signs of each slot's direction, int8 (count, 8 * bytes of a direction).
-        steps: Each slot's sign * epsilon, (count, 1).
-        factors: A view of `signs` for each factor (a or b of a parameter), by the factor's byte offset in a direction.
+        table: The eight signs of each value of a byte.
+        packed: The bits of each distinct direction, (directions, bytes).
+        direction_of_slot: Each slot's row of `packed`.
+        steps: Each slot's sign * epsilon, (slots, 1).
     """
 
-    signs: torch.Tensor
+    table: torch.Tensor
+    packed: torch.Tensor
+    direction_of_slot: torch.Tensor
     steps: torch.Tensor
-    factors: dict[int, torch.Tensor]
 
 
 class Slots:
@@ -52,7 +53,6 @@ class Slots:
     def __init__(self, directions: Directions) -> None:
         self._directions = directions
         self._dtype = directions.layout.main_dtype
-        self._buffers: dict[tuple[int, torch.device], _Buffers] = {}
         self.count = 0
         self.rows = 0
         self.applied_to: set[nn.Parameter] = set()
@@ -64,35 +64,29 @@ class Slots:
             return nullcontext()
         return own_attributes([(self, name, value) for name, value in vars(Slots(self._directions)).items()])
 
-    def write(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> None:
-        """Fill one slot for each point. `rows`, the number of rows in the forward, is a multiple of `len(points)`."""
-        self.count = len(points)
-        self.rows = rows
-        size = self._directions.layout.total_bytes
-        if (self.count, device) not in self._buffers:
-            signs = torch.empty(self.count, 8 * size, dtype=torch.int8, device=device)
-            steps = torch.empty(self.count, 1, dtype=self._dtype, device=device)
-            self._buffers[self.count, device] = _Buffers(signs, steps, self._factor_views(signs))
-        buffers = self._buffers[self.count, device]
-        self._steps = buffers.steps
-        self._factors = buffers.factors
+    def upload(self, points: Sequence[Point], epsilon: float, device: torch.device) -> Points:
+        """Return the record of some points for `write`."""
         addresses = list(dict.fromkeys(address for address, _ in points))
-        inputs = [
+        parts = [
             torch.from_numpy(_SIGNS_OF_BYTE),
-            torch.from_numpy(self._directions.read(addresses, 0, size)),
+            torch.from_numpy(self._directions.read(addresses, 0, self._directions.layout.total_bytes)),
             torch.tensor([addresses.index(address) for address, _ in points], device="cpu"),
-            torch.tensor([[sign * epsilon] for _, sign in points], device="cpu"),
+            torch.tensor([[sign * epsilon] for _, sign in points], device="cpu").to(self._dtype),
         ]
-        table, packed, direction_of_slot, steps = upload_all(inputs, device)
-        signs = table.index_select(0, packed.int().reshape(-1)).view(torch.int8).view(len(addresses), -1)
-        torch.index_select(signs, 0, direction_of_slot, out=buffers.signs)
-        self._steps.copy_(steps)
+        return Points(*upload_all(parts, device))
+
+    def write(self, points: Points, rows: int) -> None:
+        """Fill one slot for each point. `rows`, the number of rows in the forward, is a multiple of their number."""
+        self.count = len(points.steps)
+        self.rows = rows
+        self._steps = points.steps
+        of_slots = points.packed.index_select(0, points.direction_of_slot)
+        self._signs = points.table.index_select(0, of_slots.int().view(-1)).view(torch.int8).view(self.count, -1)
 
     def free(self) -> None:
-        """Free the buffers of all slots. Call it after a forward whose number of slots is unlikely to recur."""
-        self._buffers.clear()
+        """Free the tensors of all slots."""
         self._steps = torch.empty(0)
-        self._factors = {}
+        self._signs = torch.empty(0)
 
     def factors(self, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the factors a (count, rows) and b (count, cols) of the perturbation sign * epsilon * z = a b^T.
@@ -101,9 +95,10 @@ class Slots:
         and the other has a single entry.
         """
         if not spec.factored:
-            signs = self._factors[spec.offset]
+            signs = self._factor(spec.offset, spec.cols)
             return (signs * self._steps, torch.ones_like(self._steps)) if spec.shape[-1] == 1 else (self._steps, signs)
-        return self._factors[spec.offset] * self._steps, self._factors[spec.offset + spec.row_bytes]
+        left = self._factor(spec.offset, spec.rows)
+        return left * self._steps, self._factor(spec.offset + spec.row_bytes, spec.cols)
 
     def vectors(self, vector: torch.Tensor, spec: ParamSpec | None) -> torch.Tensor:
         """Return a vector parameter plus each slot's perturbation, float32 (count, n).
@@ -113,20 +108,11 @@ class Slots:
         exact = vector.detach().float().view(1, -1)
         if spec is None:
             return exact
-        return exact + self._factors[spec.offset] * self._steps
+        return exact + self._factor(spec.offset, spec.cols) * self._steps
 
-    def _factor_views(self, signs: torch.Tensor) -> dict[int, torch.Tensor]:
-        """Return a view of each factor's signs, int8 (count, length), by the factor's byte offset in a direction.
-
-        torch.compile sees only these views, and not their offsets. If layers sliced `signs` themselves, each layer
-        would compile its own kernels.
-        """
-        views = {}
-        for spec in self._directions.layout.specs:
-            # If a direction is not factored, `row_bytes` is 0: both offsets are equal, and the second view wins.
-            for first, length in ((spec.offset, spec.rows), (spec.offset + spec.row_bytes, spec.cols)):
-                views[first] = signs[:, 8 * first : 8 * first + length]
-        return views
+    def _factor(self, offset: int, length: int) -> torch.Tensor:
+        """Return the signs of a factor (a or b) at a byte offset in a direction, int8 (count, length)."""
+        return self._signs.narrow(1, 8 * offset, length)
 
     @contextmanager
     def applied(

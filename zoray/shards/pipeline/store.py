@@ -16,7 +16,7 @@ import torch
 from torch import distributed, nn
 
 from zoray.errors import ZorayError
-from zoray.shards.base import Resident
+from zoray.shards.base import WholeWeights
 from zoray.shards.overlap import Stage, overlap, wait_for_stage
 from zoray.shards.pipeline.channel import Channel, OutOfStep
 from zoray.shards.pipeline.cuts import Cuts
@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 _TAPS = "taps"
 
 
-class Pipeline(Resident, Shards):
+class Pipeline(WholeWeights, Shards):
     """A weight store with some blocks in each process of the current torch.distributed world.
 
     All processes must call the same methods with the same arguments, and rank 0 has the results.
@@ -47,7 +47,7 @@ class Pipeline(Resident, Shards):
 
     def __init__(self, model: Any, directions: Directions, blocks: Mapping[str, nn.Module], cuts: Cuts) -> None:
         Shards.__init__(self)
-        Resident.__init__(self, model, directions)
+        WholeWeights.__init__(self, model, directions)
         self._device: torch.device = model.device
         self._channel = Channel(self._group, self._device)
         self._fewest_at_once = self.size

@@ -197,7 +197,9 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         """Return the shape in which each trained parameter's gradient is sent."""
 
     @abstractmethod
-    def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
+    def rounded(
+        self, replica: Replica, step: int, values: torch.Tensor, loss: float | torch.Tensor, targets: int | torch.Tensor
+    ) -> PassResult:
         """Quantize `values`, the gradient of a sum of `targets` losses. Return the message, or `NOT_FINITE`."""
 
     @abstractmethod
@@ -243,13 +245,13 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
 
     def encode(self, replica: Replica, step: int, measured: Gradient) -> PassResult:
         """Quantize a gradient into a message. A gradient of zero is sent without any bytes."""
-        loss = float32(measured.loss)
-        if not (measured.targets and math.isfinite(loss)):
-            return NOT_FINITE
         if measured.is_zero:
-            result = PassResult((), 0.0, loss, sketches=EncodedGradient(measured.targets, b"", b""))
+            sketches = EncodedGradient(int(measured.targets), b"", b"")
+            result = PassResult((), 0.0, float32(float(measured.loss)), sketches=sketches)
         else:
-            result = self.rounded(replica, step, measured.values, loss, measured.targets)
+            result = self.rounded(replica, step, measured.values, measured.loss, measured.targets)
+        if not (result.sketches and result.sketches.targets and math.isfinite(result.loss)):
+            return NOT_FINITE
         return result if math.isnan(measured.spread) else replace(result, spread=float32(measured.spread))
 
     def defect(self, result: PassResult, members: range) -> str | None:

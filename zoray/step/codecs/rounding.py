@@ -15,7 +15,7 @@ import hashlib
 import math
 import struct
 from dataclasses import dataclass
-from functools import cached_property, lru_cache, reduce
+from functools import cache, cached_property, lru_cache, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -116,35 +116,40 @@ class Rounding:
         """Return the bytes of the slopes and scales for a number of weights."""
         return math.ceil(weights / SLOPE_BLOCK) * (1 + self.block_bytes)
 
-    def pack(self, blocks: torch.Tensor, rotation: Rotation) -> tuple[bytes, bytes]:
-        """Return the scales and the packed slopes of finite float32 values (blocks, 128)."""
+    def pack(self, blocks: torch.Tensor, matrix: torch.Tensor, length: float) -> torch.Tensor:
+        """Return the bytes of float32 values (blocks, 128) on their device, for `split`.
+
+        Args:
+            matrix, length: Those of a `Rotation`, with the matrix on that device.
+        """
         import torch
 
-        from zoray.system.transfers import fetch, upload_all
-
         grid = GRIDS[self.bits]
-        tables = [torch.from_numpy(table).to(blocks.dtype) for table in (SCALE_BORDERS, rotation.matrix)]
-        borders, matrix = upload_all(tables, blocks.device)
-        codes = torch.searchsorted(borders, row_sums(blocks * blocks).reshape(-1)).to(torch.uint8)
-        integers = blocks * _look_up(FIXED_POINT / SCALES, codes)[:, None]
+        squares = row_sums(blocks * blocks).reshape(-1)
+        codes = torch.searchsorted(_table("borders", self.bits, blocks.device), squares).to(torch.uint8)
+        integers = blocks * self._look_up("to_integers", codes)[:, None]
         slopes = integers.round_() @ matrix
-        slopes *= 1 / (FIXED_POINT * rotation.length * grid.spacing)
+        slopes *= 1 / (FIXED_POINT * length * grid.spacing)
         slopes += len(grid.levels) // 2
         packed = slopes.clamp_(0, len(grid.levels) - 1).to(torch.uint8)
         for width in (1, 2, 4):
             if width >= self.bits:  # two bytes become one, whose low bits are the first one's
                 pairs = packed.view(torch.int16)
                 packed = (pairs | (pairs >> (8 - width))).to(torch.uint8)
-        codes, packed = fetch([codes, packed])
-        return codes.numpy().tobytes(), packed.numpy().tobytes()
+        return torch.cat([codes, packed.view(-1)])
+
+    def split(self, packed: torch.Tensor) -> tuple[bytes, bytes]:
+        """Return the scales and the slopes in the result of `pack`, which must be on the CPU."""
+        blocks = len(packed) // (1 + self.block_bytes)
+        return packed[:blocks].numpy().tobytes(), packed[blocks:].numpy().tobytes()
 
     def unpack(self, scales: bytes, slopes: bytes, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         """Return integers (blocks, 128) and a factor for each block (blocks, 1). Their products are the slopes."""
         import torch
 
         packed, codes = (torch.frombuffer(bytearray(part), dtype=torch.uint8).to(device) for part in (slopes, scales))
-        factors = _look_up(DECODED_SCALES * np.float32(GRIDS[self.bits].unit), codes)
-        return _look_up(self.levels_of_byte, packed).reshape(-1, SLOPE_BLOCK), factors[:, None]
+        factors = self._look_up("units", codes)
+        return self._look_up("levels", packed).reshape(-1, SLOPE_BLOCK), factors[:, None]
 
     @cached_property
     def levels_of_byte(self) -> Floats:
@@ -152,13 +157,25 @@ class Rounding:
         indices = (np.arange(256)[:, None] >> np.arange(0, 8, self.bits)) % 2**self.bits
         return np.asarray(np.array(GRIDS[self.bits].levels)[indices], np.float32)
 
+    def _look_up(self, name: str, indices: torch.Tensor) -> torch.Tensor:
+        """Return the rows of a `_table` at flat uint8 indices."""
+        import torch
 
-def _look_up(table: npt.NDArray[Any], indices: torch.Tensor) -> torch.Tensor:
-    """Return the rows of a table at flat uint8 indices."""
+        table = _table(name, self.bits, indices.device)
+        if indices.is_cpu:  # NumPy is several times faster for rows this short
+            return torch.from_numpy(table.numpy().take(indices.numpy(), axis=0))
+        return table.index_select(0, indices.int())
+
+
+@cache
+def _table(name: str, bits: int, device: torch.device) -> torch.Tensor:
+    """Return a table on a device, where it stays for good: CUDA graphs read it there."""
     import torch
 
-    from zoray.system.transfers import upload_all
-
-    if indices.is_cpu:  # NumPy is several times faster for rows this short
-        return torch.from_numpy(table.take(indices.numpy(), axis=0))
-    return upload_all([torch.from_numpy(table)], indices.device)[0].index_select(0, indices.int())
+    tables = {
+        "borders": SCALE_BORDERS,
+        "to_integers": FIXED_POINT / SCALES,
+        "units": DECODED_SCALES * np.float32(GRIDS[bits].unit),
+        "levels": Rounding(bits).levels_of_byte,
+    }
+    return torch.from_numpy(tables[name]).to(device)

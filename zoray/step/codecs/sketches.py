@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks
+from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks, float32
 from zoray.step.codecs import base
 from zoray.step.codecs.base import Aggregation, GradientCodec, Shapes, Weighted
 from zoray.step.codecs.signal import Squares, ordered_sum
@@ -73,9 +73,11 @@ class SketchCodec(GradientCodec[SummedSketches]):
 
         slopes_in(self.budget, len(layout.specs), len(layout.specs))
 
-    def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
-        sketches = rounded_sketches(values, self.shapes.ranks, targets)
-        return NOT_FINITE if sketches is None else PassResult((), 0.0, loss, sketches=sketches)
+    def rounded(
+        self, replica: Replica, step: int, values: torch.Tensor, loss: float | torch.Tensor, targets: int | torch.Tensor
+    ) -> PassResult:
+        sketches = rounded_sketches(values, self.shapes.ranks, int(targets))
+        return NOT_FINITE if sketches is None else PassResult((), 0.0, float32(float(loss)), sketches=sketches)
 
     def size_defect(self, sketches: EncodedGradient) -> str | None:
         """Require a byte for each slope, and a valid scale for each parameter."""

@@ -70,22 +70,39 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         specs = replica.layout.specs
         return Shapes([(spec.rows, spec.cols) for spec in specs], [1.0] * len(specs))
 
-    def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
+    def rounded(
+        self, replica: Replica, step: int, values: torch.Tensor, loss: float | torch.Tensor, targets: int | torch.Tensor
+    ) -> PassResult:
         """Divide each entry of the gradient by its scale, rotate the blocks, and quantize them.
 
         The scale is `SlopeOptimizer.usual_size`, about sqrt(v) for AdamW. The optimizer divides by about the same
         number, so the quantization noise in its update is equally large for all weights.
         """
-        gradient = values.mul_(1 / targets)
-        rms = float32(math.sqrt(float(gradient.dot(gradient)) / len(gradient)))
+        import torch
+
+        from zoray.system.graphs import Outputs
+        from zoray.system.transfers import fetch, upload_all
+
+        rounding = Rounding(self.bits)
+        of_passes, _ = rotations(self.seed, step)
+
+        def packed(blocks: torch.Tensor, matrix: torch.Tensor) -> Outputs:
+            return Outputs(rounding.pack(blocks.clamp(-LARGEST, LARGEST), matrix, of_passes.length))
+
+        count = torch.as_tensor(targets)
+        gradient = values.mul_(count.reciprocal())
+        chunks = []
+        for blocks in replica.optimizer.normalized_chunks(gradient):
+            arguments = blocks, *upload_all([torch.from_numpy(of_passes.matrix)], blocks.device)
+            chunks.append(replica.gpu_path.graphs.run(None if blocks.is_cpu else rounding, packed, *arguments).values)
+        numbers = torch.as_tensor(loss, dtype=torch.float64), count, gradient.dot(gradient)
+        mean_loss, count, squares, *chunks = fetch([*numbers, *chunks])  # the only wait of a pass
+        rms = float32(math.sqrt(float(squares) / len(gradient)))
         if not math.isfinite(rms):
             return NOT_FINITE
-        of_passes, _ = rotations(self.seed, step)
-        rounding = Rounding(self.bits)
-        chunks = replica.optimizer.normalized_chunks(gradient)
-        packed = [rounding.pack(blocks.clamp_(-LARGEST, LARGEST), of_passes) for blocks in chunks]
-        scales, slopes = (b"".join(parts) for parts in zip(*packed, strict=True))
-        return PassResult((), 0.0, loss, sketches=EncodedGradient(targets, scales, slopes), gradient_rms=rms)
+        scales, slopes = (b"".join(parts) for parts in zip(*map(rounding.split, chunks), strict=True))
+        sketches = EncodedGradient(int(count), scales, slopes)
+        return PassResult((), 0.0, float32(float(mean_loss)), sketches=sketches, gradient_rms=rms)
 
     def size_defect(self, sketches: EncodedGradient) -> str | None:
         return base.wrong_sizes(sketches, self._blocks, self._blocks * Rounding(self.bits).block_bytes)

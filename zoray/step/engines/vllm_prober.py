@@ -97,7 +97,7 @@ class VllmProber:
 
     def _write_adapter(self, number: int, point: Point, epsilon: float) -> Path:
         """Save the adapter as it is at a point, and return its folder."""
-        self._slots.write([point], epsilon, 1, torch.device("cpu"))
+        self._slots.write(self._slots.upload([point], epsilon, torch.device("cpu")), 1)
         with self._slots.applied(self._specs):
             return save_adapter(self._model, self._server.folder / str(number))
 

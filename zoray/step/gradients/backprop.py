@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Self
 from zoray.ledger.commits import Ranks
 from zoray.ledger.header import Prepared, recorded_ranks
 from zoray.step.gradients.base import Data, Estimator
-from zoray.step.gradients.losses import Loss
+from zoray.step.gradients.dpo import Dpo
+from zoray.step.gradients.losses import Likelihood, Loss
 from zoray.step.records import Gradient, Work
 from zoray.step.rollouts.source import Samples, Source
 from zoray.system.devices import out_of_memory
@@ -68,6 +69,14 @@ class Backprop(Estimator[Samples, Gradient]):
     @property
     def overlaps_passes(self) -> bool:
         return self.may_overlap and type(self) is Backprop
+
+    @property
+    def takes_kernels(self) -> bool:
+        return self.fused
+
+    @property
+    def replays(self) -> bool:
+        return type(self.loss) in (Likelihood, Dpo)
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze the parameters below the top `blocks`. With `matrices_only`, also freeze all but the matrices."""
@@ -171,23 +180,34 @@ class Backprop(Estimator[Samples, Gradient]):
 
     def has_room(self, runner: BackwardRunner, batch: Batch) -> bool:
         """Return whether a batch can go without checkpointing."""
-        return self.memory_share > 0 and runner.headroom.fits(batch, self.memory_share, runner.saved_share(batch))
+        return self._room(runner, batch) >= 1
+
+    def _room(self, runner: BackwardRunner, batch: Batch) -> float:
+        """Return how many times the batch's activations fit into this replica's share of the free memory."""
+        return self.memory_share and self.memory_share * runner.headroom.times_free(batch, runner.saved_share(batch))
 
     def _of_samples(self, runner: BackwardRunner, step: int, source: Source[Samples], samples: Samples) -> Gradient:
         inputs = source.inputs(samples)
-        if inputs and self.has_room(runner, inputs):
+        room = self._room(runner, inputs) if inputs else 0.0
+        if room >= 1:
+            # Graphs keep their memory, so there must be as much again for a pass that is not replayed.
+            replays = runner.can_replay(self.ranks) and room >= 2
             try:
-                return self._backward(runner, step, samples, checkpointing=False)
+                return self._backward(runner, step, samples, checkpointing=False, replays=replays)
             except (MemoryError, RuntimeError) as error:
                 if not out_of_memory(error):
                     raise
                 runner.headroom.did_not_fit(inputs, runner.saved_share(inputs))
-        return self._backward(runner, step, samples, self.checkpointing)
+        return self._backward(runner, step, samples, self.checkpointing, runner.can_replay(self.ranks))
 
-    def _backward(self, runner: BackwardRunner, step: int, samples: Samples, checkpointing: bool) -> Gradient:
+    def _backward(
+        self, runner: BackwardRunner, step: int, samples: Samples, checkpointing: bool, replays: bool
+    ) -> Gradient:
+        recording = runner.replaying if replays else runner.recording
+
         def run() -> Gradient:
             # Each attempt gets new gradient buffers (`Taps`), so a failed attempt leaves no partial gradient.
-            with runner.recording(step, runner.device, self.ranks, checkpointing) as (forward, taps):
+            with recording(step, runner.device, self.ranks, checkpointing) as (forward, taps):
                 loss = self.loss.compute(forward, samples)
                 if loss.total.requires_grad or not loss.is_zero:
                     taps.backward(loss.total)

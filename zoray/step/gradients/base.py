@@ -24,11 +24,18 @@ Measured = TypeVar("Measured")
 class Data(Protocol):
     """The source of a replica's batches, on its device. `Batches` implements it for a run."""
 
+    @property
+    def device(self) -> str:
+        """Return the name of that device, or nothing if it is not known."""
+
     def first(self) -> Batch:
         """Return the batch of the replica's self-check."""
 
     def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return the batches of a pass."""
+
+    def collate_ahead(self, step: int, number: int, extent: Extent | None) -> None:
+        """Prepare what `of_pass` will probably be asked for next."""
 
 
 class Estimator(ABC, Generic[Samples, Measured]):
@@ -49,6 +56,16 @@ class Estimator(ABC, Generic[Samples, Measured]):
 
         Each must then make one backward pass, and decide nothing by the model's outputs, which only one shard has.
         """
+        return False
+
+    @property
+    def takes_kernels(self) -> bool:
+        """Return whether its passes may use a GPU's fused kernels (`model.gpu_path`), where the self-check agrees."""
+        return False
+
+    @property
+    def replays(self) -> bool:
+        """Return whether its passes may be replays too. Each must then run the model once, and sample nothing."""
         return False
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:

@@ -48,4 +48,4 @@ class Dpo(Loss[Compared]):
         """Return the sum over the batch's pairs."""
         gains = batch.reference - forward(batch.batch).sums
         losses = self.objective().of_pairs(gains, batch.batch).sums
-        return PassLoss(losses.sum(), len(losses), float(losses.detach().mean()))
+        return PassLoss(losses.sum(), len(losses), losses.detach().mean())

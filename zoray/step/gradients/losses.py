@@ -32,7 +32,8 @@ class PassLoss(NamedTuple):
     Attributes:
         total: Scalar that is backpropagated: a sum, not a mean.
         targets: Number of terms in that sum, such as tokens. A step divides its gradient by the targets of all passes.
-        reported: Mean loss that the ledger and the metrics show. It may differ from what is backpropagated.
+        reported: Mean loss that the ledger and the metrics show. It may differ from what is backpropagated. This and
+            `targets` may be scalar tensors, so that the host need not wait for a GPU before the backward pass.
         is_zero: Whether the gradient is zero, as with equal rewards. The pass then sends none, and a trimmed mean or
             median ignores it. Default: False.
         spread: Standard deviation of the values behind `reported`, for `Loss.step_scale`. Default: NaN.
@@ -46,8 +47,8 @@ class PassLoss(NamedTuple):
     """
 
     total: torch.Tensor
-    targets: int
-    reported: float
+    targets: int | torch.Tensor
+    reported: float | torch.Tensor
     is_zero: bool = False
     spread: float = math.nan
 
@@ -142,9 +143,10 @@ class Likelihood(Loss):
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:
         """Return the cross entropy, summed over the batch's targets."""
-        from zoray.system.transfers import fetch
+        from zoray.system.transfers import host_copy
 
         losses = forward(batch)
         total = losses.sums.sum()
-        summed, targets = fetch([total, losses.counts.sum()])
-        return PassLoss(total, int(targets), float(summed / targets))
+        known = host_copy(losses.counts)
+        targets = (losses.counts if known is None else known).sum()
+        return PassLoss(total, targets, total.detach() / targets)

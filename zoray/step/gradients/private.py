@@ -187,7 +187,7 @@ def gradient_alone(
 ) -> torch.Tensor:
     """Return the gradient of an example's mean loss, (1, weights)."""
     gradient = backprop.gradient(replica, replica.step, source, example)
-    return gradient.values[None] / max(1, gradient.targets)
+    return gradient.values[None] / max(1, int(gradient.targets))
 
 
 class PrivateProbe(PrivateBackprop[Samples]):

@@ -42,6 +42,8 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
 
     sweeps_passes = True
     sweeps_evaluations = True
+    takes_kernels = True
+    replays = True
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Run the replica's self-check, which chooses how perturbed forwards run."""

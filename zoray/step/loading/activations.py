@@ -22,7 +22,10 @@ _FORWARD_COPIES = 6
 """Tensors of the widest layer that a forward holds at its peak."""
 
 _WIDEST_SLICE = 1 << 14
-"""Tokens of the vocabulary whose logits `zoray.model.forward.model_loss` computes at a time."""
+"""Tokens of the vocabulary whose logits `zoray.model.forward.labels` computes at a time."""
+
+_FUSED_LOGITS = 1 << 29
+"""Bytes of the logits that `zoray.model.forward.frozen_head` holds on a GPU."""
 
 _DRAWING_BYTES = 24
 """Bytes for each logit while a token is drawn: its copies in float32, and two in int64."""
@@ -63,6 +66,12 @@ def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
         reading = rows * (task.max_length - task.sampled_tokens) * token_bytes
         return rows * task.max_length * _cache_bytes(config, shapes) + max(reading, _drawing_bytes(rows, shapes))
     return _at_once(config, points * _tokens_of_batch(config)) * token_bytes
+
+
+def graph_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the pool that all CUDA graphs share. A pass that is not replayed needs its own beside it."""
+    tokens = 0 if config.task.architecture == "classifier" else forward_tokens(config)
+    return pass_bytes(config, shapes) + min(_FUSED_LOGITS, tokens * _widths(shapes).vocabulary * 2)
 
 
 def example_bytes(config: RunConfig, shapes: Shapes, tokens: int) -> int:

@@ -24,7 +24,7 @@ from zoray.schema import RunConfig
 from zoray.schema.replica_keys import EngineKeys, ModelKeys
 from zoray.schema.trainables import TrainableLora
 from zoray.step.engines.vllm_command import gpu_share_of, server_options
-from zoray.step.loading.activations import first_logits_bytes, head_slice_bytes, pass_bytes, scoring_bytes
+from zoray.step.loading.activations import first_logits_bytes, graph_bytes, head_slice_bytes, pass_bytes, scoring_bytes
 from zoray.step.loading.kinds import memory_kind
 from zoray.step.loading.shapes import (
     BYTES_PER_NUMBER,
@@ -145,6 +145,9 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     if dequantized := _dequantized_bytes(keys, shapes, width, on_gpu):
         computing["dequantized weights"] = dequantized
     computing["activations"] = max(activations, logits, head_slice_bytes(config, shapes))
+    if replays_passes(config):
+        gradient = 4 * trained_weights(config, shapes) if config.recipe_rules.backpropagates else 0
+        computing["CUDA graphs"] = graph_bytes(config, shapes) + gradient
     if isinstance(config.trainable, TrainableLora):
         computing["adapters"] = width * trained_weights(config, shapes) // memory.lanes
     if config.from_adapter:
@@ -169,6 +172,16 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         else:
             need.host["weights, in vLLM's server"] = in_server
     return need
+
+
+def replays_passes(config: RunConfig) -> bool:
+    """Return whether a run's passes will be replays of CUDA graphs, as far as its keys tell. Its model may refuse."""
+    if not (config.gpus_per_replica and config.memory.rules.is_whole) or config.dtype == "float32":
+        return False
+    if config.task.generates or not config.minimizes_loss or config.trainable_rule.is_linear_probe:
+        return False
+    recipe = make_recipe(config)
+    return recipe.estimator.replays and (config.estimator == "spsa" or isinstance(recipe.optimizer, SlopeOptimizer))
 
 
 def least_host_bytes(host: Mapping[str, int], processes: int) -> int:

@@ -145,7 +145,8 @@ class Moments(OptimizerState):
         parts = torch.split(gradient, [spec.numel for spec in self._specs])
         buffer = self._zeros(self._chunks[0].stop)
         for window in self._windows(buffer, zip(self._starts.values(), parts, strict=True)):
-            buffer.zero_()
+            if window.chunk.start:
+                buffer.zero_()
             torch._foreach_copy_(window.views, window.parts)
             yield window.blocks / self._units(window.chunk, self.steps_back)
 
@@ -168,6 +169,8 @@ class Moments(OptimizerState):
                 self._step(windows, commit)
             else:
                 self._keep_sizes()
+        if len(self._chunks) == 1 and not self._earlier_sizes:
+            self._usual_sizes(self._chunks[0])  # or the next pass would have to launch these kernels
 
     def load(self, moments: Mapping[str, torch.Tensor]) -> None:
         super().load(moments)

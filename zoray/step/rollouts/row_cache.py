@@ -17,6 +17,7 @@ from torch.nn import functional
 from zoray.errors import reason
 from zoray.model.forward.attention import as_one_row
 from zoray.model.forward.batch import Batch
+from zoray.model.forward.packed_rows import RowTree
 from zoray.model.forward.packing import (
     OTHER_LAYERS,
     OTHER_OUTPUTS,
@@ -24,7 +25,6 @@ from zoray.model.forward.packing import (
     has_only_attention,
     refuse_packing,
 )
-from zoray.model.forward.prefix_tree import PrefixTree
 from zoray.model.forward.self_check.questions import on_all_shards
 from zoray.shards.process_group import peer_failed, processes_of
 from zoray.system.devices import device_failed, upload
@@ -98,17 +98,18 @@ class RowCache:
 
     def read_prompts(self) -> torch.Tensor:
         """Return the logits of each row's first token."""
-        tree = PrefixTree(self._prompts, self._device)
-        paths = tree.paths(max(map(len, self._prompts)))
+        tree = RowTree(self._prompts)
+        packed = tree.on(self._device)
+        paths = tree.paths(max(map(len, self._prompts))).to(self._device, non_blocking=True)
 
         def attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None) -> torch.Tensor:
             of_prompts = [tensor[0][:, paths].transpose(0, 1).contiguous().flatten(0, 1) for tensor in (key, value)]
             of_rows = [tensor.new_empty(len(self.rows), tensor.shape[1], 0, tensor.shape[3]) for tensor in (key, value)]
             self._layers.append(_Layer(of_prompts, of_rows))
-            return tree.attend(query, key, value, scale)
+            return packed.attend(query, key, value, scale)
 
         ends = upload(tree.ends, self._device)
-        logits: torch.Tensor = self._model(**tree.inputs(attend), use_cache=False, logits_to_keep=ends).logits[0]
+        logits: torch.Tensor = self._model(**packed.inputs(attend), use_cache=False, logits_to_keep=ends).logits[0]
         return logits.index_select(0, upload([self._seats[row][0] for row in self.rows], self._device))
 
     def read(self, tokens: Mapping[int, int]) -> torch.Tensor:

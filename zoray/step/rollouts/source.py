@@ -74,8 +74,8 @@ class WithReference(Source[Compared]):
 
 def reference_losses(replica: Replica, batch: Batch) -> RowLosses:
     """Return the reference model's negative log-likelihoods of a batch's rows."""
-    with replica.prepared_runner.inference() as losses_of, as_reference(replica.model):
-        return losses_of(batch)
+    with as_reference(replica.model):
+        return replica.prepared_runner.losses(batch)
 
 
 def as_reference(model: nn.Module) -> AbstractContextManager[None]:

@@ -17,7 +17,7 @@ import torch
 from zoray.data.tasks.reward import Reward
 from zoray.errors import ModelError
 from zoray.model.forward.model_loss import ModelLoss
-from zoray.model.forward.prefix_tree import TreeLoss
+from zoray.model.forward.packing import PackedLoss
 from zoray.model.forward.self_check.loss import find_loss
 from zoray.model.weights.checkpoint import align, load_checkpoint
 from zoray.model.weights.checks import check_lengths
@@ -123,7 +123,7 @@ class Teacher(Scorer):
         tokens = torch.tensor([self._tokenizer(_TRIAL_TEXT)["input_ids"]], device=device)
         batch = {"input_ids": tokens, "attention_mask": torch.ones_like(tokens), "labels": tokens}
         losses = find_loss(model, batch)
-        return TreeLoss(model, True, losses.head) if losses.shifted and follows_trees(model, batch) else losses
+        return PackedLoss.of(losses, shares=True) if losses.shifted and follows_trees(model, batch) else losses
 
 
 def _require_vocabulary(keys: ModelKeys, student: ModelKeys, tokenizer: PreTrainedTokenizerBase) -> None:

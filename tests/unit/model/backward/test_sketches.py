@@ -170,7 +170,9 @@ def test_a_gradient_that_is_not_finite_is_sent_as_no_targets(tmp_path):
     replica = Replica(model_of("llama", tmp_path))
     batch = batch_for(replica.model)
     worker = Worker(
-        plain_recipe(Muon(), 1, 1000), replica, SimpleNamespace(first=lambda: batch, of_pass=lambda *_: [batch])
+        plain_recipe(Muon(), 1, 1000),
+        replica,
+        SimpleNamespace(device="cpu", first=lambda: batch, of_pass=lambda *_: [batch]),
     )
     worker.follow(worker.prepare())
     replica.model.model.norm.weight.data[0] = math.inf

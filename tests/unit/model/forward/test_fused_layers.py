@@ -11,9 +11,9 @@ from transformers.models.t5.modeling_t5 import T5LayerNorm
 
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
-from zoray.model.backward.fused import lean_forward, origin_of
 from zoray.model.forward.batch import IGNORED, cut_rows
 from zoray.model.forward.frozen_head import FrozenLogits
+from zoray.model.forward.lean import lean_forward, origin_of
 from zoray.model.forward.linear import linear
 from zoray.run_file.load import load
 

@@ -9,8 +9,7 @@ from torch.nn.attention.bias import CausalBias
 from torch.nn.functional import scaled_dot_product_attention
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zoray.model.forward.packing import _attend_by_row
-from zoray.model.forward.prefix_tree import PrefixTree
+from zoray.model.forward.packed_rows import RowTree
 from zoray.model.weights.generator import _search_floats, _search_integers, draw_tokens
 
 
@@ -66,14 +65,14 @@ def on_gpu(tokens):
 @pytest.mark.parametrize(("has_flash", "heads"), [(False, 6), (True, 2)])
 def test_keys_are_repeated_on_a_gpu_without_flash_attention(has_flash, heads, kernel_calls, monkeypatch):
     monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: has_flash)
-    _attend_by_row([4, 1, 2], *on_gpu(7), None)
+    RowTree([[0] * 4, [0], [0] * 2], shares=False).on(torch.device("meta")).attend(*on_gpu(7), None)
     assert kernel_calls == [(6, heads, has_flash, "causal")] * 3
 
 
 def test_only_rows_with_few_tokens_of_their_own_get_a_mask(kernel_calls, monkeypatch):
     monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: True)
     rows = [[0] * 50 + [token] * length for token, length in ((1, 90), (2, 70), (3, 2), (4, 3))]
-    PrefixTree(rows, torch.device("meta")).attend(*on_gpu(215), None)
+    RowTree(rows).on(torch.device("meta")).attend(*on_gpu(215), None)
     assert kernel_calls == [(6, 2, True, "causal"), (6, 2, True, "lower right"), (6, 6, False, "dense")]
 
 
@@ -81,7 +80,7 @@ def test_copies_of_a_tree_stay_on_the_fused_kernel(kernel_calls, monkeypatch):
     monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: True)
     rows = [[0] * 400 + [token] * 50 for token in (1, 2)]
     copies = [tensor.expand(8, -1, -1, -1) for tensor in on_gpu(500)]
-    assert PrefixTree(rows, torch.device("meta")).attend(*copies, None).shape == (8, 500, 6, 8)
+    assert RowTree(rows).on(torch.device("meta")).attend(*copies, None).shape == (8, 500, 6, 8)
     assert kernel_calls == [(48, 16, True, "causal"), (48, 16, True, "lower right")]
 
 
@@ -89,7 +88,7 @@ def test_copies_of_a_tree_stay_on_the_fused_kernel(kernel_calls, monkeypatch):
 def test_a_tree_gives_each_row_the_attention_and_the_gradient_that_it_has_alone(value_features):
     torch.manual_seed(0)
     rows = [[0] * 5 + [token] * length for token, length in ((1, 40), (1, 2), (2, 35), (3, 2), (1, 43), (4, 1))]
-    tree = PrefixTree(rows, torch.device("cpu"))
+    tree = RowTree(rows)
     shapes = (6, 8), (2, 8), (2, value_features)
     inputs = [torch.randn(1, heads, max(tree.ends) + 1, size, requires_grad=True) for heads, size in shapes]
     paths = [path[: len(row)] for path, row in zip(tree.paths(48), rows, strict=True)]
@@ -102,6 +101,6 @@ def test_a_tree_gives_each_row_the_attention_and_the_gradient_that_it_has_alone(
         own = (tensor[:, :, path] for tensor in inputs)
         return scaled_dot_product_attention(*own, is_causal=True, scale=0.3, enable_gqa=True).transpose(1, 2)
 
-    together = tree.attend(*inputs, 0.3)
+    together = tree.on(torch.device("cpu")).attend(*inputs, 0.3)
     expected = with_gradients([alone(path) for path in paths])
     torch.testing.assert_close(with_gradients([together[:, path] for path in paths]), expected, atol=1e-4, rtol=1e-4)

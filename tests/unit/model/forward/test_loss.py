@@ -58,7 +58,7 @@ def exact(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
     shifted: bool, whole: bool, elements: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray.model.forward.model_loss._CPU_LOGITS", elements)
+    monkeypatch.setattr("zoray.model.forward.labels._CPU_LOGITS", elements)
     model, data = WithHead(), batch()
     with torch.no_grad():
         found = ModelLoss(model, shifted, None if whole else model.lm_head)(data)
@@ -72,7 +72,7 @@ def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
 
 @pytest.mark.parametrize("frozen", [None, "lm_head.weight", "lm_head.bias"])
 def test_a_perturbed_head(frozen: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.model.forward.model_loss._CPU_LOGITS", 1)
+    monkeypatch.setattr("zoray.model.forward.labels._CPU_LOGITS", 1)
     model, data = WithHead(), batch()
     if frozen is not None:
         model.get_parameter(frozen).requires_grad_(False)

@@ -122,7 +122,7 @@ def perturbed(replica: Replica, x: torch.Tensor) -> PerturbedModel:
 
 def run(model: PerturbedModel, x: torch.Tensor, points: list[Point]) -> Any:
     """The rows `x` at each of the points."""
-    with torch.no_grad(), model.perturbed(points, EPSILON, len(points) * len(x), x.device):
+    with torch.no_grad(), model.perturbed(model.slots.upload(points, EPSILON, x.device), len(points) * len(x)):
         return model.model(torch.cat([x] * len(points)))
 
 
@@ -192,7 +192,7 @@ def test_inputs_and_outputs_may_have_any_structure(
     replica = Replica(Structured(wrap))
     model = PerturbedModel(replica.model, replica.directions)
     x, shared = floats(5, 8), torch.randn(1, 5, 8)
-    with torch.no_grad(), model.perturbed(POINTS[:1], EPSILON, ROWS, x.device):
+    with torch.no_grad(), model.perturbed(model.slots.upload(POINTS[:1], EPSILON, x.device), ROWS):
         found = replica.model({"x": x}, shared=shared)
     z = EPSILON * dense(replica.directions, (4, 2), replica.layout.specs[0])
     weight = replica.model.get_parameter("weight").detach()
@@ -288,7 +288,7 @@ def test_a_norm_of_ones_is_perturbed_in_float32(dtype: torch.dtype, kind: type[n
     x = torch.randn(ROWS, 500, 64, generator=torch.Generator().manual_seed(2)).to(dtype)
     model, outputs = PerturbedModel(replica.model, replica.directions), []
     for sign in (1, -1):
-        with torch.no_grad(), model.perturbed([((0, 0), sign)], 2e-4, ROWS, x.device):
+        with torch.no_grad(), model.perturbed(model.slots.upload([((0, 0), sign)], 2e-4, x.device), ROWS):
             outputs.append(replica.model(x))
     assert outputs[0].dtype == dtype
     z = dense(replica.directions, (0, 0), next(spec for spec in replica.layout.specs if spec.name == "weight"))

@@ -11,7 +11,7 @@ from tests.support.families import FAMILIES, make_family
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
 from tests.support.tiny_models import SENTENCES
-from zoray.model.forward.prefix_tree import saved_share
+from zoray.model.forward.packing import saved_share
 from zoray.model.forward.shared_prefixes import saved_tokens
 from zoray.privacy.key import make_key
 from zoray.run_file.load import load

@@ -167,3 +167,26 @@ def test_one_line_says_why_there_is_no_kernel(caplog: pytest.LogCaptureFixture) 
         assert not has_kernel(torch.device("cuda"), torch.bfloat16)
     (line,) = caplog.messages
     assert "Triton fails" in line
+
+
+def compile_the_softmax() -> None:
+    from zoray.model.forward import softmax_kernel
+
+    kernel = softmax_kernel._softmax_terms
+
+    class CompileOnly:
+        def __getitem__(self, grid: tuple[int]) -> Callable[..., None]:
+            return lambda *args, **kwargs: compiled.append(kernel.warmup(*args, grid=grid, **kwargs))
+
+    for capability in (75, 90):
+        compiled: list[Any] = []
+        compiled_for(capability, make_commit(0, 1.0, 1.0, 1.0, [3], bytes(32)))  # this sets the target
+        with patch.object(softmax_kernel, "_softmax_terms", CompileOnly()):
+            for dtype, terms in ((torch.float16, None), (torch.float32, torch.zeros(2, 128256).half())):
+                softmax_kernel.softmax_terms(torch.zeros(2, 128256, dtype=dtype), torch.zeros(2).long(), 1.0, terms)
+        assert [f".target sm_{capability}" in one.asm["ptx"] for one in compiled] == [True, True]
+
+
+@pytest.mark.release
+def test_the_kernel_of_the_loss_compiles_for_an_h100_and_for_a_t4() -> None:
+    run_in_new_process(compile_the_softmax, interpreted=False)

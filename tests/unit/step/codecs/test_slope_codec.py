@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.support.adamw import packed
 from tests.support.numpy_rounding import NumpyRounding
 from zoray.ledger.commits import RoundedSlopes, make_commit
 from zoray.step.codecs.rounding import LARGEST, Rounding, rotations
@@ -19,8 +20,8 @@ def heavy_tailed(blocks):
 
 def round_trip(values, bits, step):
     rotation, _ = rotations(0, step)
-    packed = Rounding(bits).pack(torch.from_numpy(values), rotation)
-    levels, factors = Rounding(bits).unpack(*packed, torch.device("cpu"))
+    message = packed(Rounding(bits), values, rotation)
+    levels, factors = Rounding(bits).unpack(*message, torch.device("cpu"))
     return (levels * factors).numpy() @ rotation.matrix.T / rotation.length
 
 
@@ -40,15 +41,15 @@ def test_the_error_is_that_of_normal_numbers_and_averages_out(bits, of_normal_nu
 def test_numpy_and_torch_give_the_same_bytes(bits):
     values = heavy_tailed(300).clip(-LARGEST, LARGEST)
     for rotation in rotations(3, 4):
-        packed = Rounding(bits).pack(torch.from_numpy(values), rotation)
-        assert packed == NumpyRounding(bits).encode(values, rotation)
-        unpacked = Rounding(bits).unpack(*packed, torch.device("cpu"))
-        assert all(map(np.array_equal, unpacked, NumpyRounding(bits).decode(*packed)))
+        message = packed(Rounding(bits), values, rotation)
+        assert message == NumpyRounding(bits).encode(values, rotation)
+        unpacked = Rounding(bits).unpack(*message, torch.device("cpu"))
+        assert all(map(np.array_equal, unpacked, NumpyRounding(bits).decode(*message)))
 
 
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 def test_the_coordinator_and_the_log_read_what_a_replica_packs(bits):
-    scales, slopes = Rounding(bits).pack(torch.from_numpy(heavy_tailed(30)), rotations(0, 0)[0])
+    scales, slopes = packed(Rounding(bits), heavy_tailed(30), rotations(0, 0)[0])
     levels, factors = Rounding(bits).unpack(scales, slopes, torch.device("cpu"))
     codec = SlopeCodec(loss=Likelihood(), bits=bits, seed=0)
     assert np.array_equal(codec.decoded(EncodedGradient(1, scales, slopes)), (levels * factors).flatten())

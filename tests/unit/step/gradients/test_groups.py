@@ -57,7 +57,7 @@ def test_a_pass_has_one_batch_that_the_frozen_blocks_read_once(tmp_path: Path) -
     for block in run.model.get_decoder().layers:
         block.mlp.register_forward_pre_hook(lambda _, args: rows.append(len(args[0])))
     grouped, _, alone = (worker.run_pass(0, part) for part in range(3))
-    assert rows == [2, 8, 8, 2, 8, 8, 2, 4, 4] and alone.slopes != (0,)
+    assert rows == [1, 4, 4, 1, 4, 4, 1, 2, 2] and alone.slopes != (0,)  # each is the batch, packed
 
     exact = [probe.slope for probe in run.replica.run_pass(0, range(4), run.batches.of_pass(0, 0), 1e-5)]
     expected = [slope - (sum(exact) - slope) / 3 for slope in exact]

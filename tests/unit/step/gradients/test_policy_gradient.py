@@ -138,7 +138,7 @@ def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeyp
 
     alone = texts([1])
     assert len({*alone, *texts([1], seed=1), *texts([1], step=1)}) == 12
-    monkeypatch.setattr("zoray.model.forward.prefix_tree._QUERIES", 2)
+    monkeypatch.setattr("zoray.model.forward.packed_rows._QUERIES", 2)
     assert texts([0, 2, 1])[8:] == alone
 
 

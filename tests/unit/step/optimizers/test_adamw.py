@@ -173,7 +173,7 @@ def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
 
     assert forwards() == 1
     with monkeypatch.context() as patch:
-        patch.setattr("zoray.model.backward.runner.free_bytes", lambda device: 1000)
+        patch.setattr("zoray.model.backward.headroom.free_bytes", lambda device: 1000)
         assert forwards() == 2
     recording = BackwardRunner.recording
     attempts = []
@@ -197,7 +197,8 @@ def test_no_padding_goes_through_the_blocks(tmp_path):
     tokens = []
     run.model.get_decoder().layers[0].register_forward_pre_hook(lambda _, x: tokens.append(x[0].shape[:2].numel()))
     measure(run)
-    assert tokens == [batch["attention_mask"].sum()] and not batch["attention_mask"].all()
+    # No label follows a row's last token.
+    assert tokens == [(batch["attention_mask"].sum(1) - 1).sum()] and not batch["attention_mask"].all()
 
 
 def test_a_model_that_mixes_tokens_outside_of_attention_is_not_packed(tmp_path, caplog):

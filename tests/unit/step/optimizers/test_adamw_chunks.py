@@ -17,6 +17,7 @@ from zoray.spsa.update.reference import Shard
 from zoray.step.codecs.slopes import SlopeCodec
 from zoray.step.optimizers import moments
 from zoray.step.optimizers.adamw import AdamW, check_commit_size
+from zoray.system.graphs import Graphs
 
 DTYPES = (torch.bfloat16, torch.float32, torch.float16)
 RAGGED = [(7, 301), (5,), (40, 64), (130,), (3, 700)]
@@ -30,7 +31,7 @@ def trained(rule: AdamW, shapes: list[tuple[int, ...]], part: slice = slice(0, N
     layout = make_layout(weights)
     shards = [Shard(spec, weights[spec.name].view(-1)[part], part.start) for spec in layout.specs]
     state = rule.make_state(SimpleNamespace(directions=SimpleNamespace(layout=layout), parameters=weights))
-    replica: Any = SimpleNamespace(optimizer=state)
+    replica: Any = SimpleNamespace(optimizer=state, gpu_path=SimpleNamespace(graphs=Graphs()))
     codec = SlopeCodec(loss=None, bits=rule.bits, seed=rule.seed)
     messages = []
     for step in range(3):

@@ -109,7 +109,7 @@ def test_both_estimators_measure_the_gradient_of_the_dequantized_model(tmp_path:
     probes = replica.run_pass(0, [0, 1], [batch, batch], epsilon=2e-3)
     assert replica.self_check.by_row
     slots = replica.probers.checked.model.slots
-    slots.write([((0, 0), 1), ((0, 1), 1)], 1.0, 2, torch.device("cpu"))
+    slots.write(slots.upload([((0, 0), 1), ((0, 1), 1)], 1.0, torch.device("cpu")), 2)
     factors = [slots.factors(spec) for spec in replica.layout.specs]
     directions = torch.cat([(a[:, :, None] * b[:, None]).flatten(1) for a, b in factors], 1)
     slopes = (directions @ torch.cat(expected)).tolist()

@@ -9,6 +9,7 @@ Some things cannot be read off a model's code, so each is tried:
 | Which modules use the parameters of others? | `ask_indirect_uses` |
 | Does it keep the rows of a batch apart, so that all directions can share a forward? | `ask_by_row` |
 | Can its frozen blocks run once for both signs? | `ask_frozen_blocks` |
+| Which of a GPU's kernels compute what its own operations do? | `kernels.confirm_kernels` |
 
 The trials share their sweeps over the weights (`questions`). Those about rows and blocks take short rows.
 A later replica only confirms the answers (`findings`).

@@ -32,7 +32,7 @@ from zoray.system.sources import code_digest
 
 _LIBRARIES = (
     *("torch", "transformers", "peft", "deepspeed", "bitsandbytes", "compressed-tensors"),
-    *("triton", "kernels", "flash-attn", "flash-linear-attention", "mamba-ssm", "causal-conv1d"),
+    *("triton", "liger-kernel", "kernels", "flash-attn", "flash-linear-attention", "mamba-ssm", "causal-conv1d"),
 )
 """Packages whose presence or version can change how a model computes."""
 

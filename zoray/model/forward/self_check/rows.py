@@ -116,7 +116,7 @@ def _compare_equal_shapes(prober: Prober, doubtful: list[tuple[Batch, torch.Tens
 def _compare_layers(prober: Prober, batch: Batch) -> str | None:
     """Run norms and embeddings with one slot and with several on the same inputs, because their code differs."""
     single = PerturbedModel(prober.model.model, prober.model.directions)
-    single.slots.write(POINTS[:1], EPSILON, count_rows(batch), batch_device(batch))
+    single.slots.write(single.slots.upload(POINTS[:1], EPSILON, batch_device(batch)), count_rows(batch))
     wrong: list[str] = []
 
     def compare(module: nn.Module, args: Any, kwargs: Any, output: torch.Tensor) -> None:

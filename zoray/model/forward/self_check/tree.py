@@ -8,10 +8,8 @@ from functools import partial
 import torch
 
 from zoray.model.forward.batch import Batch
-from zoray.model.forward.model_loss import ModelLoss, identity_forward
-from zoray.model.forward.modules import replaced_forwards
-from zoray.model.forward.packing import differ_by_rounding, has_only_attention, reads_plain_text
-from zoray.model.forward.prefix_tree import TreeLoss
+from zoray.model.forward.model_loss import ModelLoss
+from zoray.model.forward.packing import PackedLoss, differ_by_rounding, has_only_attention, last_row, reads_plain_text
 from zoray.model.forward.self_check.questions import Question, on_all_shards
 from zoray.model.forward.self_check.trials import is_hardware_error
 from zoray.shards.sweeps import Sweeps
@@ -32,15 +30,10 @@ def ask_tree(losses: object, batch: Batch, memory: Sweeps) -> Question[bool]:
         own = text[_SHARED:]
         tokens[row, _SHARED:] = torch.where(own >= shift, own - shift, own + shift)
 
-    def last_row(way: ModelLoss, rows: list[int]) -> torch.Tensor:
-        assert losses.head is not None
-        with replaced_forwards({losses.head: identity_forward}):
-            output = way.run({"input_ids": tokens[rows], "attention_mask": torch.ones_like(tokens[rows])})
-        return way.logits(output)[-1, :-1]
-
-    tree = TreeLoss(losses.model, losses.shifted, losses.head)
+    tree = PackedLoss.of(losses, shares=True)
+    forwards = [partial(last_row, losses, tokens[2:]), *(partial(last_row, tree, tokens[[k, 2]]) for k in (0, 1))]
     try:
-        alone, one, other = yield [partial(last_row, losses, [2]), *(partial(last_row, tree, [k, 2]) for k in (0, 1))]
+        alone, one, other = yield forwards
     except Exception as error:  # whatever a model may do with inputs that it does not expect
         if is_hardware_error(error):
             raise

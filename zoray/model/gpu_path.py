@@ -1,0 +1,76 @@
+"""How a replica's passes run on a GPU: with which kernels, and whether as replays of CUDA graphs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Hashable
+from itertools import starmap
+
+import torch
+from torch import nn
+
+from zoray.model.forward.batch import Batch
+from zoray.model.forward.kernels import Kernel, Kernels
+from zoray.model.forward.model_loss import ModelLoss
+from zoray.model.forward.scaled import scaled_forwards
+from zoray.model.forward.self_check.kernels import confirm_kernels
+from zoray.shards.base import Resident, WeightStore
+from zoray.system.graphs import Graphs
+
+
+class GpuPath:
+    """Has neither kernels nor graphs until `confirm` has tried them, and `follow` has read the ledger's header.
+
+    Attributes:
+        faults: Each kernel that the model has a use for, with the reason why it cannot run here, or None.
+    """
+
+    def __init__(self, model: nn.Module, memory: WeightStore) -> None:
+        self._model = model
+        self._memory = memory
+        self.faults: dict[Kernel, str | None] = {}
+        self.kernels = Kernels()
+        self.graphs = Graphs()
+
+    def confirm(self, losses: ModelLoss, batch: Batch, packs: bool) -> list[str]:
+        """Try the kernels, and return the names of those that work. `confirm_kernels` explains the arguments."""
+        self.faults = confirm_kernels(losses, batch, self._memory, packs)
+        return [kernel.value for kernel in self._confirmed]
+
+    def follow(self, recorded: Collection[str] | None, replays: bool) -> None:
+        """Use the kernels that a run has recorded, as far as they work here. Only the first call counts.
+
+        Args:
+            recorded: Their names, or None if the run has begun without a GPU, or has not recorded any.
+            replays: Whether the run's passes suit graphs. Only resident weights stay where a graph expects them.
+        """
+        if not self.faults or self.kernels.names:
+            return
+        names = [kernel for kernel in self._confirmed if recorded is None or kernel in recorded]
+        if missing := [name for name in recorded or () if name not in names]:
+            text = "this replica lacks the run's GPU kernels for %s, so its passes differ from the others' by rounding"
+            logging.getLogger(__name__).warning(text, ", ".join(missing))
+        self.kernels = Kernels(self._model, names)
+        self.graphs = Graphs(_state_of(self._model))
+        self.graphs.is_on = replays and isinstance(self._memory, Resident)
+
+    @property
+    def _confirmed(self) -> list[Kernel]:
+        return [kernel for kernel, fault in self.faults.items() if not fault]
+
+
+def _state_of(model: nn.Module) -> Callable[[], Hashable]:
+    """Return a function that tells where the model's tensors are, and which of its adapters are off."""
+    modules = list(model.modules())
+    tables = [table for module in modules for table in (module._parameters, module._buffers) if table]
+    # Some models cache a tensor in a plain attribute, and replace it for a longer row.
+    cached = [(module, name) for module in modules for name, value in vars(module).items() if torch.is_tensor(value)]
+    adapters = [module for module in modules if hasattr(module, "get_base_layer")]
+    scaled = list(scaled_forwards(model).values())
+
+    def state() -> Hashable:
+        tensors = [*(tensor for table in tables for tensor in table.values()), *starmap(getattr, cached)]
+        addresses = [tensor.data_ptr() for tensor in tensors if tensor is not None]
+        return *addresses, *(layer.disable_adapters for layer in adapters), *(forward.is_off for forward in scaled)
+
+    return state

@@ -1,0 +1,245 @@
+"""CUDA graphs of a replica's work. One launch replays the thousands of kernels that Python would launch one by one.
+
+A replay runs the eager code's own kernels, so it has the same bits. Graphs are therefore a cache: they are not in the
+ledger, and a replica that replays can check one that does not.
+
+A graph freezes all that is not the value of a tensor: shapes, Python numbers and addresses. So a function gets all that
+varies as arguments, and has a graph for each *bucket*: the shapes of its tensors, and the values of its other
+arguments. A bucket is captured when it comes again. The graph is made with the first inputs, and is trusted only if its
+replay on the second ones has the bits of the eager function.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import warnings
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeVar
+from weakref import WeakSet
+
+import torch
+from torch.utils._pytree import tree_flatten, tree_unflatten
+
+from zoray.errors import reason
+from zoray.system import pulse
+from zoray.system.devices import out_of_memory
+
+_T = TypeVar("_T")
+
+_MOST_BUCKETS = 512
+"""Number of buckets that are remembered. Work in further ones runs eagerly."""
+
+_REHEARSED_USES = 3
+"""Uses of a bucket after which a rehearsal skips it. Work that follows it in a pass has then come twice as well."""
+
+_in_process: WeakSet[Graphs] = WeakSet()
+
+
+class Outputs(NamedTuple):
+    """The result of a function, and its backward pass if it has one.
+
+    Attributes:
+        backward: Function from the gradient of `values` to that of the weights. Call it before any other function of
+            the same `Graphs`, because they share their memory. For the same reason, copy its result if it must last.
+    """
+
+    values: torch.Tensor
+    backward: Callable[[torch.Tensor], torch.Tensor] | None = None
+
+
+class Rehearsed(BaseException):
+    """Ends a piece of work in `Graphs.rehearsing` at a function that it is too early or needless to run."""
+
+
+class Graphs:
+    """Runs functions of tensors on a GPU: eagerly, or as replays once it `is_on`. All its graphs share one pool.
+
+    Args:
+        state: Function that returns what the functions read besides their arguments, such as the weights' addresses.
+            It is part of each bucket.
+
+    Attributes:
+        fault: Why it has turned itself off for good, or None.
+        replays: Number of calls that a graph has answered.
+    """
+
+    def __init__(self, state: Callable[[], Hashable] = tuple) -> None:
+        self.is_on = False
+        self.fault: str | None = None
+        self.replays = 0
+        self._state = state
+        self._first_inputs: dict[Hashable, list[torch.Tensor]] = {}
+        self._graphs: dict[Hashable, _Graph] = {}
+        self._rehearsed: Counter[Hashable] | None = None
+        self._pool: _Pool | None = None
+        _in_process.add(self)
+
+    @property
+    def captured(self) -> int:
+        """Return the number of buckets that have a trusted graph."""
+        return len(self._graphs)
+
+    def run(self, name: Hashable | None, function: Callable[..., Outputs], *arguments: Any) -> Outputs:
+        """Return `function(*arguments)`. It must not wait for the GPU, upload, or change its arguments.
+
+        Args:
+            name: What tells the function from all others. None stands for work that cannot be captured.
+            arguments: Tensors on the GPU and hashable values, also in tuples and dicts. The first tensor tells one
+                batch from another.
+        """
+        if name is None or not self.is_on:
+            self.note_eager_work()
+            return function(*arguments)
+        leaves, structure = tree_flatten(arguments)
+        tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
+        forms = tuple((leaf.shape, leaf.dtype) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves)
+        bucket = name, structure, forms, self._state(), torch.are_deterministic_algorithms_enabled()
+
+        def call(inputs: Sequence[torch.Tensor]) -> Outputs:
+            given = iter(inputs)
+            filled = [next(given) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
+            return function(*tree_unflatten(filled, structure))
+
+        graph = self._graphs.get(bucket) or self._capture_if_repeated(bucket, call, tensors)
+        if self._rehearsed is not None:
+            self._rehearsed[bucket] += 1
+            if graph is None or self._rehearsed[bucket] > _REHEARSED_USES:
+                raise Rehearsed
+        if graph is None:
+            return function(*arguments)
+        self.replays += 1
+        return graph.replay(tensors)
+
+    @contextmanager
+    def rehearsing(self) -> Iterator[None]:
+        """Within the context, let `run` raise `Rehearsed` in place of work that leads to no new graph."""
+        self._rehearsed = Counter()
+        try:
+            yield
+        finally:
+            self._rehearsed = None
+
+    def note_eager_work(self) -> None:
+        """Say that work follows which is not captured, and so needs no rehearsal."""
+        if self._rehearsed is not None:
+            raise Rehearsed
+
+    def turn_off(self, fault: str) -> None:
+        """Free all graphs, make no more, and say why."""
+        self.is_on = False
+        self.fault = fault
+        self._first_inputs.clear()
+        self._graphs.clear()
+        self._pool = None
+        gc.collect()
+        torch.cuda.empty_cache()
+        text = "passes run without CUDA graphs, which takes longer and gives the same result: %s"
+        logging.getLogger(__name__).warning(text, fault)
+
+    def _capture_if_repeated(
+        self, bucket: Hashable, call: Callable[[Sequence[torch.Tensor]], Outputs], inputs: list[torch.Tensor]
+    ) -> _Graph | None:
+        """Return a new graph that has passed its check, if the bucket has come before with other inputs."""
+        first = self._first_inputs.get(bucket)
+        if first is None:
+            if len(self._first_inputs) < _MOST_BUCKETS:
+                self._first_inputs[bucket] = [tensor.clone() for tensor in inputs]
+            return None
+        if torch.equal(first[0], inputs[0]):
+            return None
+        expected = _all_bits(call(inputs))  # this also compiles and loads the kernels, which a capture cannot
+        self._pool = self._pool or _Pool(torch.cuda.graph_pool_handle(), torch.cuda.Stream())  # type: ignore[no-untyped-call]
+        fault = "a replay had other bits than the eager pass"
+        try:
+            graph = _Graph(call, first, self._pool)
+            if torch.equal(_all_bits(graph.replay(inputs)), expected):
+                self._graphs[bucket] = graph
+                return graph
+            del graph
+        except Exception as error:  # whatever a model may do that a capture does not allow
+            fault = "the GPU has no room for them" if out_of_memory(error) else f"a capture failed: {reason(error)}"
+        self.turn_off(fault)
+        return None
+
+
+def before_graphs(work: Callable[[], _T]) -> _T:
+    """Do some work. If it runs out of memory while graphs hold some, free them, and do it again."""
+    try:
+        return work()
+    except Exception as error:
+        holders = [graphs for graphs in _in_process if graphs.captured]
+        if not (holders and out_of_memory(error.__cause__ or error)):
+            raise
+    for graphs in holders:  # not in the handler, whose traceback holds the activations
+        graphs.turn_off("a batch needs their memory")
+    return work()
+
+
+class _Pool(NamedTuple):
+    """The memory of all graphs. The allocator reuses a block only within the stream that has freed it."""
+
+    handle: Any
+    stream: torch.cuda.Stream
+
+
+class _Graph:
+    """A function that is captured on inputs which it keeps, with a second graph for its backward pass."""
+
+    def __init__(
+        self, call: Callable[[Sequence[torch.Tensor]], Outputs], inputs: list[torch.Tensor], pool: _Pool
+    ) -> None:
+        self._inputs = inputs
+        if torch.cuda.memory_reserved() - torch.cuda.memory_allocated() > torch.cuda.mem_get_info()[0]:
+            torch.cuda.empty_cache()  # during a capture, the allocator cannot do that
+        with _capturing(pool) as self._forward:
+            self._values, backward = call(inputs)
+        self._backward = None
+        if backward is not None:
+            self._delta = torch.empty_like(self._values)
+            with _capturing(pool) as self._backward:
+                self._gradient = backward(self._delta)
+
+    def replay(self, inputs: list[torch.Tensor]) -> Outputs:
+        pulse.advance()
+        torch._foreach_copy_(self._inputs, inputs)
+        self._forward.replay()
+        return Outputs(self._values.clone(), None if self._backward is None else self._replay_backward)
+
+    def _replay_backward(self, delta: torch.Tensor) -> torch.Tensor:
+        assert self._backward is not None
+        self._delta.copy_(delta)
+        self._backward.replay()
+        return self._gradient
+
+
+@contextmanager
+def _capturing(pool: _Pool) -> Iterator[torch.cuda.CUDAGraph]:
+    """Record the block's kernels. `torch.cuda.graph` would first empty the caches, which takes as long again."""
+    graph = torch.cuda.CUDAGraph()
+    collects = gc.isenabled()
+    with torch.cuda.stream(pool.stream), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Synchronization debug mode")
+        graph.capture_begin(pool.handle, capture_error_mode="thread_local")
+        gc.disable()  # it could free an object of CUDA, which a capture forbids
+        # A wait then raises before it reaches the driver, which would leave the capture unable to end.
+        torch.cuda.set_sync_debug_mode("error")
+        try:
+            yield graph
+        finally:
+            torch.cuda.set_sync_debug_mode("default")
+            if collects:
+                gc.enable()
+            graph.capture_end()
+
+
+def _all_bits(outputs: Outputs) -> torch.Tensor:
+    """Return the bytes of a function's values, and of its gradient for a made-up loss."""
+    values = outputs.values
+    tensors = [values]
+    if outputs.backward is not None:
+        delta = torch.linspace(0.5, 1, values.numel(), device=values.device).to(values.dtype).view(values.shape)
+        tensors.append(outputs.backward(delta))
+    return torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in tensors])
