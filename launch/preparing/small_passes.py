@@ -1,6 +1,7 @@
 """`zoray plan`'s notes on runs whose GPUs would wait for their host, and on what would give them more work.
 
 A host takes as long to launch the kernels of a few tokens as of many. benchmarks/speed/host_time.py measures that time.
+A replay of a CUDA graph has no such cost.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from zoray.errors import ConfigError
 from zoray.run_file.default_pass import example_tokens
 from zoray.run_file.load import with_overrides
 from zoray.schema import RunConfig
-from zoray.step.loading.memory_plan import needs
+from zoray.step.loading.memory_plan import needs, replays_passes
 from zoray.step.loading.shapes import ModelShapes
 from zoray.step.loading.step_cost import GPU_FLOPS, GPUS, gpu_named, launching_seconds, token_operations
 
@@ -28,7 +29,7 @@ def host_notes(config: RunConfig, shapes: ModelShapes, fits: Fits) -> Iterator[s
         return
     if config.task.generates:
         yield from _sampler_note(config)
-    else:
+    elif not replays_passes(config):
         yield from _size_note(config, shapes, fits)
 
 

@@ -26,6 +26,7 @@ def run(tmp_path):
         task = task or {"kind": "causal_lm", "chat": False}
         task |= {"prompts" if task["kind"] == "reward" else "train": "rows.jsonl", "max_length": 12 * words}
         usual = {"model": str(ROOT / "tests/model"), "gpus_per_replica": 1, "replicas": 1, "max_steps": 9, "task": task}
+        usual["dtype"] = "float32"  # in which no pass is replayed
         (tmp_path / "run.yaml").write_text(json.dumps(usual | keys))
         return load(tmp_path / "run.yaml")
 
@@ -58,12 +59,21 @@ def test_the_keys_fit_into_the_gpu(run):
     assert "batch_size" not in note
 
 
+@pytest.mark.parametrize("keys", [ADAMW, {"trainable": "calibrated"}], ids=["adamw", "calibrated"])
+def test_replayed_passes_get_no_note_and_the_plan_counts_their_graphs(keys, run):
+    replayed = run(dtype="auto", **keys)
+    sharded = run(dtype="auto", memory={"kind": "zero3", "shards": 2}, **keys)
+    assert not notes(replayed) and notes(sharded)
+    sizes = needs(replayed, LLAMA_8B).device
+    assert 0 < sizes["CUDA graphs"] < 2 * GIB and "CUDA graphs" not in needs(sharded, LLAMA_8B).device
+
+
 def test_long_rows_and_cpus_get_no_note(run):
     assert not notes(run(words=150, **ADAMW)) and not notes(run(gpus_per_replica=0, **ADAMW))
 
 
 def test_the_built_in_sampler_on_gpus_names_vllm_if_the_run_can_have_it(run):
-    config = run(task=dict(REWARD), **ADAMW)
+    config = run(task=dict(REWARD), dtype="auto", **ADAMW)
     (note,) = notes(config)
     assert "task.engine=vllm" in note and not notes(with_overrides(config, ["task.engine=vllm"]))
     assert not notes(run(task=dict(REWARD), memory={"kind": "zero3", "shards": 2}, **ADAMW))
