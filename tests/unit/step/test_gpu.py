@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,13 @@ import pytest
 import torch
 
 from tests.support.directions import commit_of
+from tests.support.local_run import LocalRun
 from tests.support.memory import batch_of
+from tests.support.replays import ADAMW, ALL_KERNELS, RUNS, about_graphs, has_the_eager_bits, in_both_ways, write
 from tests.support.sharded import run_checks
 from tests.support.tiny_models import TinyModel
 from zoray.model.replica import Replica
+from zoray.run_file.load import load
 from zoray.shards.disk import loading_to_disk
 from zoray.shards.streamed import Streamed
 from zoray.spsa.update.apply import has_kernel
@@ -108,3 +112,23 @@ def test_a_backward_pass_over_several_blocks_of_keys_repeats_its_bits(dtype: tor
     ranks = [(min(8, spec.rows), min(8, spec.cols)) for spec in replica.layout.specs]
     first, *others = (replica.backward_runner(batch).backward(0, batch, ranks)[1].sketches for _ in range(8))
     assert first.any() and all(torch.equal(first, other) for other in others)
+
+
+@pytest.mark.parametrize("name", [*RUNS, "4 bits"])
+def test_a_replayed_run_writes_the_eager_ledger(name: str, tmp_path: Path) -> None:
+    keys = RUNS.get(name) or ADAMW | {"quantization": {"bits": 4}, "gpus_per_replica": 1}
+    path = write(tmp_path / "run", keys | {"max_steps": 16})
+    result = in_both_ways(load(path), Counter())
+    replayed = result["replayed"]
+    assert not about_graphs(result) and replayed["replays"] > 16 and has_the_eager_bits(result)
+    assert not [warning for warning in replayed["warnings"] if "kernels" in warning]
+    if name in RUNS:
+        on_cpu = [commit.loss for commit in LocalRun(load(path)).steps()]
+        assert [loss for _, loss in replayed["ledger"]][:3] == pytest.approx(on_cpu[:3], rel=0.02)
+
+
+@pytest.mark.parametrize("fault", ["moved-buffer", "waiting-model", "full-memory"])
+def test_a_fault_of_its_graphs_does_not_change_a_run(fault: str, tmp_path: Path) -> None:
+    result = in_both_ways(load(write(tmp_path / "run", ADAMW | {"run_name": fault}, longest=3)), Counter())
+    assert has_the_eager_bits(result) and len(about_graphs(result)) == (fault != "moved-buffer")
+    assert result["replayed"]["kernels"] == ALL_KERNELS

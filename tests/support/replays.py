@@ -1,0 +1,212 @@
+"""Runs with and without CUDA graphs, on the imitated GPU or a real one."""
+
+import json
+import logging
+import random
+from contextlib import ExitStack, contextmanager
+from logging.handlers import BufferingHandler
+from unittest.mock import patch
+
+import torch
+
+from tests.support.families import FAMILIES, make_family
+from tests.support.four_bits import model_keys
+from tests.support.local_run import LocalRun
+from tests.support.tiny_models import SENTENCES, make_model
+from zoray.model import gpu_path
+from zoray.model.forward import packed_rows
+from zoray.model.replica import Replica
+from zoray.system import graphs
+from zoray.system.transfers import host_copy
+
+WORDS = " ".join(SENTENCES).split()
+TEXT = {"kind": "causal_lm", "prompt": "{prompt} ", "text_column": "chosen"}
+LABEL_WORDS = {"kind": "classification", "prompt": "{text}:", "label_words": {0: "a", 1: "the"}, "examples": 0}
+ADAMW = {"task": TEXT, "optimizer": "adamw", "batch_size": 6, "per_pass_batch_size": 3}
+SPSA = {"task": LABEL_WORDS, "trainable": {"calibrated": {"examples": 4}}, "directions": 16}
+RUNS = {
+    "adamw": ADAMW,
+    "calibrated": SPSA,
+    "checkpointing and a delay": ADAMW | {"gradient_checkpointing": True, "delay": 1},
+    "dpo": ADAMW | {"task": {}, "loss": "dpo", "batch_size": 4, "per_pass_batch_size": 2},
+    "split batches": ADAMW | {"memory": {"max_tokens": 40}, "max_steps": 4},
+    "label words by backprop": ADAMW | {"task": LABEL_WORDS},
+    "candidates of several tokens": SPSA | {"task": LABEL_WORDS | {"label_words": {0: "a film", 1: "the long story"}}},
+    "mezo on padded rows": SPSA | {"method": "mezo", "trainable": "lora", "directions": 2, "learning_rate": 1e-3},
+    "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "trainable": "lora"},
+}
+ALL_KERNELS = ["buckets", "attention", "norm", "rotation", "activation", "loss"]
+
+
+def write(folder, keys, longest=12):
+    """Return the path of a run file, whose rows have many lengths."""
+    folder.mkdir()
+    rng = random.Random(0)
+
+    def text(shortest):
+        return " ".join(rng.choices(WORDS, k=rng.randint(shortest, longest)))
+
+    columns = ["prompt", "chosen", "rejected"] if keys.get("loss") == "dpo" else ["prompt", "chosen", "text"]
+    # Held-out rows are sorted by length, so only those of one length give batches that share a bucket.
+    for name, count, shortest in (("train", 60, 1), ("eval", 24, longest)):
+        rows = [{column: text(shortest) for column in columns} | {"label": row % 2} for row in range(count)]
+        rows = [{key: row[key] for key in columns} for row in rows] if "rejected" in columns else rows
+        (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    kind = keys.get("model", "llama")
+    if form := keys.get("stored as"):
+        keys = {key: value for key, value in keys.items() if key != "stored as"}
+        model = model_keys(form, folder)["base"]
+    elif kind in FAMILIES:
+        model = make_family(kind, folder)
+    else:
+        model = make_model(kind, folder, **({"num_hidden_layers": 3} if kind == "llama" else {}))
+    task = {"train": "train.jsonl", "eval": "eval.jsonl", "max_length": 64, "score_trained_rows": True, **keys["task"]}
+    usual = {"dtype": "bfloat16", "max_steps": 8}
+    (folder / "run.yaml").write_text(json.dumps(usual | keys | {"model": str(model), "task": task}))
+    return folder / "run.yaml"
+
+
+@contextmanager
+def frozen_length():
+    """Give attention the length of the longest row as a Python number, which a graph keeps for all later batches."""
+    in_bucket = packed_rows.RowTree.in_bucket
+    kernel = packed_rows._causal_varlen()
+    longest = {}
+
+    def noting(tree, *args, **kwargs):
+        packed = in_bucket(tree, *args, **kwargs)
+        longest.setdefault(len(packed.tokens), int(host_copy(packed.parts.of_queries).diff().max()))
+        return packed
+
+    def attention(query, key, value, query_ends, key_ends, *bounds, scale):
+        if torch.cuda.is_current_stream_capturing():
+            bounds = [longest[len(query)]] * 2
+        return kernel(query, key, value, query_ends, key_ends, *bounds, scale=scale)
+
+    with (
+        patch.object(packed_rows.RowTree, "in_bucket", noting),
+        patch.object(packed_rows, "_causal_varlen", lambda: attention),
+    ):
+        yield
+
+
+@contextmanager
+def moved_buffer():
+    """Give the trained weights new memory with each commit. The old memory stays as it is."""
+    apply = Replica.apply
+    old = []
+
+    def moving(replica, commits):
+        for parameter in replica.memory.parameters.values():
+            old.append(parameter.data)
+            parameter.data = parameter.data.clone()
+        apply(replica, commits)
+
+    with patch.object(Replica, "apply", moving):
+        yield
+
+
+@contextmanager
+def unguarded():
+    """Trust each graph, and do not look where the weights are."""
+    with (
+        patch.object(graphs, "_all_bits", lambda _: torch.zeros(1)),
+        patch.object(gpu_path, "_state_of", lambda _: tuple),
+    ):
+        yield
+
+
+@contextmanager
+def waiting_model():
+    """Let the model read a value of the device, as dynamic RoPE does."""
+    attend = packed_rows.PackedRows.attend
+
+    def reading(rows, query, key, value, scale):
+        float(query.detach().sum())
+        return attend(rows, query, key, value, scale)
+
+    with patch.object(packed_rows.PackedRows, "attend", reading):
+        yield
+
+
+@contextmanager
+def full_memory():
+    """Let the upload of a pass's rows fail without checkpointing and with it, when graphs have been replayed."""
+    in_bucket = packed_rows.RowTree.in_bucket
+    apply = Replica.apply
+    failures = []
+
+    def applying(replica, commit):
+        apply(replica, commit)
+        if replica.step == 2:
+            failures.extend([torch.OutOfMemoryError("CUDA out of memory")] * 2)
+
+    def failing(*args, **kwargs):
+        if failures:
+            raise failures.pop()
+        return in_bucket(*args, **kwargs)
+
+    with patch.object(packed_rows.RowTree, "in_bucket", failing), patch.object(Replica, "apply", applying):
+        yield
+
+
+PLANTED = {
+    "frozen-length": [frozen_length],
+    "frozen-length-unguarded": [frozen_length, unguarded],
+    "moved-buffer": [moved_buffer],
+    "moved-buffer-unguarded": [moved_buffer, unguarded],
+    "waiting-model": [waiting_model],
+    "full-memory": [full_memory],
+}
+
+
+def train(config, replays, tally):
+    """Return a run's commits and evaluation, its warnings, and what the host did in each pass, by a `Counter` of it."""
+    log = BufferingHandler(1000)
+    with ExitStack() as stack:
+        logging.getLogger("zoray").addHandler(log)
+        stack.callback(logging.getLogger("zoray").removeHandler, log)
+        for planted in PLANTED.get(config.run_name, ()) if replays else ():
+            stack.enter_context(planted())
+        if not replays:
+            stack.enter_context(patch.object(gpu_path, "Resident", type(None)))
+        run = LocalRun(config, device="cuda")
+        worker = run.worker
+        passes = []
+        run_pass = worker.run_pass
+
+        def counted(*arguments):
+            before = tally.copy()
+            result = run_pass(*arguments)
+            passes.append(dict(tally - before))
+            return result
+
+        worker.run_pass = counted
+        commits = [(commit.hash, commit.loss) for commit in run.steps()]
+        before = run.replica.gpu_path.graphs.replays
+        held_out = [worker.evaluate(run.batches.of_evaluation(number)) for number in range(run.task.eval_batches)]
+    return {
+        "ledger": commits,
+        "held out": [part.loss for part in held_out],
+        "digest": run.replica.digest(),
+        "kernels": run.header.get("kernels"),
+        "is quantized": any(tensor.itemsize == 1 or tensor.dtype == torch.int32 for tensor in run.model.parameters()),
+        "passes": passes,
+        "replays": before,
+        "eval replays": run.replica.gpu_path.graphs.replays - before,
+        "graphs": run.replica.gpu_path.graphs.captured,
+        "warnings": [record.getMessage() for record in log.buffer],
+    }
+
+
+def in_both_ways(config, tally):
+    """Return the results of a run without graphs and with them. If its name is in `PLANTED`, those have that fault."""
+    return {"eager": train(config, False, tally), "replayed": train(config, True, tally)}
+
+
+def has_the_eager_bits(result):
+    return all(result["replayed"][key] == result["eager"][key] for key in ("ledger", "held out", "digest"))
+
+
+def about_graphs(result):
+    return [warning for warning in result["replayed"]["warnings"] if "CUDA graphs" in warning]
