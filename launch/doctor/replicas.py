@@ -34,7 +34,7 @@ _TIMEOUT = 300.0
 _MODEL_TIMEOUT = 3600.0
 """Seconds for a check that may download a model, or start vLLM."""
 
-_PARTS_OF_START = ("driver", "device", "model", "self-check")
+_PARTS_OF_START = ("driver", "device", "model", "self-check", "CUDA graphs")
 """The checks that do what a replica's start does. The first of them waits for the process to import torch."""
 
 _NETWORK_ADVICE = (
@@ -187,6 +187,7 @@ class _TrialReplica:
         elif self._device == "cpu":
             no_gpu = f"only {self._config.engine_rule.title} uses the GPU, and the self-check starts it"
         no_shards = None if self._config.memory.is_sharded else "a replica is one process"
+        no_graphs = None if self._config.memory.rules.is_whole else "only resident weights have them"
         no_gathering = "a pipeline gathers no weights" if self._is_pipeline else no_shards
         return [
             _Check("driver", self._check_driver, no_gpu),
@@ -198,6 +199,8 @@ class _TrialReplica:
             _Check("self-check", self._self_check),
             _Check("same files", self._compare_identity, "there is one replica" if is_alone else None, is_needed=False),
             _Check("prefetch", self._check_prefetch, no_gathering, is_needed=False),
+            _Check("fused kernels", lambda: self._on_gpu_path("check_fused_kernels"), no_gpu, is_needed=False),
+            _Check("CUDA graphs", lambda: self._on_gpu_path("check_graphs"), no_gpu or no_graphs, is_needed=False),
             _Check("step", self._time_step),
             _Check("whole run", self._time_run, "the sample is no run" if is_sample(self._config) else None),
         ]
@@ -249,6 +252,9 @@ class _TrialReplica:
 
     async def _check_prefetch(self) -> str:
         return str((await self._call("check_prefetch", self._reply.header, timeout=_MODEL_TIMEOUT))[0])
+
+    async def _on_gpu_path(self, function: str) -> str:
+        return str((await self._call("check_gpu_path", function, self._reply.header, timeout=_MODEL_TIMEOUT))[0])
 
     async def _time_step(self) -> str:
         return str((await self._call("time_step", self._reply.header, timeout=_MODEL_TIMEOUT))[0])
@@ -337,6 +343,14 @@ class TrialProcess(ReplicaActor):
         self.checked.worker.follow(header)
         with self.loaded.process.explained("a pass"):
             return check_prefetch(self.checked.worker)
+
+    def check_gpu_path(self, function: str, header: Header) -> str:
+        """Call a function of `launch.doctor.gpu_path` with the worker. `header` is that of the handshake."""
+        from launch.doctor import gpu_path
+
+        self.checked.worker.follow(header)
+        with self.loaded.process.explained("a pass"):
+            return str(getattr(gpu_path, function)(self.checked.worker))
 
     def time_steps(self) -> tuple[float, ...]:
         """Return the `Timing` of a few real steps. Call `time_step` first."""
