@@ -162,6 +162,7 @@ format: .venv/.stamp ## let ruff fix what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
+bench: export CUDA_VISIBLE_DEVICES =
 bench: .venv/.stamp ## measure some figures of benchmarks/RESULTS.md that need no data set
 	for name in spsa.step elasticity.checks size.throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
 	$(BIN)/python -m benchmarks.elasticity.faults picture takeover liar

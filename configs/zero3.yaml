@@ -4,7 +4,7 @@
 #   make install && . .venv/bin/activate    # has DeepSpeed, which is the extra `zero3`
 #   python configs/quickstart/prepare.py
 #   ray get-auth-token --generate
-#   ray start --head --num-cpus 4        # or a cluster that has these paths; there, add gpus_per_replica=1
+#   ray start --head --num-cpus 4        # or a cluster that has these paths
 #   zoray submit configs/zero3.yaml run_name=films --address 127.0.0.1:8265
 #   zoray scale films 2 --address 127.0.0.1:8265
 #   zoray watch films --address 127.0.0.1:8265       # or `zoray monitor`, for Grafana

@@ -69,8 +69,11 @@ def pytest_configure(config: pytest.Config) -> None:
     """Start the one fork server of all commands and replicas, on Linux. The workers of pytest-xdist find it."""
     from actors.cluster.preloaded import LIBRARIES
     from actors.replica.fork_server import server_for_children
+    from zoray.system.devices import driver_cuda_version
 
     config.pluginmanager.register(sampling)
+    if re.search(r"not (\([\w ]*)?gpu", config.getoption("markexpr")) and driver_cuda_version():  # runs would take them
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
     if not config.getoption("--fresh-workers"):
         server = ExitStack()
         server.enter_context(server_for_children(LIBRARIES, with_worker=()))

@@ -50,6 +50,34 @@ def draining_nodes() -> Collection[str]:
     return set() if draining is None else set(draining())
 
 
+def gpus_at(address: str) -> int:
+    """Return the GPUs of a cluster's live machines. Joining it for that would fix this job's runtime environment."""
+    loss = "a run takes GPUs only with gpus_per_replica"
+    resolve = find("ray._private.services:canonicalize_bootstrap_address_or_die", loss)
+    client = find("ray._raylet:GcsClient", loss)
+    if not (resolve and client):
+        return 0
+    nodes = client(address=resolve(address)).get_all_node_info(timeout=_HEAD_TIMEOUT).values()
+    return int(sum(node.resources_total.get("GPU", 0) for node in nodes if node.state == node.ALIVE))
+
+
+def kuberay_node_types(cluster: str, namespace: str) -> dict[str, Any]:
+    """Return the node types of a RayCluster as its autoscaler reads them, or none if it has no autoscaler."""
+    import requests
+
+    loss = "a run does not count the GPUs that the autoscaler may add"
+    kuberay = "ray.autoscaler._private.kuberay"
+    client = find(f"{kuberay}.node_provider:KubernetesHttpApiClient", loss)
+    types_of = find(f"{kuberay}.autoscaling_config:_generate_available_node_types_from_ray_cr_spec", loss)
+    if not (client and types_of):
+        return {}
+    try:
+        spec = client(namespace).get(f"rayclusters/{cluster}")["spec"]
+    except requests.RequestException:  # only the head of an autoscaler has the right to ask
+        return {}
+    return dict(types_of(spec)) if spec.get("enableInTreeAutoscaling") else {}
+
+
 def channel_to(address: str, options: Collection[tuple[str, int]]) -> Any:
     """Return a gRPC channel to one of Ray's servers, with the cluster's TLS and token, or None if Ray offers none."""
     connect = find("ray._private.grpc_utils:init_grpc_channel", "a silent machine is noticed only after a minute")

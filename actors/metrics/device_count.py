@@ -40,13 +40,6 @@ def describe_devices(config: RunConfig, replicas: int, capacity: int | None = No
     return text if replicas <= fitting else f"{text}, so {replicas - fitting} will wait for more machines"
 
 
-def unused_gpus(config: RunConfig, free_gpus: float) -> list[str]:
-    """Return a note with the key that uses GPUs, if the run computes on CPUs beside free ones."""
-    if config.gpus_per_replica or free_gpus < 1:
-        return []
-    return [f"this run computes on CPUs, beside {_amount(free_gpus, 'free GPU')}; gpus_per_replica=1 uses GPUs"]
-
-
 def gpu_types(resources: Iterable[str]) -> list[str]:
     """Return the types of GPU among the names of Ray's resources. A placement group repeats one with a suffix."""
     return [

@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from launch.control import Run
+from launch.runtime.gpus import local_gpus
 from zoray import ZorayError
 from zoray.system.cpus import physical_cores
 
@@ -66,7 +67,8 @@ def main() -> int:
     name = time.strftime("quickstart-%H%M%S")
     print(f"One replica starts. After {STEPS_ALONE} steps, `zoray scale {name} 2` adds a second one.", flush=True)
     threads = f"threads_per_replica={max(1, physical_cores() // 2)}"  # the other cores are for the second replica
-    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *OVERRIDES, *sys.argv[1:]]
+    gpus = f"gpus_per_replica={int(local_gpus() >= 2)}"  # on one GPU, the second replica would find no room
+    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, gpus, *OVERRIDES, *sys.argv[1:]]
     with subprocess.Popen(command) as training:
         while training.returncode is None:
             with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit

@@ -13,6 +13,7 @@ from itertools import groupby
 from pathlib import Path
 
 from launch.control import Run
+from launch.runtime.gpus import local_gpus
 from launch.runtime.signals import STOPPED
 from zoray import ZorayError
 from zoray.system.cpus import physical_cores
@@ -22,6 +23,9 @@ CONFIG = Path(__file__).parents[1] / "zero3.yaml"
 
 STEPS_TOGETHER = 2
 """Steps of two replicas, after which the second one is asked to leave."""
+
+PROCESSES = 4
+"""Those of two replicas."""
 
 Rows = Sequence[Mapping[str, float]]
 
@@ -36,6 +40,14 @@ def memory_keys() -> list[str]:
     cause = trial.stderr.strip().rpartition("\n")[2] or f"its import ends with status {trial.returncode}"
     print(f"DeepSpeed cannot run here ({cause}), so each replica holds the whole model, and no shards.", flush=True)
     return ["memory={kind: resident}"]
+
+
+def gpu_keys() -> list[str]:
+    """Return the override for CPUs, unless each process has a GPU."""
+    gpus = local_gpus()
+    if 0 < gpus < PROCESSES:
+        print(f"Two replicas of two shards need {PROCESSES} GPUs, so this run computes on CPUs.", flush=True)
+    return ["gpus_per_replica=0"] if gpus < PROCESSES else []
 
 
 def scale_when(is_due: Callable[[Rows], bool], name: str, replicas: int, training: subprocess.Popen[bytes]) -> None:
@@ -63,8 +75,8 @@ def describe_replicas(steps: Rows) -> str:
 def train(name: str, overrides: Sequence[str]) -> int:
     """Train, scale and report. Return the exit status."""
     print(f"One replica starts. `zoray scale {name} 2` then adds another, and `... 1` removes it again.", flush=True)
-    threads = f"threads_per_replica={max(1, physical_cores() // 4)}"  # two replicas have four processes
-    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *overrides]
+    threads = f"threads_per_replica={max(1, physical_cores() // PROCESSES)}"
+    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *gpu_keys(), *overrides]
     with subprocess.Popen(command) as training:
         with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit
             scale_when(bool, name, 2, training)

@@ -28,6 +28,14 @@ def look(paths: Annotated[list[str] | None, typer.Argument()] = None) -> None:
 
 
 @app.command()
+def gpus() -> None:
+    """Print how many GPUs the autoscaler's workers may have."""
+    from actors.cluster.node_types import most_gpus
+
+    print(f"{most_gpus()} GPUs")
+
+
+@app.command()
 def train(name: str, keys: str) -> None:
     """Start the run that `zoray submit` has sent as JSON."""
     from launch.commands.train import train as train_file

@@ -8,12 +8,15 @@ import os
 import platform
 import shlex
 from collections.abc import Sequence
+from functools import partial
 
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
+from launch.jobs.cluster_gpus import keys_on_cluster
 from launch.jobs.job_client import NAME_KEY, SHORT_KEY, JobServer
 from launch.policy import policy_of
 from launch.results.parent import take_parent
+from launch.runtime.gpus import RunFileHere
 from launch.runtime.threads import with_shared_cores
 from zoray.errors import ResourceError, ZorayError
 from zoray.run_file.load import RunFile
@@ -34,7 +37,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
         overrides = [path, *overrides]
         path = None
-    config = sample_config(overrides) if path is None else RunFile(path, overrides, take_parent=take_parent).complete()
+    config = sample_config(overrides) if path is None else _run_file(path, overrides, address).complete()
     policy_of(config).check_doctor(on_cluster=bool(address or os.environ.get("RAY_ADDRESS")))
     if address is not None:
         _run_on_head(address, None if path is None else config, overrides)
@@ -60,6 +63,14 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     print(f"\nReport to paste into a bug:\n{report.text(_facts(config, installed_versions()))}")
     if report.has_failed:
         raise SystemExit(ResourceError.exit_code)
+
+
+def _run_file(path: str, overrides: Sequence[str], address: str | None) -> RunFile:
+    """Return the run file with the GPUs that `train` or `submit` would take."""
+    if address is None:
+        return RunFileHere(path, overrides, take_parent=take_parent)
+    of_cluster = partial(keys_on_cluster, JobServer(address), {})
+    return RunFile(path, overrides, take_parent=take_parent, of_machines=of_cluster)
 
 
 def _facts(config: RunConfig, versions: dict[str, str]) -> dict[str, str]:

@@ -1,5 +1,5 @@
 # SPSA on ZeRO-3 shards: a language model learns which team a customer's message is for, without a backward pass.
-# The machines that train need DeepSpeed, which is Zoray's extra `zero3`. On GPUs, add gpus_per_replica=1.
+# The machines that train need DeepSpeed, which is Zoray's extra `zero3`. With GPUs, each shard takes one.
 #   zoray submit run.yaml run_name=first --address HEAD:8265
 #   zoray scale first 4 --address HEAD:8265
 #   zoray watch first --address HEAD:8265

@@ -12,7 +12,6 @@ from actors.metrics.device_count import (
     describe_devices,
     gpu_types,
     room_for,
-    unused_gpus,
     usable_places,
 )
 from zoray.errors import ZorayError
@@ -23,7 +22,7 @@ _MOST_ENTRIES = 10_000
 
 
 def room_notes(config: RunConfig, get: Callable[[str], Any]) -> list[str]:
-    """Return notes on the devices that a new run takes, on how many replicas fit, and on GPUs that it leaves unused.
+    """Return a note on the devices that a new run takes, and on how many replicas fit.
 
     Args:
         get: Function from a path of the dashboard to its JSON reply.
@@ -36,8 +35,7 @@ def room_notes(config: RunConfig, get: Callable[[str], Any]) -> list[str]:
         machines = [(zone, free) for zone, free in machines if ACCELERATOR + config.accelerator_type in free]
     of_process = {kind: need / config.memory.shards for kind, need in config.needs.items()}
     capacity = usable_places([(zone, room_for(of_process, free)) for zone, free in machines], config.memory.shards)
-    free_gpus = sum(free.get("GPU", 0) for _, free in machines)
-    return [describe_devices(config, config.replicas, capacity), *unused_gpus(config, free_gpus)]
+    return [describe_devices(config, config.replicas, capacity)]
 
 
 def declared_gpus(get: Callable[[str], Any]) -> list[str] | None:
@@ -48,19 +46,20 @@ def declared_gpus(get: Callable[[str], Any]) -> list[str] | None:
         return None
 
 
+def entries(get: Callable[[str], Any], kind: str, state: str) -> list[dict[str, Any]]:
+    """Return the dashboard's list of the nodes, actors or placement groups in a state."""
+    only = {"filter_keys": "state", "filter_predicates": "=", "filter_values": state}
+    query = urlencode({"detail": 1, "limit": _MOST_ENTRIES, **only})
+    return list(get(f"/api/v0/{kind}?{query}")["data"]["result"]["result"])
+
+
 def _free_resources(get: Callable[[str], Any]) -> list[tuple[str | None, dict[str, float]]]:
     """Return the zone of each live machine, and what no actor and no placement group holds there. Tasks end soon."""
-
-    def entries(kind: str, state: str) -> list[dict[str, Any]]:
-        only = {"filter_keys": "state", "filter_predicates": "=", "filter_values": state}
-        query = urlencode({"detail": 1, "limit": _MOST_ENTRIES, **only})
-        return list(get(f"/api/v0/{kind}?{query}")["data"]["result"]["result"])
-
-    nodes = entries("nodes", "ALIVE")
+    nodes = entries(get, "nodes", "ALIVE")
     free = {node["node_id"]: dict(node["resources_total"]) for node in nodes}
     # An actor in a placement group needs resources of other names, so nothing counts twice.
-    held = [(actor["node_id"], actor["required_resources"]) for actor in entries("actors", "ALIVE")]
-    for group in entries("placement_groups", "CREATED"):
+    held = [(actor["node_id"], actor["required_resources"]) for actor in entries(get, "actors", "ALIVE")]
+    for group in entries(get, "placement_groups", "CREATED"):
         held += [(bundle["node_id"], bundle["unit_resources"]) for bundle in group["bundles"]]
     for node, resources in held:
         for kind in resources.keys() & free.get(node, {}).keys():

@@ -11,6 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -18,6 +19,7 @@ from actors.cluster.ray_private import packed_paths
 from launch.inputs import inputs_of, paths_relative_to, with_inputs_in_bucket
 from launch.jobs import environment
 from launch.jobs.advice import WORKING_DIR_KEY
+from launch.jobs.cluster_gpus import keys_on_cluster
 from launch.jobs.code_update import code_at_head, upload_code
 from launch.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, JobServer, entrypoint
 from launch.jobs.package import left_out_of, upload_inputs
@@ -71,7 +73,8 @@ def submit(
         SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)
-    run_file = RunFile(config_path, overrides, take_parent=on_cluster)
+    of_cluster = partial(keys_on_cluster, server, runtime_env or {})
+    run_file = RunFile(config_path, overrides, take_parent=on_cluster, of_machines=of_cluster)
     with leaving_remote_data():
         config = run_file.complete()
     if run_file.default_pass.waits_for_gpus:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -42,6 +43,7 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.policy import policy_of
+from launch.runtime.gpus import gpu_keys
 from launch.runtime.volume import volume_notes
 from zoray.errors import ConfigError, DataError
 from zoray.run.folder import new_name
@@ -75,7 +77,8 @@ def render_run(
         DataError: Data that go from this machine to the run's bucket do not fit the task.
         ConfigError, ModelError: The run does not fit its model.
     """
-    run_file = RunFile(config_path, overrides, take_parent=on_cluster)
+    of_nodes = partial(gpu_keys, count=lambda needed: needed if nodes.gpus else 0)
+    run_file = RunFile(config_path, overrides, take_parent=on_cluster, of_machines=of_nodes)
     with leaving_remote_data():
         local = run_file.complete()
     if run_file.default_pass.waits_for_gpus and nodes.gpus:

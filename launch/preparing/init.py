@@ -84,7 +84,7 @@ def init(example: str, to: Path, source: Path | None = None) -> None:
     run_file = shlex.quote(str(paths[0]))
     print(f"{report}wrote {', '.join(map(str, paths))}")
     print(f"  zoray preview {run_file}   # what the model will read")
-    print(f"  zoray train {run_file}" + ("   # on GPUs, add gpus_per_replica=1" if source else ""))
+    print(f"  zoray train {run_file}")
     if example == "zero3":
         print(f"  zoray submit {run_file} --address HEAD:8265   # on a Ray cluster")
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from functools import partial
 from math import floor, prod
 from typing import Any
 
@@ -14,11 +15,12 @@ from pydantic import ByteSize, TypeAdapter, ValidationError
 from rich.console import Console
 from rich.table import Table
 
-from actors.metrics.device_count import describe_devices, unused_gpus
+from actors.metrics.device_count import describe_devices
 from launch.policy import policy_of
 from launch.preparing.kinds import compare_kinds, print_kinds
 from launch.preparing.small_passes import host_notes
 from launch.results.parent import take_parent
+from launch.runtime.gpus import gpu_keys, local_gpus
 from launch.runtime.threads import with_shared_cores
 from launch.runtime.traffic import JOIN_SWEEPS, START_SWEEPS, Traffic, gathered_bytes, sweep_bytes
 from launch.runtime.volume import Storage, volume_notes
@@ -83,7 +85,8 @@ def plan(
         ConfigError, ModelError: The run would be refused once its model is loaded.
         ResourceError: Not one replica fits.
     """
-    run_file = RunFile(path, overrides, take_parent=take_parent)
+    of_machine = partial(gpu_keys, count=lambda needed: needed if devices or device_memory else local_gpus())
+    run_file = RunFile(path, overrides, take_parent=take_parent, of_machines=of_machine)
     config = run_file.complete()
     shapes = dry_run(config)
     machine = _machine(config, device_memory, host_memory, devices)
@@ -100,8 +103,6 @@ def plan(
     kinds = compare_kinds(config, shapes, machine.processes)
     storage = Storage.of(config, shapes)
     notes = [*_notes(config, shapes), *volume_notes(config, shapes), *host_notes(config, shapes, machine.processes)]
-    if not config.gpus_per_replica:
-        notes += unused_gpus(config, devices or (1 if device_memory else len(_gpu_sizes())))
     time, assumptions = _time(config, shapes, machine, need) if machines else (None, [])
     if as_json:
         least, most = planned_steps(config)

@@ -349,12 +349,15 @@ class RunKeys(TypedDict, total=False):
     """
     replicas: int
     """Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it. Those beyond
-    a step's passes make the run faster only with `grow`.
+    a step's passes make the run faster only with `grow`. A new run on this machine's GPUs takes as many as have
+    work by default.
     """
     threads_per_replica: int
     """CPU threads of each process. A new run on this machine's CPUs shares its cores by default."""
     gpus_per_replica: float
-    """GPUs of each process: a whole number, or a share of one; 0: compute on CPUs."""
+    """GPUs of each process: a whole number, or a share of one; 0: compute on CPUs. By default, a new run takes 1 if
+    [there are GPUs](gpus.md#which-gpus-a-run-takes), or with `accelerator_type`.
+    """
     accelerator_type: str | None
     """Type of the replicas' GPUs, by Ray's name for it: `A100`, `L4`. `ray status -v` lists those of a cluster. It
     decides the default size of a pass. Default: any.

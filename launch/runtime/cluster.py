@@ -26,6 +26,7 @@ from actors.cluster.preloaded import LIBRARIES
 from actors.cluster.ray_private import (
     WORKER_MODULES,
     demand_token,
+    gpus_at,
     listen_on_loopback,
     noting_processes,
     waiting_for_raylet,
@@ -102,15 +103,7 @@ def connect(config: RunConfig | None = None) -> bool:
     warnings.filterwarnings("ignore", category=FutureWarning, module="ray")
     import ray
 
-    address = os.environ.get("RAY_ADDRESS")
-    if address and has_login(address):  # Ray would print it
-        raise ResourceError("The address has a login, which Ray does not take.", where="RAY_ADDRESS", advice="omit it")
-    if address and _is_dashboard(address):
-        raise ResourceError(
-            "RAY_ADDRESS names Ray's dashboard and job server, but this command joins the cluster itself.",
-            where=f"RAY_ADDRESS={address}",
-            advice="use `zoray submit`; on the head set RAY_ADDRESS=auto; or unset it to run on this machine alone",
-        )
+    address = _checked_address()
     if ray.is_initialized():
         return not address
     quiet: dict[str, Any] = {"logging_level": logging.ERROR, "log_to_driver": False}
@@ -136,6 +129,36 @@ def connect(config: RunConfig | None = None) -> bool:
         raise _no_ray(address, error) from error
     atexit.register(ray.shutdown)  # before Ray's own hook, which first sleeps for logs that nobody prints
     return not address
+
+
+def gpus_of_cluster(needed: int) -> int:
+    """Return the GPUs of the cluster that `RAY_ADDRESS` names, or those of its autoscaler if it lacks `needed`.
+
+    Raises:
+        ResourceError: The cluster cannot be reached.
+    """
+    from actors.cluster.node_types import most_gpus
+
+    address = _checked_address()
+    try:
+        live = gpus_at(address)
+    except Exception as error:  # Ray has several classes for it
+        raise _no_ray(address, error) from error
+    return live if live >= needed else max(live, most_gpus())
+
+
+def _checked_address() -> str:
+    """Return `RAY_ADDRESS`, which may be empty, or raise a `ResourceError` if no cluster can be joined there."""
+    address = os.environ.get("RAY_ADDRESS", "")
+    if has_login(address):  # Ray would print it
+        raise ResourceError("The address has a login, which Ray does not take.", where="RAY_ADDRESS", advice="omit it")
+    if _is_dashboard(address):
+        raise ResourceError(
+            "RAY_ADDRESS names Ray's dashboard and job server, but this command joins the cluster itself.",
+            where=f"RAY_ADDRESS={address}",
+            advice="use `zoray submit`; on the head set RAY_ADDRESS=auto; or unset it to run on this machine alone",
+        )
+    return address
 
 
 def _is_dashboard(address: str) -> bool:

@@ -172,6 +172,18 @@ def check_machine(config: RunConfig) -> None:
         _check_memory(config, shapes)
 
 
+def replicas_in_host_memory(config: RunConfig, most: int) -> int:
+    """Return how many of a run's replicas on GPUs this machine's free memory holds: at least one, and at `most`."""
+    try:
+        shapes = quick_shapes(config.model_keys)
+    except ModelError:
+        return most  # loading it says what is wrong
+    if not shapes:
+        return most
+    per_replica = config.memory.shards * sum(needs(config, shapes).host.values())
+    return max(1, min(most, free_host_bytes() // per_replica))
+
+
 def check_port(port: int, where: str = "metrics_port") -> None:
     """Raise ResourceError if another process listens on a port. Port 0 is any free one."""
     with socket.socket() as probe:

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from actors.coordinator.supervision.kubernetes_job import how_to_continue
 from launch.jobs.in_job import with_lasting_folder
 from launch.policy import policy_of
+from launch.runtime.gpus import RunFileHere, leaves_gpus_open
 from launch.runtime.threads import with_threads_of
 from launch.stored.summary import write_start_error
 from launch.terminal.console import plain_console
@@ -71,7 +72,7 @@ class NamedRun:
     def __init__(self, config_path: str, overrides: list[str]) -> None:
         self._path = config_path
         self._overrides = overrides
-        self._file = RunFile(config_path, overrides)
+        self._file = RunFileHere(config_path, overrides)
         self._config = with_lasting_folder(self._file.complete())
         if self._config.run_name is None:
             what = "--or-resume and --or-join cannot tell which run to continue: run_name is not given."
@@ -81,9 +82,12 @@ class NamedRun:
 
     def as_begun(self) -> RunConfig:
         """Return the configuration with which the run goes on. It raises if that would compute something else."""
-        if self._config.from_run is None:
+        begun = self.folder.config()
+        keeps_gpus = leaves_gpus_open(self._file.given) and self._config.gpus_per_replica != begun.gpus_per_replica
+        if self._config.from_run is None and not keeps_gpus:
             return _as_begun(self.folder, self._config, self._path, self._file)
-        file = RunFile(self._path, self._overrides, take_parent=as_begun(self.folder.config()))
+        gpus = [f"gpus_per_replica={begun.gpus_per_replica}"] if keeps_gpus else []  # other defaults follow them
+        file = RunFileHere(self._path, [*self._overrides, *gpus], take_parent=as_begun(begun))
         return _as_begun(self.folder, with_lasting_folder(file.complete()), self._path, file)
 
     def start_or_continue(self) -> None:

@@ -22,6 +22,7 @@ from launch.jobs.stopping import stop_own_job
 from launch.policy import policy_of
 from launch.results.parent import release_parents, take_parent
 from launch.runtime.cluster import connect, describe_connect, importing_ahead
+from launch.runtime.gpus import RunFileHere
 from launch.runtime.preflight import check_inputs, check_machine, check_snapshots
 from launch.runtime.signals import STOPPED, leaving_with_own_ray, on_signal
 from launch.runtime.threads import with_shared_cores
@@ -59,7 +60,6 @@ from zoray.run.retention import Shelf
 from zoray.run.skipped_steps import step_to_resume
 from zoray.run.snapshot_owner import take_for_stored_run
 from zoray.run_file.default_pass import DefaultPass
-from zoray.run_file.load import RunFile
 from zoray.run_file.recipe_choice import describe_training
 from zoray.run_file.uploads import as_submitted, within_upload
 from zoray.schema import RunConfig
@@ -107,7 +107,7 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, 
         config_path: The run file, or None if the overrides are all its keys.
         again: Whether the folder of `run_name` is there, with the tokens of a start that was interrupted.
     """
-    run_file = RunFile(config_path, overrides, take_parent=take_parent)
+    run_file = RunFileHere(config_path, overrides, take_parent=take_parent)
     config, threads = with_shared_cores(run_file.complete())
     if threads:
         plain_console().print(threads)
@@ -297,16 +297,11 @@ def _run(
             display.say(describe_connect())
             sends_inputs = in_job.offer_kept_uploads(current, folder)
             embedded = connect(current)
-            resources = ray.cluster_resources()
             if default_pass is not None and default_pass.waits_for_gpus:
-                current = config = default_pass.applied(config, gpu_types(resources))
+                current = config = default_pass.applied(config, gpu_types(ray.cluster_resources()))
                 folder.write_config(config)
             if sends_inputs:
                 current = in_job.with_sent_paths(current, folder)
-            gpus = resources.get("GPU")
-            if gpus and not config.gpus_per_replica:
-                there = "1 GPU is there" if gpus == 1 else f"{gpus:g} GPUs are there"
-                display.console.print(f"{there}, and this run uses none; add gpus_per_replica=1")
             show = display.show if embedded else publishing(display.show, folder)
             if not embedded:
                 job.callback(publish, NOT_LEADING, b"1")

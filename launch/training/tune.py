@@ -12,6 +12,7 @@ import os
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any, NamedTuple, NoReturn
@@ -24,6 +25,7 @@ from launch.jobs.in_job import lasting
 from launch.policy import policy_of
 from launch.results.parent import take_parent
 from launch.runtime.cluster import connect
+from launch.runtime.gpus import RunFileHere
 from launch.runtime.preflight import check_inputs, check_machine
 from launch.runtime.threads import with_shared_cores
 from zoray.errors import ConfigError, RunError, ZorayError
@@ -32,7 +34,7 @@ from zoray.model.weights.source import pin_revision
 from zoray.plurals import in_steps
 from zoray.run.folder import RunFolder
 from zoray.run.own_files import remove_run, remove_snapshot
-from zoray.run_file.load import RunFile
+from zoray.run_file.load import OfMachines, RunFile
 from zoray.run_file.recipe_choice import describe_method, method_keys
 from zoray.run_file.yaml12 import read_document
 from zoray.schema import RunConfig
@@ -122,17 +124,22 @@ def _with_error(mean: float, error: float) -> str:
     return f"{mean:.4f} ± {error:.4f}" if math.isfinite(error) else f"{mean:.4f}"
 
 
-def config_to_tune(path: str, overrides: Sequence[str], on_cluster: bool = False) -> RunConfig:
-    """Read a run file, with a learning rate of 0 if it lacks one, and refuse what cannot be tuned."""
-    take = _refuse_parent if on_cluster or os.environ.get("RAY_ADDRESS") else take_parent
+def config_to_tune(path: str, overrides: Sequence[str], of_cluster: OfMachines | None = None) -> RunConfig:
+    """Read a run file, with a learning rate of 0 if it lacks one, and refuse what cannot be tuned.
+
+    Args:
+        of_cluster: `RunFile`'s `of_machines`, if the search is sent to a job server.
+    """
+    take = _refuse_parent if of_cluster or os.environ.get("RAY_ADDRESS") else take_parent
+    read = partial(RunFile, of_machines=of_cluster) if of_cluster else RunFileHere
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
-        config = RunFile(path, overrides, take_parent=take).complete()
+        config = read(path, overrides, take_parent=take).complete()
     except ConfigError:
         if in_file:
             raise
-        config = RunFile(path, ["learning_rate=0", *overrides], take_parent=take).complete()
+        config = read(path, ["learning_rate=0", *overrides], take_parent=take).complete()
     policy_of(config).check_tuning()
     return config
 

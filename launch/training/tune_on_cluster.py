@@ -6,9 +6,11 @@ import json
 import shlex
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from launch.jobs.cluster_gpus import keys_on_cluster
 from launch.jobs.job_client import ENDED, NAME_KEY, JobServer
 from launch.jobs.submit import local_working_dir, send_inputs
 from launch.training.tune import config_to_tune
@@ -33,9 +35,9 @@ def tune(
         RunError: The cluster runs a search of this name.
         SystemExit: The search has failed. This has its exit status.
     """
-    config = config_to_tune(path, overrides, on_cluster=True)
-    name = config.run_name or Path(path).stem
     server = JobServer(address)
+    config = config_to_tune(path, overrides, partial(keys_on_cluster, server, runtime_env))
+    name = config.run_name or Path(path).stem
     for job in server.short_jobs():
         if job["metadata"][NAME_KEY] == f"zoray tune {name}" and job["status"] not in ENDED:
             stop = shlex.join(["ray", "job", "stop", "--address", server.address, job["submission_id"]])

@@ -6,7 +6,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -58,12 +58,15 @@ _TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json", "tokenizer_confi
 
 _STORED_INPUT = re.compile(rf".*/({INPUTS}/\w+-[0-9a-f]{{16}}(\.\w+)?)")
 
+OfMachines = Callable[[Mapping[str, Any]], Mapping[str, Any]]
+
 
 class RunFile:
     """A run file, checked as far as is possible without the data and the model. `complete` reads those.
 
     So a misspelled key is reported before a data set is downloaded. The arguments are those of `load`. Without a
     path, the overrides are all the keys. The run of `from_run` is opened only by a command, with its `take_parent`.
+    A command also gives `of_machines`, a function from the file's keys to those that follow from its GPUs.
 
     Raises:
         ConfigError: The file is wrong, whatever the data are.
@@ -75,7 +78,12 @@ class RunFile:
     """
 
     def __init__(
-        self, path: str | os.PathLike[str] | None, overrides: Sequence[str] = (), *, take_parent: TakeParent = unopened
+        self,
+        path: str | os.PathLike[str] | None,
+        overrides: Sequence[str] = (),
+        *,
+        take_parent: TakeParent = unopened,
+        of_machines: OfMachines | None = None,
     ) -> None:
         self._document = Document("the call", {}) if path is None else read_document(Path(path))
         self._folders = _apply(self._document, Path.cwd() if path is None else Path(path).resolve().parent, overrides)
@@ -84,6 +92,7 @@ class RunFile:
         if not wrong_keys(self._document):
             follow_parent(self._document, take_parent)
             follow_adapter(self._document, self._folders)
+            self._document.data.update(of_machines(self._document.data) if of_machines else {})
         check_without_data(self._document, self._folders)
         self.default_pass = DefaultPass()  # `complete` finds it
 

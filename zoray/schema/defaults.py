@@ -248,6 +248,8 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     Each of these wins over those before it: `COMMON`, the trainable's table, `TaskSection.defaults` of a user's task,
     and the table of the optimizer or of `find_rate`.
     """
+    if given.get("accelerator_type"):
+        given = {"gpus_per_replica": 1} | given
     task = section_of(given.get("task"))
     estimator = estimator_name(given)
     of_optimizer: dict[str, Any] = {}

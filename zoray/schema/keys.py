@@ -334,14 +334,18 @@ class TopLevelKeys(Section):
     replicas: int = key(
         2,
         "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it. Those "
-        "beyond a step's passes make the run faster only with `grow`.",
+        "beyond a step's passes make the run faster only with `grow`. A new run on this machine's GPUs takes as many "
+        "as have work by default.",
         ge=1,
     )
     threads_per_replica: int = key(
         1, "CPU threads of each process. A new run on this machine's CPUs shares its cores by default.", ge=1
     )
     gpus_per_replica: float = key(
-        0.0, "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs.", ge=0
+        0.0,
+        "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs. By default, a new run takes 1 "
+        "if [there are GPUs](gpus.md#which-gpus-a-run-takes), or with `accelerator_type`.",
+        ge=0,
     )
     accelerator_type: str | None = key(
         None,

@@ -399,9 +399,6 @@ class RunConfig(TopLevelKeys):
         if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")
-        if self.accelerator_type and "gpus_per_replica" not in self.model_fields_set:
-            what = "accelerator_type is given, but by default replicas compute on CPUs."
-            raise invalid("accelerator_type", what, "Add gpus_per_replica=1.")
         return self
 
     @model_validator(mode="wrap")

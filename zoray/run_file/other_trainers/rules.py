@@ -95,9 +95,9 @@ def part_of_data_set(value: Any, source: GivenKeys) -> Advice:
 
 
 def device(value: Any, source: GivenKeys, on_for_gpus: bool = True) -> Advice:
-    """Advise on a key that chooses between CPUs and GPUs. Unlike other trainers, Zoray takes no GPU unasked."""
+    """Advise on a key that chooses between CPUs and GPUs."""
     wants_gpus = (is_on(value) and value != "cpu") == on_for_gpus
-    if wants_gpus == bool(source.data.get("gpus_per_replica")):
+    if "gpus_per_replica" in source.data and wants_gpus == bool(source.data["gpus_per_replica"]):
         return Advice()
     return Advice({"gpus_per_replica": int(wants_gpus)})
 

@@ -76,10 +76,10 @@ def test_only_gpus_of_the_chosen_type_have_room(two_types, needs, has_private_pa
     assert rooms("gpus_per_replica=0", "accelerator_type=A100") == [8, 5]
 
 
-@pytest.mark.parametrize("override", ["accelerator_type=A100", "use_gpu=true"])
-def test_the_keys_of_ray_train_do_not_lead_to_cpus(needs, override) -> None:
+def test_the_keys_of_ray_train_do_not_lead_to_cpus(needs) -> None:
+    assert needs("accelerator_type=A100")["GPU"] == 1
     with pytest.raises(ConfigError, match="gpus_per_replica") as raised:
-        needs(override)
+        needs("use_gpu=true")
     assert "Leave it out" not in str(raised.value)
 
 

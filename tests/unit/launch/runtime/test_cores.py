@@ -78,6 +78,7 @@ def test_a_new_run_records_and_prints_its_threads(
 ):
     machine()
     recorded = []
+    monkeypatch.setattr("launch.runtime.gpus.apart", lambda *_: 0)  # there is no cluster to count GPUs on
     monkeypatch.setattr(train, "check_machine", lambda config: None)
     monkeypatch.setattr(train, "_run", lambda folder, config, *_, **__: recorded.extend([folder.config(), config]))
     for name, value in environment.items():

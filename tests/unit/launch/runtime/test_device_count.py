@@ -57,8 +57,6 @@ def test_submit_counts_what_other_work_leaves_free():
     (note,) = room_notes(config(**SHARDED), dashboard)
     assert COUNT in note and "room for 3 replicas" in note and "1 will wait" in note
     assert "room for 1 replica" in room_notes(config(**SHARDED, accelerator_type="L4"), dashboard)[0]
-    _, unused = room_notes(config(), dashboard)
-    assert "8 free GPUs" in unused and "gpus_per_replica=1" in unused
 
 
 def test_a_run_is_submitted_without_the_dashboards_lists():
@@ -88,7 +86,7 @@ def test_plan_and_render_count_the_shards(tmp_path):
     machine = ("--host-memory=99GiB", "--device-memory=24GiB", "--devices-per-machine=6")
     planned = said("plan", *machine)
     assert COUNT in planned and "holds 3 replica" in planned
-    assert "gpus_per_replica=1" in said("plan", "gpus_per_replica=0", *machine)
+    assert "= 8 CPUs" in said("plan", "gpus_per_replica=0", "threads_per_replica=1", *machine)
     rendered = said("render", "--max-replicas=5")
     assert COUNT in rendered and "at most 5 replicas" in rendered
     assert "asks for 2 GPUs" in rendered and "--pods-per-replica 2" in rendered
