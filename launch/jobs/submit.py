@@ -30,6 +30,7 @@ from launch.jobs.stopping import STOP_SIGNAL
 from launch.policy import policy_of
 from launch.policy.uploads import private_paths
 from launch.runtime.idle_replicas import idle_notes
+from launch.runtime.recipe_notes import recipe_notes
 from launch.runtime.speedup import gain_notes
 from zoray.errors import ConfigError, RunError, shorten
 from zoray.run.folder import new_name
@@ -87,11 +88,12 @@ def submit(
     config = config.model_copy(update={"run_name": name})
     code = next((str(source.path) for source in inputs_of(config) if source.is_code), "")
     working_dir = working_dir or local_working_dir(runtime_env or {})
+    notes = recipe_notes(config)  # while the model has its path on this machine
     config, runtime_env, hidden = send_inputs(server, config, working_dir, runtime_env or {})
     keys = keys_to_send(run_file, config)
     command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
-    notes = room_notes(config, lambda path: server.dashboard.json("GET", path))
+    notes += room_notes(config, lambda path: server.dashboard.json("GET", path))
     for note in notes + gain_notes(config, config.replicas) + idle_notes(config, config.replicas):
         print(f"note: {note}", file=sys.stderr)
     _start(server, command, metadata, runtime_env, follow)

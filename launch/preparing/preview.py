@@ -21,6 +21,7 @@ from rich.text import Text
 
 from launch.results.parent import take_parent
 from launch.runtime.preflight import check_prompt
+from launch.runtime.recipe_notes import recipe_notes
 from launch.terminal.console import plain_console
 from zoray.data.class_labels.classes import Classes, read_classes
 from zoray.data.encoders import encoder_of_form, make_encoder
@@ -114,6 +115,8 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
         finally:
             for warning in dict.fromkeys(map(with_submitted_names, data.warnings)):
                 plain_console(stderr=True).print(f"warning: {_printable(warning)}")
+        for note in recipe_notes(config):
+            plain_console(stderr=True).print(f"note: {note}")
 
 
 @contextmanager
