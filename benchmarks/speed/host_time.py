@@ -176,7 +176,7 @@ def main() -> None:
             **paired(totals[name], totals[peer]),
             kernels=counts[name]["kernels"],
             waits=counts[name]["waits"],
-            **({"replayed": counts[name]["replayed"]} if "replayed" in counts[name] else {}),
+            replayed=counts[name].get("replayed", 0),  # the sampler has no graphs
             peer_kernels=counts[peer]["kernels"],
             peer_waits=counts[peer]["waits"],
             load=fmean(loads),
