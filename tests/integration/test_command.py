@@ -32,9 +32,10 @@ def commits(workplace: Path) -> list[bytes]:
 def test_a_run_is_started_scaled_stopped_continued_and_verified(
     workplace: Path, fresh_workers: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')  # Ray counts them, and torch cannot use them
     with start(workplace, "train", "run.yaml", "replicas=1") as process:
-        assert re.search(r"2 GPUs.*gpus_per_replica=1", read_until(process, "step "))
+        read_until(process, "step ")
+        assert run_folder(workplace).config().gpus_per_replica == 0
         assert zoray(workplace, "scale", "a", "2").returncode == 0
         assert json.loads(zoray(workplace, "status", "a", "--json").stdout)["target"] == 2
         # As a terminal does on Ctrl-C.
