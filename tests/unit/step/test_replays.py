@@ -113,6 +113,6 @@ def test_the_fused_kernels_run_in_tritons_interpreter_and_replay(name, tmp_path)
     assert not result["faults"], result["faults"][0]
     replayed = result["replayed"]
     assert replayed["kernels"] == ALL_KERNELS
-    assert replayed["graphs"] > 1 and has_the_eager_bits(result)
+    assert replayed["passes"][-1]["kernels"] < 100 and has_the_eager_bits(result)
     on_cpu = [commit.loss for commit in LocalRun(load(path)).steps()]
     assert [loss for _, loss in replayed["ledger"]] == pytest.approx(on_cpu, rel=0.01)
