@@ -70,6 +70,9 @@ If the same lines occur twice, `zoray logs -f` may skip what lies between.
 _TAILS = (2 * _OVERLAP, 128, 1024, 8192)
 """Lengths of the tails that are tried, in lines."""
 
+_READ_WHOLE = 128
+"""Lines up to which an output is fetched whole. In a tail, a report that repeats them would pass for them."""
+
 _LONGEST_STREAM = 7 * 24 * 3600
 """Seconds after which the dashboard cuts a file off. Its default is 30."""
 
@@ -299,7 +302,7 @@ class JobServer:
 
     def _lines_after(self, job: Job, known: list[str]) -> list[str]:
         """Return the output after the known lines. Ray serves no offsets, so this looks for their end in a tail."""
-        for count in _TAILS if len(known) >= _OVERLAP else ():
+        for count in _TAILS if len(known) > _READ_WHOLE else ():
             tail = self.tail(job, count)
             candidates = (end for end in range(_OVERLAP, len(tail) + 1) if tail[end - 1] == known[-1])
             ends = [end for end in candidates if tail[:end] == known[-end:]]

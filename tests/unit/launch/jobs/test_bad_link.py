@@ -49,6 +49,17 @@ def test_following_fetches_new_lines_and_loses_none_that_repeat(head):
     assert sum(length for _, length in link.replies) < 2 * len(text)
 
 
+def test_following_loses_nothing_before_a_report_that_repeats_the_output(head):
+    checks = [f"check {number}" for number in range(20)]
+    following = JobServer(head.address).follow("j", seconds=0)
+    text = ""
+    for batch in (checks, ["the facts", *checks, "the sum"]):
+        text += "".join(f"{line}\n" for line in batch)
+        head.replies = {"GET j": JOB, "GET j/logs": {"logs": text}}
+        head.files = {"job-driver-j.log": text.encode()}
+        assert all(next(following) == line for line in batch)
+
+
 def test_watch_fetches_only_the_new_lines_of_the_log(head, monkeypatch):
     monkeypatch.setattr(
         published, "publish", lambda name, text: head.files.update({published.file_name(name, "01"): text})
