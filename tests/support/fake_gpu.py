@@ -127,6 +127,7 @@ class FakeGPU(TorchDispatchMode):
             (functional, "scaled_dot_product_attention", attention),
             (torch.cuda, "device_of", lambda tensor: nullcontext()),
             (torch.cuda, "current_stream", lambda: None),
+            (torch.cuda, "is_current_stream_capturing", lambda: False),
             (torch.cuda, "get_device_capability", lambda device: (9, 0)),
             (update_apply, "has_kernel", lambda device, *_: device.type == "cuda"),
             (update_gpu, "update_tile", _Launches(self)),

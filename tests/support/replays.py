@@ -33,7 +33,8 @@ RUNS = {
     "label words by backprop": ADAMW | {"task": LABEL_WORDS},
     "candidates of several tokens": SPSA | {"task": LABEL_WORDS | {"label_words": {0: "a film", 1: "the long story"}}},
     "mezo on padded rows": SPSA | {"method": "mezo", "trainable": "lora", "directions": 2, "learning_rate": 1e-3},
-    "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "trainable": "lora"},
+    # In float32: the probe from which its head starts magnifies the rounding of 16 bits to a few percent of the loss.
+    "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "dtype": "float32"},
 }
 ALL_KERNELS = ["buckets", "attention", "norm", "rotation", "activation", "loss"]
 
