@@ -17,11 +17,11 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakSet
 
 import torch
-from torch.utils._pytree import tree_flatten, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from zoray.errors import reason
 from zoray.system import pulse
@@ -36,18 +36,6 @@ _REHEARSED_USES = 3
 """Uses of a bucket after which a rehearsal skips it. Work that follows it in a pass has then come twice as well."""
 
 _in_process: WeakSet[Graphs] = WeakSet()
-
-
-class Outputs(NamedTuple):
-    """The result of a function, and its backward pass if it has one.
-
-    Attributes:
-        backward: Function from the gradient of `values` to that of the weights. Call it before any other function of
-            the same `Graphs`, because they share their memory. For the same reason, copy its result if it must last.
-    """
-
-    values: torch.Tensor
-    backward: Callable[[torch.Tensor], torch.Tensor] | None = None
 
 
 class Rehearsed(BaseException):
@@ -82,8 +70,10 @@ class Graphs:
         """Return the number of buckets that have a trusted graph."""
         return len(self._graphs)
 
-    def run(self, name: Hashable | None, function: Callable[..., Outputs], *arguments: Any) -> Outputs:
+    def run(self, name: Hashable | None, function: Callable[..., _T], *arguments: Any) -> _T:
         """Return `function(*arguments)`. It must not wait for the GPU, upload, or change its arguments.
+
+        The result has the same forms as the arguments. All but its tensors must follow from the bucket.
 
         Args:
             name: What tells the function from all others. None stands for work that cannot be captured.
@@ -98,7 +88,7 @@ class Graphs:
         forms = tuple((leaf.shape, leaf.dtype) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves)
         bucket = name, structure, forms, self._state(), torch.are_deterministic_algorithms_enabled()
 
-        def call(inputs: Sequence[torch.Tensor]) -> Outputs:
+        def call(inputs: Sequence[torch.Tensor]) -> _T:
             given = iter(inputs)
             filled = [next(given) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
             return function(*tree_unflatten(filled, structure))
@@ -111,7 +101,7 @@ class Graphs:
         if graph is None:
             return function(*arguments)
         self.replays += 1
-        return graph.replay(tensors)
+        return cast(_T, graph.replay(tensors))
 
     @contextmanager
     def rehearsing(self) -> Iterator[None]:
@@ -140,13 +130,13 @@ class Graphs:
         logging.getLogger(__name__).warning(text, fault)
 
     def _capture_if_repeated(
-        self, bucket: Hashable, call: Callable[[Sequence[torch.Tensor]], Outputs], inputs: list[torch.Tensor]
+        self, bucket: Hashable, call: Callable[[Sequence[torch.Tensor]], Any], inputs: list[torch.Tensor]
     ) -> _Graph | None:
         """Return a new graph that has passed its check, if the bucket has come before with other inputs."""
         first = self._first_inputs.get(bucket)
         if first is None:
             if len(self._first_inputs) < _MOST_BUCKETS:
-                self._first_inputs[bucket] = [tensor.clone() for tensor in inputs]
+                self._first_inputs[bucket] = [tensor.contiguous().clone() for tensor in inputs]
             return None
         if torch.equal(first[0], inputs[0]):
             return None
@@ -186,33 +176,30 @@ class _Pool(NamedTuple):
 
 
 class _Graph:
-    """A function that is captured on inputs which it keeps, with a second graph for its backward pass."""
+    """A function that is captured on inputs which it keeps."""
 
-    def __init__(
-        self, call: Callable[[Sequence[torch.Tensor]], Outputs], inputs: list[torch.Tensor], pool: _Pool
-    ) -> None:
-        self._inputs = inputs
+    def __init__(self, call: Callable[[Sequence[torch.Tensor]], Any], inputs: list[torch.Tensor], pool: _Pool) -> None:
+        self._inputs = _as_bytes(inputs)
         if torch.cuda.memory_reserved() - torch.cuda.memory_allocated() > torch.cuda.mem_get_info()[0]:
             torch.cuda.empty_cache()  # during a capture, the allocator cannot do that
-        with _capturing(pool) as self._forward:
-            self._values, backward = call(inputs)
-        self._backward = None
-        if backward is not None:
-            self._delta = torch.empty_like(self._values)
-            with _capturing(pool) as self._backward:
-                self._gradient = backward(self._delta)
+        with _capturing(pool) as self._graph:
+            self._outputs = tree_map_only(torch.Tensor, torch.Tensor.contiguous, call(inputs))
+        self._of_outputs = _as_bytes(self._outputs)
 
-    def replay(self, inputs: list[torch.Tensor]) -> Outputs:
+    def replay(self, inputs: list[torch.Tensor]) -> Any:
+        """Return a copy of the outputs, because the pool's other graphs overwrite them."""
         pulse.advance()
-        torch._foreach_copy_(self._inputs, inputs)
-        self._forward.replay()
-        return Outputs(self._values.clone(), None if self._backward is None else self._replay_backward)
+        torch._foreach_copy_(self._inputs, _as_bytes(inputs))
+        self._graph.replay()
+        copies = tree_map_only(torch.Tensor, torch.empty_like, self._outputs)
+        torch._foreach_copy_(_as_bytes(copies), self._of_outputs)
+        return copies
 
-    def _replay_backward(self, delta: torch.Tensor) -> torch.Tensor:
-        assert self._backward is not None
-        self._delta.copy_(delta)
-        self._backward.replay()
-        return self._gradient
+
+def _as_bytes(values: Any) -> list[torch.Tensor]:
+    """Return the tensors among some values as bytes. One launch copies a list only if it has one dtype."""
+    tensors = [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
+    return [tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8) for tensor in tensors]
 
 
 @contextmanager
@@ -235,11 +222,5 @@ def _capturing(pool: _Pool) -> Iterator[torch.cuda.CUDAGraph]:
             graph.capture_end()
 
 
-def _all_bits(outputs: Outputs) -> torch.Tensor:
-    """Return the bytes of a function's values, and of its gradient for a made-up loss."""
-    values = outputs.values
-    tensors = [values]
-    if outputs.backward is not None:
-        delta = torch.linspace(0.5, 1, values.numel(), device=values.device).to(values.dtype).view(values.shape)
-        tensors.append(outputs.backward(delta))
-    return torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in tensors])
+def _all_bits(outputs: Any) -> torch.Tensor:
+    return torch.cat(_as_bytes(outputs))

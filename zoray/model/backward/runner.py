@@ -6,7 +6,7 @@ Gradients do not go to `parameter.grad`. Each trained parameter has a *tap* (`ba
 With activation checkpointing, the forward keeps only the input of each block. The backward pass runs the block again,
 and only then needs its weights. So streamed and sharded weights come one block at a time, in both directions.
 `Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs. There, a
-resident replica replays its passes (`replayed`).
+resident replica replays its passes (`forward.replayed`).
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
+from torch.utils._pytree import tree_map
 from torch.utils.checkpoint import checkpoint
 
 from zoray.errors import ModelError, reason, shorten
@@ -27,17 +28,16 @@ from zoray.ledger.commits import Ranks
 from zoray.model.backward.determinism import Determinism
 from zoray.model.backward.fused import FusedLayers
 from zoray.model.backward.headroom import Headroom
-from zoray.model.backward.replayed import ReplayedPass
 from zoray.model.backward.store_check import check_store
 from zoray.model.backward.taps import TappedLinear, Taps, tapped_parameters, unpack_on_device
 from zoray.model.forward.batch import Batch, batch_device
 from zoray.model.forward.kernels import Kernels
 from zoray.model.forward.loss import RowLosses
-from zoray.model.forward.model_loss import Inputs, ModelLoss
+from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.modules import is_linear, replaced_forwards
-from zoray.model.forward.objective import Objective
+from zoray.model.forward.objective import Losses, Objective
 from zoray.model.forward.packing import PackedLoss, keeps_rows_apart, saved_share
-from zoray.model.forward.replayed_losses import losses_within
+from zoray.model.forward.replayed import losses_within, replayed
 from zoray.model.forward.self_check.questions import answer
 from zoray.model.forward.self_check.tree import ask_tree
 from zoray.shards.base import WeightStore, WholeWeights
@@ -45,9 +45,12 @@ from zoray.shards.blocks import parameters_by_block
 from zoray.shards.process_group import peer_failed
 from zoray.spsa.directions import Directions, SketchLayout
 from zoray.system.devices import device_failed, keep_freed_memory
-from zoray.system.graphs import Graphs, Outputs
+from zoray.system.graphs import Graphs
 
 _USE_SPSA = "choose another model. Or use `estimator: spsa` with `trainable: calibrated`, which needs no backward pass"
+
+_Samples = TypeVar("_Samples")
+_T = TypeVar("_T")
 
 
 class _Part(NamedTuple):
@@ -152,49 +155,53 @@ class BackwardRunner:
         `forward(batch)` returns the examples' losses. Call `taps.backward(loss)` before the context ends.
         """
         self.graphs.note_eager_work()
-        if device.type == "cpu" and not checkpointing:
-            keep_freed_memory()
         taps = self.new_taps(step, ranks, device)
-        saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
-        running = self._running(taps, checkpointing, self.kernels)
-        with torch.enable_grad(), running, saving, self._memory.backpropagating(taps):
+        with self._backpropagating(taps, checkpointing):
             yield (lambda batch: self._of_examples(self._way(batch, checkpointing, self.kernels)(batch), batch)), taps
 
     def can_replay(self, ranks: Sequence[Ranks]) -> bool:
-        """Return whether `replaying` can take the place of `recording`. A sketch's random bases change each step."""
-        return self.graphs.is_on and isinstance(self._losses, ModelLoss) and not self._layout_for(ranks).basis_bytes
+        """Return whether `replay` can take the place of `recording`. A sketch's random bases change each step."""
+        is_known = isinstance(self._losses, ModelLoss) and self._objective.reads_only_answers
+        return self.graphs.is_on and is_known and not self._layout_for(ranks).basis_bytes
+
+    def replay(
+        self,
+        step: int,
+        ranks: Sequence[Ranks],
+        checkpointing: bool,
+        work: Callable[[Callable[[Batch], RowLosses], Taps, _Samples], _T],
+        samples: _Samples,
+        batch: Batch,
+    ) -> _T:
+        """Return `work(forward, taps, samples)` as within `recording`, with the same bits. A graph does it if it can.
+
+        Args:
+            work: Function that calls `forward` once, and reads only the `Objective.answers` of the batch.
+            batch: The rows among the samples.
+        """
+        if self._gradient is None:
+            self._gradient = torch.empty(self._layout_for(ranks).entries, device=self.device)
+
+        def on_device(forward: Losses, answers: Batch, others: Any) -> _T:
+            # All graphs write to one buffer. An eager pass must not: its result is not copied.
+            is_captured = torch.cuda.is_current_stream_capturing()
+            taps = self.new_taps(step, ranks, self.device, self._gradient if is_captured else None)
+            own = tree_map(lambda leaf: answers if leaf is ... else leaf, others)
+            with self._backpropagating(taps, checkpointing):
+                return work(lambda _: self._of_examples(forward(), answers), taps, own)
+
+        others = tree_map(lambda part: ... if part is batch else part, samples, is_leaf=lambda part: part is batch)
+        way = self._way(batch, checkpointing, self.kernels)
+        return replayed(self.graphs, (self, "pass", checkpointing), way, self._objective, batch, on_device, others)
 
     @contextmanager
-    def replaying(
-        self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
-    ) -> Iterator[tuple[Callable[[Batch], RowLosses], ReplayedPass]]:
-        """Do what `recording` does, with the same bits, for one call of `forward`. CUDA graphs do it if they can."""
-        way: Any = None
-        if self._gradient is None:
-            self._gradient = torch.empty(self._layout_for(ranks).entries, device=device)
-
-        def eagerly(inputs: Inputs) -> Outputs:
-            taps = self.new_taps(step, ranks, device, self._gradient)
-            with self._running(taps, checkpointing, self.kernels):
-                values = way.compute(inputs)
-
-            def backward(delta: torch.Tensor) -> torch.Tensor:
-                with self._running(taps, checkpointing, self.kernels):
-                    taps.backward(values, delta)
-                return taps.sketches
-
-            return Outputs(values.detach(), backward)
-
-        name = self, "pass", checkpointing
-        replayed = ReplayedPass(lambda inputs: self.graphs.run(name if inputs.is_fixed else None, eagerly, inputs))
-
-        def forward(batch: Batch) -> RowLosses:
-            nonlocal way
-            way = self._way(batch, checkpointing, self.kernels)
-            return self._of_examples(way(batch, replayed.compute), batch)
-
-        with torch.enable_grad():
-            yield forward, replayed
+    def _backpropagating(self, taps: Taps, checkpointing: bool) -> Iterator[None]:
+        if taps.sketches.is_cpu and not checkpointing:
+            keep_freed_memory()
+        saving = nullcontext() if checkpointing else self._memory.without_checkpointing()
+        running = self._running(taps, checkpointing, self.kernels)
+        with torch.enable_grad(), running, saving, self._memory.backpropagating(taps):
+            yield
 
     def losses(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows, computed as in training but without gradients."""

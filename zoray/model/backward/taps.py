@@ -110,10 +110,10 @@ class Taps(dict[nn.Parameter, Tap]):
         specs = layout.specs.items()
         super().__init__({parameters[name]: Tap(spec, signs, self.sketches, self.products) for name, spec in specs})
 
-    def backward(self, loss: torch.Tensor, delta: torch.Tensor | None = None) -> None:
-        """Add the gradient of a scalar to the sketches, or that of the sum of a tensor times `delta`."""
+    def backward(self, loss: torch.Tensor) -> None:
+        """Add the gradient of a scalar to the sketches."""
         wait_for_stage(Stage.BACKWARD)
-        loss.backward(delta if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
+        loss.backward(None if self.has_loss else torch.zeros_like(loss), inputs=[self.anchor])  # type: ignore[no-untyped-call]
         self.products.flush()
 
     @contextmanager

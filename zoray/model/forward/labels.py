@@ -5,7 +5,6 @@ The logits of a slice of the vocabulary stay in a CPU's cache, and those of all 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -14,7 +13,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from zoray.model.forward.batch import IGNORED, TEMPERATURE, Batch
-from zoray.model.forward.buckets import padded_labels
+from zoray.model.forward.buckets import longest_bound, padded_labels
 from zoray.model.forward.frozen_head import FrozenLogits
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.token_rows import Logits
@@ -39,6 +38,9 @@ class Labels(NamedTuple):
         places: Which of the model's outputs predicts each label, counted through all rows; (labels,).
         rows: The batch's row of each label, (labels,).
         targets: Each label, and then its row's `words`, which could stand in its place; (labels, 1 + words).
+        cells: The place of each label in a table of `width` columns, whose rows are those of the batch; (labels,).
+            Padding lies in one more row.
+        counts: Number of each row's labels, (rows,).
         temperature: Divisor of the logits.
         in_float32: Whether the answers are so short that their logits need that precision.
     """
@@ -46,14 +48,25 @@ class Labels(NamedTuple):
     places: torch.Tensor
     rows: torch.Tensor
     targets: torch.Tensor
+    cells: torch.Tensor
+    counts: torch.Tensor
+    width: int
     temperature: float
     in_float32: bool
 
+    def by_row(self, costs: torch.Tensor) -> RowLosses:
+        """Return the rows' losses from the labels' `cross_entropies`. Their `tokens` have `width` columns."""
+        rows = len(self.counts)
+        by_token = costs.new_zeros((rows + 1) * self.width).index_put_((self.cells,), costs[:, 0])
+        by_token = by_token.view(-1, self.width)[:rows]
+        likelihoods = None
+        if words := costs.shape[1] - 1:
+            likelihoods = costs.new_zeros(rows + 1, words).index_put_((self.cells // self.width,), -costs[:, 1:])[:rows]
+        return RowLosses(by_token.sum(1), self.counts, outputs=likelihoods, tokens=by_token)
 
-def find_labels(
-    batch: Batch, shifted: bool, outputs: torch.Tensor, padded_tokens: int = 0
-) -> tuple[Labels, Callable[[torch.Tensor], RowLosses]]:
-    """Return a batch's labels, and the function that makes the rows' losses of their `cross_entropies`.
+
+def find_labels(batch: Batch, shifted: bool, outputs: torch.Tensor, padded_tokens: int = 0) -> Labels:
+    """Return a batch's labels.
 
     Args:
         batch: Batch with `labels` (rows, T). With `words` (rows, n), a row has one label.
@@ -73,22 +86,19 @@ def find_labels(
     if words is not None:
         targets = torch.cat([targets, words[row]], 1)
     missing = padded_labels(count, padded_tokens) - count if padded_tokens else 0
-    # The padding is spread over the outputs, because a GPU adds the gradients of equal indices one after the other.
-    places = torch.cat([places, torch.arange(missing, device="cpu") % max(1, padded_tokens)])
-    parts = [places, functional.pad(row, (0, missing)), functional.pad(targets, (0, 0, 0, missing))]
-    places, rows, targets, columns, counts = upload_all([*parts, column, chosen.sum(1)], batch["labels"].device)
-
-    def by_row(costs: torch.Tensor) -> RowLosses:
-        step = costs.shape[1]
-        of_labels = costs.view(-1)[: count * step : step]  # one slice, whose gradient takes one kernel
-        by_token = costs.new_zeros(labels.shape).index_put_((rows[:count], columns), of_labels)
-        likelihoods = None
-        if words is not None:
-            likelihoods = costs.new_zeros(words.shape).index_put_((rows[:count],), -costs[:count, 1:])
-        return RowLosses(by_token.sum(1), counts, outputs=likelihoods, tokens=by_token)
-
+    width = longest_bound(labels.shape[1]) if padded_tokens else labels.shape[1]
+    # The padding is spread out, because a GPU adds the gradients of equal indices one after the other.
+    spread = torch.arange(missing, device="cpu")
+    parts = [
+        torch.cat([places, spread % max(1, padded_tokens)]),
+        functional.pad(row, (0, missing)),
+        functional.pad(targets, (0, 0, 0, missing)),
+        torch.cat([row * width + column, len(labels) * width + spread % width]),
+        chosen.sum(1),
+    ]
+    places, rows, targets, cells, counts = upload_all(parts, batch["labels"].device)
     temperature = float(on_host(batch[TEMPERATURE])) if TEMPERATURE in batch else 1.0
-    return Labels(places, rows, targets, temperature, count <= _SHORT_ANSWER * len(labels)), by_row
+    return Labels(places, rows, targets, cells, counts, width, temperature, count <= _SHORT_ANSWER * len(labels))
 
 
 def in_order(rows: int, width: int) -> torch.Tensor:

@@ -9,8 +9,8 @@
 
 For any other head, the user gives a loss. Labels of -100 are no targets.
 
-A loss has three parts, so that a CUDA graph can hold the second: `lay_out` makes a record of the batch on the host,
-`compute` runs the model on that record alone, and a few small operations turn its result into the rows' losses.
+A loss has two parts, so that a CUDA graph can hold the second: `prepare` makes a record of the batch on the host, and
+`losses` runs the model on that record.
 """
 
 from __future__ import annotations
@@ -73,11 +73,16 @@ class Layout(NamedTuple):
 
     Attributes:
         outputs: The place of each of the batch's tokens among the model's outputs, on the CPU; (rows, T).
-            None if the outputs are logits in the order of the batch.
+            None if the outputs are logits in the order of the batch, or if the labels know their places.
     """
 
     inputs: Inputs
     outputs: torch.Tensor | None
+
+    @property
+    def is_fixed(self) -> bool:
+        """Return whether `ModelLoss.losses` reads nothing of the host, and all shapes are those of a bucket."""
+        return self.inputs.is_fixed and self.outputs is None
 
 
 class ModelLoss:
@@ -105,19 +110,25 @@ class ModelLoss:
         base = getattr(model, "get_base_model", None)  # the forward of peft's wrapper takes any argument
         self.accepted = frozenset(inspect.signature((base() if base else model).forward).parameters)
 
-    def __call__(self, batch: Batch, compute: Callable[[Inputs], torch.Tensor] | None = None) -> RowLosses:
-        """Return the losses of each row, and the log-likelihoods of its `words`.
+    def __call__(self, batch: Batch) -> RowLosses:
+        """Return the losses of each row, and the log-likelihoods of its `words`."""
+        return as_wide_as(batch, self.losses(self.prepare(batch), batch))
 
-        Args:
-            compute: Function that takes the place of the method `compute`, such as a replay of it.
-        """
-        compute = compute or self.compute
+    def prepare(self, batch: Batch) -> Layout:
+        """Return the batch's layout, with its labels if the head runs only for those."""
         inputs, outputs = self.lay_out(batch)
         if self.head is None or outputs is None:
-            return self.from_logits(_by_token(compute(inputs), outputs), batch)
+            return Layout(inputs, outputs)
         padded_tokens = inputs.shape[0] * inputs.shape[1] if inputs.is_fixed else 0
-        labels, by_row = find_labels(batch, self.shifted, outputs, padded_tokens)
-        return by_row(compute(inputs._replace(labels=labels)))
+        return Layout(inputs._replace(labels=find_labels(batch, self.shifted, outputs, padded_tokens)), None)
+
+    def losses(self, layout: Layout, batch: Batch) -> RowLosses:
+        """Run the model on what `prepare` has returned. If that `is_fixed`, the batch needs only its classes."""
+        inputs, outputs = layout
+        values = self.compute(inputs)
+        if inputs.labels is None:
+            return self.from_logits(_by_token(values, outputs), batch)
+        return inputs.labels.by_row(values)
 
     def lay_out(self, batch: Batch) -> Layout:
         """Return the batch as padded rows. On a GPU they get the width of a bucket, if the model's loss allows it."""
@@ -239,9 +250,14 @@ class ModelLoss:
         if labels.dim() == 1:
             losses = functional.cross_entropy(logits.double(), labels, reduction="none", ignore_index=IGNORED)
             return RowLosses(losses, (labels != IGNORED).long(), logits.argmax(1) == labels, outputs=logits)
-        tokens, of_costs = find_labels(batch, self.shifted, in_order(*labels.shape))
-        by_row = of_costs(cross_entropies(logits_of_tokens(logits, tokens.places), shape[2], tokens))
+        tokens = find_labels(batch, self.shifted, in_order(*labels.shape))
+        by_row = tokens.by_row(cross_entropies(logits_of_tokens(logits, tokens.places), shape[2], tokens))
         return by_row if "words" in batch else replace(by_row, outputs=logits)
+
+
+def as_wide_as(batch: Batch, losses: RowLosses) -> RowLosses:
+    """Return losses whose `tokens` have the width of their batch, and not that of its bucket."""
+    return losses if losses.tokens is None else replace(losses, tokens=losses.tokens[:, : batch["labels"].shape[1]])
 
 
 def _by_token(values: torch.Tensor, outputs: torch.Tensor | None) -> torch.Tensor:

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from zoray.ledger.evaluation import CompletionReport
-from zoray.model.forward.batch import Batch
+from zoray.model.forward.batch import Batch, are_tokens, batch_device
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.score import ACCURACY, F1, Score
 from zoray.shards.sweeps import Sweeps, is_discarded
@@ -24,6 +24,10 @@ from zoray.system.transfers import on_host, upload_all
 
 Losses = Callable[[], RowLosses]
 """A function that runs the model, and returns the losses of the batch's rows."""
+
+_WEIGHTS = "_class_weights"
+_ROWS = "_rows_of_candidates"
+"""Names of what `Objective.answers` adds to a batch, because a replay cannot upload it."""
 
 
 class Objective:
@@ -60,6 +64,20 @@ class Objective:
         """Return whether `minimized` gives each example the same cost in any batch, so that points can share a call."""
         return self.score is None and type(self) in (Objective, Candidates, Text)
 
+    @property
+    def reads_only_answers(self) -> bool:
+        """Return whether `answers` is known to hold, which the objective of a user's task need not."""
+        return type(self).by_example in (Objective.by_example, Candidates.by_example)
+
+    def answers(self, batch: Batch) -> Batch:
+        """Return all that `by_example` and `weighted` read of a batch. No shape depends on the length of a row."""
+        answers = {name: batch[name] for name in ("words", "right", "correct") if name in batch}
+        if not are_tokens(batch["labels"]):
+            answers["labels"] = batch["labels"]
+        if self.class_weights is not None:
+            (answers[_WEIGHTS],) = upload_all([self.class_weights], batch_device(batch))
+        return answers
+
     def use_store(self, store: Sweeps) -> None:
         """Take note of the processes that run the model."""
 
@@ -86,8 +104,8 @@ class Objective:
             return by_example
         sums = by_example.sums
         classes = self.score_batch(batch)["labels"].to(sums.device).clamp(min=0)  # an ignored row's loss is 0
-        (weights,) = upload_all([self.class_weights.to(sums.dtype)], sums.device)
-        return replace(by_example, sums=sums * weights[classes])
+        weights = batch[_WEIGHTS] if _WEIGHTS in batch else upload_all([self.class_weights], sums.device)[0]
+        return replace(by_example, sums=sums * weights.to(sums.dtype)[classes])
 
     def compared(self, costs: Sequence[RowLosses], batches: Sequence[Batch]) -> Sequence[RowLosses]:
         """Return the final costs of a pass's points, from what `minimized` has returned for all of them."""
@@ -144,6 +162,9 @@ class Candidates(Objective):
         super().__init__(score)
         self.answer_only = answer_only
 
+    def answers(self, batch: Batch) -> Batch:
+        return {**super().answers(batch), **({} if "words" in batch else {_ROWS: _rows_of_candidates(batch)})}
+
     def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """Return the losses of examples; `outputs` are the candidates' mean log-likelihoods."""
         if "words" in batch:
@@ -152,12 +173,13 @@ class Candidates(Objective):
             target = batch["right"]
             correct = likelihood.argmax(1) == target
         else:
-            likelihood = _by_candidate(-losses.sums / losses.counts, -torch.inf, batch)
-            right = _right(batch)
+            rows = _rows_of_candidates(batch)
+            likelihood = (-losses.sums / losses.counts)[rows].where(rows >= 0, -torch.inf)
+            right = _right(batch, rows)
             target = right.int().argmax(1)
             correct = right.gather(1, likelihood.argmax(1, keepdim=True)).squeeze(1)
-            (first_rows,) = upload_all((on_host(batch["candidate"]) == 0).nonzero(as_tuple=True), target.device)
-            losses = RowLosses(losses.sums[first_rows + target], losses.counts[first_rows + target])
+            of_targets = rows[:, 0] + target
+            losses = RowLosses(losses.sums[of_targets], losses.counts[of_targets])
         if self.answer_only:
             return RowLosses(losses.sums, losses.counts, correct, outputs=likelihood)
         cost = likelihood.logsumexp(1) - likelihood.gather(1, target.unsqueeze(1)).squeeze(1)
@@ -165,7 +187,9 @@ class Candidates(Objective):
 
     def score_batch(self, batch: Batch) -> Mapping[str, Any]:
         """Return the number of the right candidate, the first one if there are several."""
-        return {"labels": batch["right"] if "words" in batch else _right(batch).int().argmax(1)}
+        if "words" in batch:
+            return {"labels": batch["right"]}
+        return {"labels": _right(batch, _rows_of_candidates(batch)).int().argmax(1)}
 
 
 class Text(Objective):
@@ -221,16 +245,17 @@ def references(batch: Batch) -> list[list[str]]:
     return [json.loads(bytes(row[row != 0].tolist())) for row in batch["references"].cpu()]
 
 
-def _right(batch: Batch) -> torch.Tensor:
+def _right(batch: Batch, rows: torch.Tensor) -> torch.Tensor:
     """Return which candidates are right, bool (examples, candidates)."""
-    return _by_candidate(batch["correct"] != 0, False, batch)
+    return (batch["correct"][rows] != 0) & (rows >= 0)
 
 
-def _by_candidate(values: torch.Tensor, missing: float, batch: Batch) -> torch.Tensor:
-    """Return the values of rows as (examples, candidates)."""
-    number = batch["candidate"]
+def _rows_of_candidates(batch: Batch) -> torch.Tensor:
+    """Return the row of each candidate, or -1 if its example has fewer; (examples, candidates)."""
+    if _ROWS in batch:
+        return batch[_ROWS]
+    number = on_host(batch["candidate"])
     example = (number == 0).cumsum(0) - 1
-    known = on_host(number)
-    table = values.new_full((int((known == 0).sum()), int(known.max()) + 1), missing)
-    table[example, number] = values
-    return table
+    rows = number.new_full((int(example[-1]) + 1, int(number.max()) + 1), -1)
+    rows[example, number] = torch.arange(len(number), device="cpu")
+    return upload_all([rows], batch["candidate"].device)[0]

@@ -39,7 +39,7 @@ from zoray.model.forward.modules import replaced_forwards
 from zoray.model.forward.objective import Objective
 from zoray.model.forward.packing import PackedLoss, can_pack
 from zoray.model.forward.perturbed_model import PerturbedModel
-from zoray.model.forward.replayed_losses import losses_within
+from zoray.model.forward.replayed import losses_within
 from zoray.model.forward.rows import RowsUnclear, selecting_forwards
 from zoray.model.forward.slots import Point, Points
 from zoray.shards.base import is_partitioned
@@ -170,9 +170,10 @@ class Prober:
         packs = self.shares_prefixes and all(other is batches[0] for other in batches)
         run = self._way(batches[0], packs, len(batches))
         shared = self._shared_rows(batches, [1] * len(sizes) if isinstance(run, PackedLoss) else sizes)
+        if self.objective.is_by_example:  # then a few kernels serve all points, within the replay
+            costs = self._forward(run, points, batch, sizes, epsilon, shared, self.objective)
+            return costs.split(list(map(count_examples, batches)))
         losses = self._forward(run, points, batch, sizes, epsilon, shared)
-        if self.objective.is_by_example:  # then a few kernels serve all points
-            return self._minimized(losses, batch).split(list(map(count_examples, batches)))
         return list(map(self._minimized, losses.split(sizes), split_batch(batch, sizes)))
 
     def _way(self, batch: Batch, packs: bool, copies: int) -> Losses:
@@ -191,6 +192,7 @@ class Prober:
         sizes: Sequence[int],
         epsilon: float,
         shared: list[torch.Tensor],
+        minimized_by: Objective | None = None,
     ) -> RowLosses:
         uneven = len(set(sizes)) > 1
         if uneven:
@@ -200,7 +202,8 @@ class Prober:
             with self._perturbed(*arguments):
                 losses = self.objective.forward(self.model.model, batch, partial(run, batch))
         else:
-            losses = losses_within(self._perturbed, self.graphs, (self, "pass"), run, batch, *arguments)
+            within = partial(losses_within, self._perturbed, self.graphs, (self, "pass"))
+            losses = within(run, batch, *arguments, minimized_by=minimized_by)
         if uneven:  # there is a slot for each row
             self.model.slots.free()
         return losses

@@ -80,21 +80,21 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """
         import torch
 
-        from zoray.system.graphs import Outputs
         from zoray.system.transfers import fetch, upload_all
 
         rounding = Rounding(self.bits)
         of_passes, _ = rotations(self.seed, step)
 
-        def packed(blocks: torch.Tensor, matrix: torch.Tensor) -> Outputs:
-            return Outputs(rounding.pack(blocks.clamp(-LARGEST, LARGEST), matrix, of_passes.length))
+        def packed(blocks: torch.Tensor, matrix: torch.Tensor) -> torch.Tensor:
+            return rounding.pack(blocks.clamp(-LARGEST, LARGEST), matrix, of_passes.length)
 
         count = torch.as_tensor(targets)
         gradient = values.mul_(count.reciprocal())
+        matrix = torch.from_numpy(of_passes.matrix)
         chunks = []
         for blocks in replica.optimizer.normalized_chunks(gradient):
-            arguments = blocks, *upload_all([torch.from_numpy(of_passes.matrix)], blocks.device)
-            chunks.append(replica.gpu_path.graphs.run(None if blocks.is_cpu else rounding, packed, *arguments).values)
+            (matrix,) = upload_all([matrix], blocks.device)
+            chunks.append(replica.gpu_path.graphs.run(None if blocks.is_cpu else rounding, packed, blocks, matrix))
         numbers = torch.as_tensor(loss, dtype=torch.float64), count, gradient.dot(gradient)
         mean_loss, count, squares, *chunks = fetch([*numbers, *chunks])  # the only wait of a pass
         rms = float32(math.sqrt(float(squares) / len(gradient)))

@@ -5,7 +5,7 @@ The codec decides how much of each matrix's gradient is kept: all of it for Adam
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Self
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray.model.backward.runner import BackwardRunner
+    from zoray.model.backward.taps import Taps
     from zoray.model.forward.batch import Batch
     from zoray.model.forward.loss import RowLosses
     from zoray.model.replica import Replica
@@ -193,24 +194,27 @@ class Backprop(Estimator[Samples, Gradient]):
             # Graphs keep their memory, so there must be as much again for a pass that is not replayed.
             replays = runner.can_replay(self.ranks) and room >= 2
             try:
-                return self._backward(runner, step, samples, checkpointing=False, replays=replays)
+                return self._backward(runner, step, samples, inputs, checkpointing=False, replays=replays)
             except (MemoryError, RuntimeError) as error:
                 if not out_of_memory(error):
                     raise
                 runner.headroom.did_not_fit(inputs, runner.saved_share(inputs))
-        return self._backward(runner, step, samples, self.checkpointing, runner.can_replay(self.ranks))
+        return self._backward(runner, step, samples, inputs, self.checkpointing, runner.can_replay(self.ranks))
 
     def _backward(
-        self, runner: BackwardRunner, step: int, samples: Samples, checkpointing: bool, replays: bool
+        self, runner: BackwardRunner, step: int, samples: Samples, inputs: Batch, checkpointing: bool, replays: bool
     ) -> Gradient:
-        recording = runner.replaying if replays else runner.recording
-
         def run() -> Gradient:
             # Each attempt gets new gradient buffers (`Taps`), so a failed attempt leaves no partial gradient.
-            with recording(step, runner.device, self.ranks, checkpointing) as (forward, taps):
-                loss = self.loss.compute(forward, samples)
-                if loss.total.requires_grad or not loss.is_zero:
-                    taps.backward(loss.total)
-            return Gradient(taps.sketches, loss.reported, loss.targets, loss.is_zero, loss.spread)
+            if replays:
+                return runner.replay(step, self.ranks, checkpointing, self._backpropagate, samples, inputs)
+            with runner.recording(step, runner.device, self.ranks, checkpointing) as (forward, taps):
+                return self._backpropagate(forward, taps, samples)
 
         return runner.determinism.run(runner.device, run)
+
+    def _backpropagate(self, forward: Callable[[Batch], RowLosses], taps: Taps, samples: Samples) -> Gradient:
+        loss = self.loss.compute(forward, samples)
+        if loss.total.requires_grad or not loss.is_zero:
+            taps.backward(loss.total)
+        return Gradient(taps.sketches, loss.reported, loss.targets, loss.is_zero, loss.spread)

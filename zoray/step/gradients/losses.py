@@ -143,10 +143,7 @@ class Likelihood(Loss):
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:
         """Return the cross entropy, summed over the batch's targets."""
-        from zoray.system.transfers import host_copy
-
         losses = forward(batch)
         total = losses.sums.sum()
-        known = host_copy(losses.counts)
-        targets = (losses.counts if known is None else known).sum()
+        targets = losses.counts.sum()
         return PassLoss(total, targets, total.detach() / targets)
