@@ -4,6 +4,7 @@ import json
 import logging
 import random
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from logging.handlers import BufferingHandler
 from unittest.mock import patch
 
@@ -22,6 +23,7 @@ from zoray.system.transfers import host_copy
 WORDS = " ".join(SENTENCES).split()
 TEXT = {"kind": "causal_lm", "prompt": "{prompt} ", "text_column": "chosen"}
 LABEL_WORDS = {"kind": "classification", "prompt": "{text}:", "label_words": {0: "a", 1: "the"}, "examples": 0}
+PHRASES = LABEL_WORDS | {"label_words": {0: "a film", 1: "the long story"}}
 ADAMW = {"task": TEXT, "optimizer": "adamw", "batch_size": 6, "per_pass_batch_size": 3}
 SPSA = {"task": LABEL_WORDS, "trainable": {"calibrated": {"examples": 4}}, "directions": 16}
 RUNS = {
@@ -31,7 +33,8 @@ RUNS = {
     "dpo": ADAMW | {"task": {}, "loss": "dpo", "batch_size": 4, "per_pass_batch_size": 2},
     "split batches": ADAMW | {"memory": {"max_tokens": 40}, "max_steps": 4},
     "label words by backprop": ADAMW | {"task": LABEL_WORDS},
-    "candidates of several tokens": SPSA | {"task": LABEL_WORDS | {"label_words": {0: "a film", 1: "the long story"}}},
+    "candidates of several tokens": SPSA | {"task": PHRASES},
+    "weighted candidates by backprop": ADAMW | {"task": PHRASES | {"class_weight": "balanced"}},
     "mezo on padded rows": SPSA | {"method": "mezo", "trainable": "lora", "directions": 2, "learning_rate": 1e-3},
     # In float32: the probe from which its head starts magnifies the rounding of 16 bits to a few percent of the loss.
     "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "dtype": "float32"},
@@ -50,7 +53,7 @@ def write(folder, keys, longest=12):
     columns = ["prompt", "chosen", "rejected"] if keys.get("loss") == "dpo" else ["prompt", "chosen", "text"]
     # Held-out rows are sorted by length, so only those of one length give batches that share a bucket.
     for name, count, shortest in (("train", 60, 1), ("eval", 24, longest)):
-        rows = [{column: text(shortest) for column in columns} | {"label": row % 2} for row in range(count)]
+        rows = [{column: text(shortest) for column in columns} | {"label": int(row % 3 == 0)} for row in range(count)]
         rows = [{key: row[key] for key in columns} for row in rows] if "rejected" in columns else rows
         (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
     kind = keys.get("model", "llama")
@@ -151,7 +154,22 @@ def full_memory():
         yield
 
 
+@contextmanager
+def failing_kernel(function):
+    """Let a function of a kernel's library fail, but only after the self-check."""
+    follow = gpu_path.GpuPath.follow
+
+    def following(path, *arguments):
+        stack.enter_context(patch(function, side_effect=RuntimeError("out of resource: shared memory")))
+        follow(path, *arguments)
+
+    with ExitStack() as stack, patch.object(gpu_path.GpuPath, "follow", following):
+        yield
+
+
 PLANTED = {
+    "failing-attention": [partial(failing_kernel, "torch.ops.torch_attn._varlen_attn_backward")],
+    "failing-activation": [partial(failing_kernel, "liger_kernel.ops.swiglu.swiglu_backward")],
     "frozen-length": [frozen_length],
     "frozen-length-unguarded": [frozen_length, unguarded],
     "moved-buffer": [moved_buffer],

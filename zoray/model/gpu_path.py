@@ -5,17 +5,22 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Hashable
 from itertools import starmap
+from typing import TypeVar
 
 import torch
 from torch import nn
 
+from zoray.errors import reason
 from zoray.model.forward.batch import Batch
-from zoray.model.forward.kernels import Kernel, Kernels
+from zoray.model.forward.kernels import Kernel, Kernels, failed_kernel
 from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.scaled import scaled_forwards
-from zoray.model.forward.self_check.kernels import confirm_kernels
+from zoray.model.forward.self_check.kernels import confirm_kernels, warn_of_fault
 from zoray.shards.base import Resident, WeightStore
+from zoray.system.devices import device_failed
 from zoray.system.graphs import Graphs
+
+_T = TypeVar("_T")
 
 
 class GpuPath:
@@ -50,9 +55,31 @@ class GpuPath:
         if missing := [name for name in recorded or () if name not in names]:
             text = "this replica lacks the run's GPU kernels for %s, so its passes differ from the others' by rounding"
             logging.getLogger(__name__).warning(text, ", ".join(missing))
+        self._use(names, replays and isinstance(self._memory, Resident))
+
+    def despite_kernels(self, work: Callable[[], _T]) -> _T:
+        """Do some work. If a kernel fails, as on a size that the self-check has not met, do it again without that one.
+
+        Only a resident replica can: shards wait for each other's blocks, and streamed passes share theirs.
+        """
+        try:
+            return work()
+        except Exception as error:
+            cause = error.__cause__ or error
+            kernel = failed_kernel(error) or failed_kernel(cause)
+            is_droppable = isinstance(self._memory, Resident) and not device_failed(cause)
+            if kernel is None or kernel not in self.kernels.names or not is_droppable:
+                raise
+            self.faults[kernel] = fault = f"{type(cause).__name__}: {reason(cause)}"
+        warn_of_fault([kernel], fault)
+        self._use(self.kernels.names - {kernel}, self.graphs.is_on)
+        return self.despite_kernels(work)
+
+    def _use(self, names: Collection[Kernel], replays: bool) -> None:
+        """Compute with these kernels, and forget the graphs of any others."""
         self.kernels = Kernels(self._model, names)
         self.graphs = Graphs(_state_of(self._model))
-        self.graphs.is_on = replays and isinstance(self._memory, Resident)
+        self.graphs.is_on = replays
 
     @property
     def _confirmed(self) -> list[Kernel]:

@@ -152,7 +152,8 @@ class Worker:
         part %= len(passes)
         work = Work(step, part, passes[part], self.data.of_pass(step, part, extent))  # 1: plan
         with self.replica.predicted(step), meanwhile(partial(self._collate_next, step, part, extent)):
-            measured = recipe.estimator.measure(self.replica, work, recipe.source)  # 2 and 3: samples, gradient
+            measure = partial(recipe.estimator.measure, self.replica, work, recipe.source)
+            measured = self.replica.gpu_path.despite_kernels(measure)  # 2 and 3: samples, gradient
             return recipe.codec.encode(self.replica, step, measured)  # 4: codec
 
     def _collate_next(self, step: int, part: int, extent: Extent | None) -> None:
@@ -169,7 +170,8 @@ class Worker:
         """Return the summed loss and metrics of one eval batch."""
         from zoray.model.forward.loss import evaluate_in_parts
 
-        return evaluate_in_parts(batch, partial(self.recipe.estimator.evaluate, self.replica))
+        evaluate = partial(self.recipe.estimator.evaluate, self.replica)
+        return self.replica.gpu_path.despite_kernels(partial(evaluate_in_parts, batch, evaluate))
 
 
 @dataclass(frozen=True)

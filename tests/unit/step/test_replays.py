@@ -79,14 +79,15 @@ def test_quantized_weights_replay(form, tmp_path):
         assert replayed["is quantized"] and has_the_eager_bits(result) and replayed["passes"][-1]["kernels"] <= 30
 
 
-@pytest.mark.parametrize("name", ["adamw", "calibrated"])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.release] * (name not in ("calibrated", "dpo"))) for name in RUNS]
+)
 def test_a_replayed_pass_has_few_launches_and_one_wait(name, tmp_path):
-    """With a delay, the first pass of each step also predicts the weights."""
-    files = [write(tmp_path / f"{delay}", RUNS[name] | {"delay": delay, "max_steps": 4}, longest=2) for delay in (0, 1)]
-    for result, counted in zip(on_device(files), (slice(2, None), slice(3, None, 2)), strict=True):
-        replayed = [own for own in result["replayed"]["passes"][counted] if own["kernels"] < 100]
-        assert len(replayed) > 1 and max(own["kernels"] for own in replayed) <= 30
-        assert {own["waits"] for own in replayed} == {1}
+    """The delay adds some: the first pass of each step predicts the weights."""
+    (result,) = on_device([write(tmp_path / "run", RUNS[name] | {"delay": 1, "max_steps": 4}, longest=2)])
+    replayed = [own for own in result["replayed"]["passes"] if own["kernels"] < 100]
+    assert len(replayed) > 3 and max(own["kernels"] for own in replayed) <= 30
+    assert {own["waits"] for own in replayed} == {1}
 
 
 @pytest.mark.parametrize("fault", ["frozen-length", "moved-buffer"])
@@ -116,3 +117,16 @@ def test_the_fused_kernels_run_in_tritons_interpreter_and_replay(name, tmp_path)
     assert replayed["passes"][-1]["kernels"] < 100 and has_the_eager_bits(result)
     on_cpu = [commit.loss for commit in LocalRun(load(path)).steps()]
     assert [loss for _, loss in replayed["ledger"]] == pytest.approx(on_cpu, rel=0.01)
+
+
+@pytest.mark.parametrize("kernel", ["attention", pytest.param("activation", marks=pytest.mark.release)])
+def test_a_run_says_once_that_it_goes_on_without_a_kernel_that_fails_after_the_self_check(kernel, tmp_path):
+    keys = INTERPRETED["adamw"] | {"run_name": f"failing-{kernel}", "dtype": "float16", "max_eval_samples": 2}
+    environment = {} if kernel == "attention" else {"TRITON_INTERPRET": "1"}
+    (result,) = on_device([write(tmp_path / "run", keys, longest=1)], **environment)
+    failed = result["replayed"]
+    (warning,) = failed["warnings"]
+    assert f"for {kernel}:" in warning and "shared memory" in warning and not result["faults"]
+    for (_, loss), (_, expected) in zip(failed["ledger"], result["eager"]["ledger"], strict=True):
+        assert loss == pytest.approx(expected, rel=0.01)
+    assert (failed["passes"][-1]["kernels"] < 100) == (kernel != "attention")  # graphs need that kernel's shapes

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from enum import StrEnum
 from functools import partial
+from traceback import walk_tb
 from typing import Any
 
 import torch
@@ -41,6 +42,16 @@ class Kernel(StrEnum):
     """A frozen head's cross entropy in one pass over the logits."""
 
 
+_IN_MODULE = {
+    "torch.nn.attention.varlen": Kernel.ATTENTION,
+    "liger_kernel.ops.rms_norm": Kernel.NORM,
+    "liger_kernel.ops.rope": Kernel.ROTATION,
+    "liger_kernel.ops.swiglu": Kernel.ACTIVATION,
+    "zoray.model.forward.softmax_kernel": Kernel.LOSS,
+}
+"""The Python module that launches each kernel, in the forward and in the backward pass."""
+
+
 class Kernels:
     """Some kernels, and the places in a model that Liger's take. Make it while the model has its own forwards."""
 
@@ -51,6 +62,12 @@ class Kernels:
     def running(self) -> AbstractContextManager[None]:
         """Return the context in which the model computes with them."""
         return own_attributes(self._changes)
+
+
+def failed_kernel(error: BaseException) -> Kernel | None:
+    """Return the kernel in which an error was raised, if any."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+    return next(filter(None, map(_IN_MODULE.get, modules)), None)
 
 
 def places_of(model: nn.Module, kernel: Kernel) -> list[tuple[Any, str, Any]]:

@@ -74,9 +74,14 @@ def confirm_kernels(losses: ModelLoss, batch: Batch, memory: Sweeps, packs: bool
         (kernel,) = way.names
         faults[kernel] = _agreed(memory, _fault_of(partial(_are_close, result, expected, _THROUGH_MODEL)))
     for fault in dict.fromkeys(filter(None, faults.values())):
-        names = ", ".join(kernel for kernel in faults if faults[kernel] == fault)
-        logging.getLogger(__name__).warning("passes run more slowly, without the GPU kernels for %s: %s", names, fault)
+        warn_of_fault([kernel for kernel in faults if faults[kernel] == fault], fault)
     return faults
+
+
+def warn_of_fault(kernels: Sequence[Kernel], fault: str) -> None:
+    """Say that the replica goes on without some kernels."""
+    text = "passes run more slowly, without the GPU kernels for %s: %s"
+    logging.getLogger(__name__).warning(text, ", ".join(kernels), fault)
 
 
 def _trials(kernel: Kernel, losses: ModelLoss, like: torch.Tensor, packs: bool) -> Iterator[Trial]:
