@@ -301,9 +301,14 @@ class RunKeys(TypedDict, total=False):
     """For `spsa`: examples for each direction. Default with `method`: 4; 2 with `find_rate`."""
     directions_per_pass: int
     """For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has
-    fewer passes than there are replicas. With `calibrated` and `find_rate`, 4, 2 and 1 read the same examples as
-    8; with `head` and other runs of `grouped`, more passes read more. Default with `method`: 8 with GPUs and 2 on
-    CPUs, or [fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.
+    fewer passes than there are replicas. It does not change a step's examples, except with `head`, and with
+    `grouped` if there is no `directions_per_group`. Default with `method`: 8 with GPUs and 2 on CPUs, or
+    [fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.
+    """
+    directions_per_group: int | None
+    """For `method: grouped`: directions that share their examples. A pass has whole groups or an equal part of one,
+    so `directions_per_pass` is rounded down to such a size. Default: 8 with `calibrated` and `find_rate`;
+    otherwise each pass is a group.
     """
     batch_size: int | Mapping[int, int]
     """For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of

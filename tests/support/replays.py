@@ -35,6 +35,9 @@ RUNS = {
     "label words by backprop": ADAMW | {"task": LABEL_WORDS},
     "candidates of several tokens": SPSA | {"task": PHRASES},
     "weighted candidates by backprop": ADAMW | {"task": PHRASES | {"class_weight": "balanced"}},
+    "several groups in a pass": SPSA | {"directions_per_pass": 16},
+    "all weights, with the head": SPSA
+    | {"method": "mezo", "trainable": "full", "directions": 2, "learning_rate": 1e-4},
     "mezo on padded rows": SPSA | {"method": "mezo", "trainable": "lora", "directions": 2, "learning_rate": 1e-3},
     # In float32: the probe from which its head starts magnifies the rounding of 16 bits to a few percent of the loss.
     "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "dtype": "float32"},

@@ -17,7 +17,6 @@ from zoray.plurals import counted
 from zoray.run_file.row_length import leaves_data
 from zoray.schema import RunConfig
 from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
-from zoray.schema.plan_choice import divides_groups
 from zoray.schema.section import listed
 from zoray.step.loading.pass_cost import cpu_of, seconds_by_link
 from zoray.step.loading.shapes import ModelShapes, rough_shapes
@@ -116,7 +115,7 @@ class DefaultPass:
 
     def _sizes(self, config: RunConfig) -> Sequence[int]:
         """Return the usual size and its halves. A direction of `grouped` needs another to be compared with."""
-        least = 2 if divides_groups(config) else 1
+        least = 2 if config.directions_per_group else 1
         return [self.usual, *(size for size in (4, 2, 1) if least <= size < self.usual)]
 
     def _size(self, config: RunConfig, device: Device, tokens: Tokens) -> int:
@@ -124,7 +123,9 @@ class DefaultPass:
         longest = max(tokens.values())
         if config.gpus_per_replica:
             plan = config.plan
-            examples = 1 if config.recipe_rules.backpropagates else plan.rows * (1 if divides_groups(config) else 2)
+            examples = (
+                1 if config.recipe_rules.backpropagates else plan.rows * (1 if config.directions_per_group else 2)
+            )
             sizes = [size for size in sizes if size * examples * longest <= PASS_TOKENS] or sizes[-1:]
         if self.shapes is None:
             return sizes[0]
@@ -157,7 +158,7 @@ def _can_be_divided(config: RunConfig) -> bool:
         return False
     if config.estimator == "spsa" and config.method == "grouped":
         # Each pass of `calibrated` runs the frozen third of the blocks again, so that half a pass costs over 5 % more.
-        return divides_groups(config) and config.trainable_name != "calibrated"
+        return bool(config.directions_per_group) and config.trainable_name != "calibrated"
     return True
 
 

@@ -14,7 +14,6 @@ from typing import Any
 from zoray.schema.backprop import loss_name, loss_rules, optimizer_name, optimizer_rules
 from zoray.schema.estimators import ESTIMATORS, backpropagates
 from zoray.schema.keys import TopLevelKeys
-from zoray.schema.plan_choice import GROUP
 from zoray.schema.privacy import with_default_parts
 from zoray.schema.tasks import count_label_words, section_of
 from zoray.schema.tasks.reward import RewardTask
@@ -26,6 +25,9 @@ from zoray.schema.unused_keys import estimator_name
 Keys = Mapping[str, Any]
 Table = list[tuple[str, Keys | Callable[[Keys, Keys], Keys]]]
 """Each row names one of `_CONDITIONS`. Its function gets the run file's keys, and the defaults of the rows above."""
+
+GROUP = 8
+"""Directions that share a batch with `calibrated` and `find_rate`."""
 
 
 # Every run. The other tables win over this one.
@@ -274,6 +276,8 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
         defaults.pop("learning_rate", None)  # it belongs to the default method
     defaults |= of_optimizer | {"estimator": estimator}
     chosen = {key: value for key, value in given.items() if value is not None or key not in defaults}
+    if (name == "calibrated" or given.get("find_rate")) and (defaults | chosen).get("method") == "grouped":
+        chosen["directions_per_group"] = GROUP if (group := given.get("directions_per_group")) is None else group
     return with_default_parts(defaults | chosen)
 
 

@@ -35,6 +35,7 @@ SPSA = RecipeRules(
         "directions": "bytes_per_step",
         "per_direction_batch_size": "batch_size",
         "directions_per_pass": "per_pass_batch_size",
+        "directions_per_group": None,
     },
 )
 

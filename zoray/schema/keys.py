@@ -260,9 +260,17 @@ class TopLevelKeys(Section):
     directions_per_pass: int = key(
         None,
         "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
-        "fewer passes than there are replicas. With `calibrated` and `find_rate`, 4, 2 and 1 read the same examples as "
-        "8; with `head` and other runs of `grouped`, more passes read more. Default with `method`: 8 with GPUs and 2 "
-        "on CPUs, or [fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.",
+        "fewer passes than there are replicas. It does not change a step's examples, except with `head`, and with "
+        "`grouped` if there is no `directions_per_group`. Default with `method`: 8 with GPUs and 2 on CPUs, or "
+        "[fewer](gpus.md#the-size-of-a-pass); [with rewards](gpus.md#sampling), 8 or more.",
+        fixed=True,
+        ge=1,
+    )
+    directions_per_group: int | None = key(
+        None,
+        "For `method: grouped`: directions that share their examples. A pass has whole groups or an equal part of one, "
+        "so `directions_per_pass` is rounded down to such a size. Default: 8 with `calibrated` and `find_rate`; "
+        "otherwise each pass is a group.",
         fixed=True,
         ge=1,
     )

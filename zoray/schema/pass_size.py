@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 
 from zoray.schema.keys import TopLevelKeys
-from zoray.schema.plan_choice import GROUP, divides_groups
 from zoray.schema.trainables import TrainableCalibrated
 from zoray.spsa.methods import METHODS
 
@@ -36,10 +35,10 @@ def pass_for_keys(config: TopLevelKeys) -> dict[str, int]:
 
 def _sharded_pass(config: TopLevelKeys) -> dict[str, int]:
     """Divide the groups of `calibrated`. A sweep gathers the weights once, however many passes it has."""
-    if not (config.memory.lanes > 1 and divides_groups(config) and isinstance(config.trainable, TrainableCalibrated)):
+    size = config.directions_per_group
+    if not (config.memory.lanes > 1 and size and isinstance(config.trainable, TrainableCalibrated)):
         return {}
     passes = max(config.memory.lanes, _BUSY_SHARDS / (1 + config.delay))
-    size = GROUP
     while size > 2 and config.directions / size < passes:  # a direction alone would need two forwards
         size //= 2
     return {"directions_per_pass": size} if size < config.directions_per_pass else {}

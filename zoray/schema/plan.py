@@ -277,13 +277,20 @@ class SharedBatchPlan(DirectionPlan):
 
 @dataclass(frozen=True)
 class GroupPlan(DirectionPlan):
-    """A plan in which the directions of a group share one batch. A group is `passes_per_group` consecutive passes."""
+    """A plan in which the directions of a group share one batch.
+
+    Attributes:
+        passes_per_group: Number of consecutive passes into which a group is divided.
+        group_width: Most directions that a group has in one pass. A wider pass has several groups.
+    """
 
     passes_per_group: int = field(default=1, kw_only=True)
+    group_width: int = field(default=MAX_DIRECTIONS, kw_only=True)
 
     @property
     def distinct_examples(self) -> int:
-        return math.ceil(len(self.passes) / self.passes_per_group) * self.batch_size
+        last = self.passes[-1]
+        return (self._group_of(len(self.passes) - 1, len(last) - 1) + 1) * self.batch_size
 
     @property
     def perturbed_forwards(self) -> int:
@@ -291,9 +298,14 @@ class GroupPlan(DirectionPlan):
         return max(2, self.pass_width)
 
     def places(self, part: int, can_pack: bool) -> list[Sequence[int]]:
-        """Return the group's batch, once for each direction. Pass 0 has the longest examples."""
-        group = part // self.passes_per_group
-        return [range(group * self.batch_size, (group + 1) * self.batch_size)] * len(self.passes[part])
+        """Return for each direction the batch of its group. Pass 0 has the longest examples."""
+        groups = (self._group_of(part, place) for place in range(len(self.passes[part])))
+        return [range(group * self.batch_size, (group + 1) * self.batch_size) for group in groups]
+
+    def _group_of(self, part: int, place: int) -> int:
+        """Return the group of the direction at a place in a pass."""
+        in_pass = math.ceil(self.directions_per_pass / self.group_width)
+        return part // self.passes_per_group * in_pass + place // self.group_width
 
 
 @dataclass(frozen=True, kw_only=True)

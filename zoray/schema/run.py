@@ -415,6 +415,9 @@ def _check_spsa(config: RunConfig) -> None:
         if directions < config.directions:
             what = f"A linear probe has the same examples in all steps, and step {step} would leave some out."
             raise invalid(f"directions.{step}", what, f"Give it at least the {config.directions} directions of step 0.")
+    if config.directions_per_group and config.method != "grouped":
+        what = f"directions_per_group is a key of method grouped, and this run's method is {config.method}."
+        raise invalid("directions_per_group", what, "Leave it out. directions_per_group=null removes it from a file.")
     method = config.method_rule
     if config.learning_rate is None and method.default_learning_rate is None:
         what = f"The best learning rate of method {config.method} depends on the model, and none is given."

@@ -80,7 +80,7 @@ class Trait(StrEnum):
     LINEAR_PROGRESS = auto()
     """A step of SPSA with twice the first directions counts as two, however many they are."""
     BATCH_FOR_EACH_PASS = auto()
-    """With `grouped`, a pass of fewer than eight directions has examples of its own."""
+    """With `grouped`, each pass is a group. `directions_per_group` follows from it."""
     SPACED_WORDS = auto()
     """The built-in comparisons of answers split words at spaces, and drop all punctuation."""
 

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes
 INTERPRETED = {
     "adamw": ADAMW | {"batch_size": 2, "per_pass_batch_size": 2, "max_steps": 3},
     "calibrated": SPSA | {"directions": 2, "max_steps": 3},
+    "a perturbed head": RUNS["all weights, with the head"] | {"max_steps": 3},
 }
 
 OWN_LOGITS = {"Command A", "Gemma 3n", "Granite 3"}
@@ -84,7 +85,8 @@ def test_quantized_weights_replay(form, tmp_path):
 )
 def test_a_replayed_pass_has_few_launches_and_one_wait(name, tmp_path):
     """The delay adds some: the first pass of each step predicts the weights."""
-    (result,) = on_device([write(tmp_path / "run", RUNS[name] | {"delay": 1, "max_steps": 4}, longest=2)])
+    keys = RUNS[name] | {"delay": int(RUNS[name].get("trainable") != "full"), "max_steps": 4}
+    (result,) = on_device([write(tmp_path / "run", keys, longest=2)])
     replayed = [own for own in result["replayed"]["passes"] if own["kernels"] < 100]
     assert len(replayed) > 3 and max(own["kernels"] for own in replayed) <= 30
     assert {own["waits"] for own in replayed} == {1}
@@ -106,14 +108,16 @@ def test_a_run_says_once_that_it_goes_on_without_graphs(fault, cause, tmp_path):
     assert cause in warning and has_the_eager_bits(result) and not result["faults"]
 
 
-@pytest.mark.parametrize("name", [pytest.param("adamw"), pytest.param("calibrated", marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "name", ["adamw", *(pytest.param(name, marks=pytest.mark.release) for name in list(INTERPRETED)[1:])]
+)
 def test_the_fused_kernels_run_in_tritons_interpreter_and_replay(name, tmp_path):
     pytest.importorskip("liger_kernel")
     path = write(tmp_path / "run", INTERPRETED[name] | {"dtype": "float16", "max_eval_samples": 2}, longest=1)
     (result,) = on_device([path], TRITON_INTERPRET="1")
     assert not result["faults"], result["faults"][0]
     replayed = result["replayed"]
-    assert replayed["kernels"] == ALL_KERNELS
+    assert replayed["kernels"] == [own for own in ALL_KERNELS if own != "norm" or name != "a perturbed head"]
     assert replayed["passes"][-1]["kernels"] < 100 and has_the_eager_bits(result)
     on_cpu = [commit.loss for commit in LocalRun(load(path)).steps()]
     assert [loss for _, loss in replayed["ledger"]] == pytest.approx(on_cpu, rel=0.01)

@@ -101,7 +101,7 @@ class LinearLayer(Layer):
             out = add_linear(out.view(-1, width), flat, matrix.t())
         return out.view(*x.shape[:-1], width)
 
-    def of_tokens(self, x: torch.Tensor, row: torch.Tensor) -> Callable[[slice], torch.Tensor]:
+    def of_tokens(self, x: torch.Tensor, row: torch.Tensor, widens: bool = False) -> Callable[[slice], torch.Tensor]:
         """Return a function that computes a slice of the output features, (tokens, slice), for selected tokens.
 
         The loss uses it for the output head, so that it never holds the logits of the whole vocabulary.
@@ -109,8 +109,10 @@ class LinearLayer(Layer):
         Args:
             x: Inputs, (tokens, in).
             row: The batch row that each token comes from, (tokens,).
+            widens: Whether x has 16-bit values in float32, and a GPU's product takes the weights without a copy.
         """
         matrix, base, a, b = self._parts(x.dtype)
+        narrow = x.to(matrix.dtype) if widens else None
         slot = row // (self.slots.rows // self.slots.count)
         in_slot = (slot[:, None] == torch.arange(self.slots.count, device=slot.device)).to(x.dtype)
         along = None if a is None else (x @ b.t()).mul_(in_slot)
@@ -118,6 +120,9 @@ class LinearLayer(Layer):
         def outputs(part: slice) -> torch.Tensor:
             out = x.new_zeros(1, 1) if base is None else base[:, part]
             out = out.expand(len(x), -1) if len(out) == 1 else in_slot @ out
+            if narrow is not None:
+                logits = torch.mm(narrow, matrix[:, part], out_dtype=x.dtype).add_(out)
+                return logits if along is None else logits.addmm_(along, a[:, part])
             weight = matrix[:, part].to(x.dtype).t()
             if along is None:
                 return linear(x, weight).add_(out)

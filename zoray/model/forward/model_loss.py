@@ -31,6 +31,7 @@ from zoray.model.forward.buckets import padded_size
 from zoray.model.forward.frozen_head import FrozenHead
 from zoray.model.forward.kernels import Kernel
 from zoray.model.forward.labels import Labels, cross_entropies, find_labels, in_order, logits_of_tokens
+from zoray.model.forward.layers import LinearLayer
 from zoray.model.forward.linear import linear
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.modules import replaced_forwards
@@ -210,7 +211,7 @@ class ModelLoss:
 
     def _head_costs(self, head: nn.Linear, labels: Labels) -> Callable[[torch.Tensor], torch.Tensor]:
         """Return the function from the head's input to the cross entropies. It is made before the head is replaced."""
-        layer = head.__dict__.get("forward")
+        layer: Any = head.__dict__.get("forward")
         trained: TokenRows | None = getattr(head, "token_rows", None)
         is_frozen = isinstance(layer, FrozenHead) or (layer is None and not torch.is_grad_enabled())
         outputs = _outputs_of(head)
@@ -220,7 +221,10 @@ class ModelLoss:
             if Kernel.LOSS in self.kernels and is_frozen and trained is None and len(tokens):
                 frozen = FrozenHead(head).of_tokens(tokens)
                 return frozen.fused_cross_entropies(labels.targets, labels.temperature, labels.in_float32)
-            logits = outputs(tokens.float() if labels.in_float32 else tokens, labels.rows)
+            x = tokens.float() if labels.in_float32 else tokens
+            widens = Kernel.LOSS in self.kernels and x.dtype != tokens.dtype == head.weight.dtype
+            is_perturbed = isinstance(layer, LinearLayer)
+            logits = layer.of_tokens(x, labels.rows, widens) if is_perturbed else outputs(x, labels.rows)
             if trained is not None:
                 logits = trained.add_to(logits, trained.change(hidden).flatten(0, 1)[labels.places])
             return cross_entropies(logits, head.out_features, labels, self.checkpointing)

@@ -102,8 +102,9 @@ class Prober:
             return costs
         # When generating, halve the points before splitting batches: a decoding step takes about as long for few rows
         # as for many, so small batches would be slow.
-        half = 2 * (len(points) // 4)
-        if not (half and self.objective.generates) or getattr(batches[0], "max_tokens", None):
+        is_sampled = self.objective.generates and not getattr(batches[0], "max_tokens", None)
+        half = _between_groups(batches) or (2 * (len(points) // 4) if is_sampled else 0)
+        if not half:
             return self._split_costs(points, batches, epsilon)
         self.model.slots.free()
         first = self._costs(points[:half], batches[:half], epsilon)
@@ -226,6 +227,12 @@ class Prober:
             return []
         rows = torch.unique(torch.tensor(sources, device="cpu"), return_inverse=True)
         return upload_all(rows, batch_device(batches[0]))
+
+
+def _between_groups(batches: Sequence[Batch]) -> int:
+    """Return the middle place at which the points get another batch, if more than two share the first. Or else 0."""
+    borders = [place for place in range(1, len(batches)) if batches[place] is not batches[place - 1]]
+    return borders[len(borders) // 2] if borders and borders[0] > 2 else 0
 
 
 def mean_losses(costs: Sequence[RowLosses]) -> list[MeanLoss]:

@@ -18,6 +18,7 @@ from zoray.ledger.header import Header
 from zoray.ledger.store.base import RunStore, StorageError
 from zoray.ledger.store.salvage import open_salvaged
 from zoray.run.upgrade.data_digests import with_todays_digests
+from zoray.run.upgrade.groups import size_of_groups
 from zoray.system.release import FORMAT
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ def todays_config(path: Path, store: RunStore) -> Document:
         from zoray.run.upgrade.changes import upgrade_config
 
         upgrade_config(document.data, _stored_header(store))
+    document.data.update(size_of_groups(document.data))
     return document
 
 

@@ -7,7 +7,7 @@ Each perturbed loss also has a second-order term, eps^2 z'Hz / 2. L(theta) as th
 The other directions' losses have that term too, so it cancels on average. The shared batch has a second benefit: frozen
 lower blocks process it once for all directions of a pass.
 
-A group is one pass, or is divided into several. Its examples and, up to rounding, its slopes are the same either way.
+A pass has a part of a group, one, or several. The examples and, up to rounding, the slopes are the same either way.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 from zoray.ledger.commits import float32
 from zoray.spsa.methods.base import mean, mean_square
-from zoray.spsa.methods.probes import MeanLoss, ProbeResult, one_sided_probe
+from zoray.spsa.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray.step.codecs.scalars import ScalarCodec
 from zoray.step.gradients.spsa import Spsa
 from zoray.step.records import PassResult
@@ -28,10 +29,13 @@ if TYPE_CHECKING:
     from zoray.model.forward.batch import Batch
     from zoray.model.replica import Replica
 
+_Group = Sequence[tuple[int, "Batch"]]
+"""The directions of a pass that share a batch, each with that batch."""
+
 
 @dataclass(frozen=True)
 class GroupedSpsa(Spsa):
-    """SPSA with one loss for each direction, and the other directions of the pass as its baseline."""
+    """SPSA with one loss for each direction, and the other directions on its batch as its baseline."""
 
     fisher: bool = False
 
@@ -44,24 +48,33 @@ class GroupedSpsa(Spsa):
         batch. That estimates the squared slope of a single target's loss, the empirical Fisher information. It stands
         in for z'Hz, and needs no further forward.
         """
-        probes = self._compared(replica, step, directions, batches)
+        pairs = zip(directions, batches, strict=True)
+        groups = [list(group) for _, group in groupby(pairs, lambda pair: id(pair[1]))]
+        of_groups = self._compared(replica, step, groups)
+        probes = [probe for of_group in of_groups for probe in of_group]
         if not self.fisher:
             return probes
-        slopes = [probe.slope for probe in probes if math.isfinite(probe.slope)]
-        curvature = float32(mean_square(slopes) * _count_targets(batches[0]))
-        return [replace(probe, curvature=curvature) for probe in probes]
+        squares = [mean_square([own.slope for own in of_group if math.isfinite(own.slope)]) for of_group in of_groups]
+        fishers = [square * _count_targets(group[0][1]) for square, group in zip(squares, groups, strict=True)]
+        return [replace(probe, curvature=float32(mean(fishers))) for probe in probes]
 
-    def _compared(
-        self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
-    ) -> list[ProbeResult]:
+    def _compared(self, replica: Replica, step: int, groups: Sequence[_Group]) -> list[list[ProbeResult]]:
         """Compare each direction's loss with the others' mean. A single direction gets a two-sided slope instead."""
-        if len(directions) == 1:
-            return replica.run_pass(step, directions, batches, self.epsilon)
-        losses = replica.losses([((step, direction), 1) for direction in directions], batches, self.epsilon)
-        return [
-            one_sided_probe(step, direction, losses[k], _mean_loss([*losses[:k], *losses[k + 1 :]]), self.epsilon)
-            for k, direction in enumerate(directions)
-        ]
+        signs = [(1,) if len(group) > 1 else (1, -1) for group in groups]
+        tried = [(pair, sign) for group, own in zip(groups, signs, strict=True) for pair in group for sign in own]
+        points = [((step, direction), sign) for (direction, _), sign in tried]
+        remaining = iter(replica.losses(points, [batch for (_, batch), _ in tried], self.epsilon))
+
+        def compared(group: _Group) -> list[ProbeResult]:
+            if len(group) == 1:
+                return [two_sided_probe(step, group[0][0], next(remaining), next(remaining), self.epsilon)]
+            losses = [next(remaining) for _ in group]
+            return [
+                one_sided_probe(step, direction, losses[k], _mean_loss([*losses[:k], *losses[k + 1 :]]), self.epsilon)
+                for k, (direction, _) in enumerate(group)
+            ]
+
+        return list(map(compared, groups))
 
 
 @dataclass(frozen=True)

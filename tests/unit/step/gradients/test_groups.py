@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,14 +10,13 @@ from typing import Any
 
 import pytest
 
+import zoray
 from actors.storage.scaling import busy_replicas
-from tests.support.configs import with_traits
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import make_model
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
-from zoray.schema.traits import Trait
 from zoray.spsa.methods import METHODS
 from zoray.spsa.methods.base import Slopes, State
 from zoray.spsa.methods.probes import MeanLoss
@@ -74,39 +74,59 @@ def test_calibrated_shards_have_work_for_16_processes_on_the_examples_of_a_resid
     assert RunConfig(**keys | ZERO3, directions_per_pass=8).passes == resident.passes
 
 
-def test_a_stored_run_keeps_a_batch_for_each_pass() -> None:
-    config = RunConfig(**TEXT, directions_per_pass=4)
-    assert (config.plan.distinct_examples, with_traits(config, Trait.BATCH_FOR_EACH_PASS).plan.distinct_examples) == (
-        8,
-        16,
-    )
+@pytest.mark.parametrize(
+    ("width", "traits", "examples"), [(4, [], 8), (4, ["batch_for_each_pass"], 16), (6, [], 11), (32, [], 2)]
+)
+def test_a_stored_run_keeps_its_groups(width: int, traits: list[str], examples: int, tmp_path: Path) -> None:
+    stored = RunConfig(**TEXT, directions_per_pass=width, inherited={"traits": traits}).model_dump(mode="json")
+    del stored["directions_per_group"]
+    (tmp_path / "config.yaml").write_text(json.dumps(stored))
+    plan = zoray.config.load(tmp_path / "config.yaml", stored=True).plan
+    assert (plan.pass_width, plan.distinct_examples) == (width, examples)
 
 
-@pytest.mark.parametrize(("size", "lost"), [(4, None), (2, None), (4, 5)])
-def test_a_divided_group_has_the_slopes_of_a_whole_one(size: int, lost: int | None) -> None:
+@pytest.mark.parametrize("directions", [5, 14, 17, 64])
+def test_a_direction_has_the_same_examples_in_a_pass_of_any_size(directions: int) -> None:
+    for size in range(1, 70):
+        plan = RunConfig(**LABELS, directions=directions, directions_per_pass=size).plan
+        places = [list(own) for part in range(len(plan.passes)) for own in plan.places(part, True)]
+        assert places == [[k // 8 * 2, k // 8 * 2 + 1] for k in range(directions)]
+        assert plan.distinct_examples == places[-1][-1] + 1 and size / 2 < plan.directions_per_pass <= size
+
+
+def test_only_grouped_takes_a_size_of_groups() -> None:
+    assert RunConfig(**TEXT, directions_per_pass=32, directions_per_group=32).plan.distinct_examples == 2
+    with pytest.raises(ValueError, match="directions_per_group"):
+        RunConfig(**TEXT, method="evolution", directions_per_group=4)
+
+
+@pytest.mark.parametrize(("size", "lost"), [(4, None), (2, None), (4, 5), (16, None), (16, 5)])
+def test_a_group_has_the_same_slopes_in_passes_of_any_size(size: int, lost: int | None) -> None:
     losses = [math.inf if k == lost else 2 + 0.01 * math.sin(k * k) + k // 8 for k in range(14)]
     replica: Any = SimpleNamespace(losses=lambda points, *_: [MeanLoss(losses[k]) for (_, k), _ in points])
 
     def slopes(size: int) -> list[float]:
         recipe = make_recipe(RunConfig(**TEXT, directions=14, directions_per_pass=size))
-        measured = (GroupedSpsa().probes(replica, 0, members, [{}]) for members in recipe.plan.passes)
+        batches = [{}, {}]
+        measured = (GroupedSpsa().probes(replica, 0, own, [batches[k // 8] for k in own]) for own in recipe.plan.passes)
         return [probe.slope for probe in recipe.codec.combine(0, list(map(PassResult.of, measured)))]
 
     assert slopes(size) == pytest.approx(slopes(8), abs=0.1, nan_ok=True) and max(slopes(8)[:4]) > 3
 
 
 @pytest.mark.slow
-def test_smaller_passes_read_the_same_examples_and_make_the_same_update(tmp_path: Path) -> None:
+def test_smaller_and_larger_passes_read_the_same_examples_and_make_the_same_update(tmp_path: Path) -> None:
     base = str(make_model("llama", tmp_path, num_hidden_layers=3))
     path = write_config(tmp_path, base=base, trainable="calibrated", method=None, directions=16)
-    runs = [LocalRun(load(path, [f"directions_per_pass={size}"])) for size in (8, 4, 2, 1)]
+    sizes = ["8", "16", "16 memory.max_tokens=400", "4", "2", "1"]
+    runs = [LocalRun(load(path, f"directions_per_pass={size}".split())) for size in sizes]
 
     def rows(run: LocalRun) -> list[Any]:
         batches = (batch for part in range(len(run.config.passes)) for batch in run.batches.of_pass(1, part))
         return [batch["input_ids"].tolist() for batch in batches]
 
     assert all(rows(run) == rows(runs[0]) for run in runs)
-    whole, *divided = (next(run.updates()) for run in runs[:3])
+    whole, *divided = (next(run.updates()) for run in runs[:-1])
     for update in divided:
         assert update.commit.coefficients == pytest.approx(whole.commit.coefficients, abs=2)
         assert update.commit.loss == pytest.approx(whole.commit.loss)
